@@ -126,9 +126,10 @@ WAYS: dict[str, Callable[[Trace], None]] = {"lock": lock, "async-lock": async_lo
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.ways", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("way", choices=WAYS, nargs="?", default="lock")
+    way = WAYS[parser.parse_args().way]
     gc.disable()  # a collection runs functions of coord, too, and comes at any moment
     trace = Trace()
-    WAYS[parser.parse_args().way](trace)
+    way(trace)
     trace.show()
 
 

@@ -84,6 +84,17 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    """Fail a test that leaves the garbage collector off.  Otherwise a later one fails, in whichever process they both run."""
+    try:
+        return (yield)
+    finally:
+        if not gc.isenabled():
+            gc.enable()
+            pytest.fail("the test has left the garbage collector off")
+
+
 def _has_module_fixture(test: pytest.Function) -> bool:
     """Pytest's own fixtures of this kind, such as those for `setup_module`, begin with `_`, and cost nothing."""
     found = test._fixtureinfo.name2fixturedefs
