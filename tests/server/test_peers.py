@@ -65,10 +65,10 @@ def test_messages_of_a_turn_are_one_piece_of_frames() -> None:
 
 
 @given(st.binary(max_size=100))
-def test_no_bytes_get_anything_but_a_message_or_a_protocol_error(gc_tuning: bytes) -> None:
+def test_no_bytes_get_anything_but_a_message_or_a_protocol_error(garbage: bytes) -> None:
     """A node with a bug, or of a version we do not know, must not take others down with it."""
     try:
-        message = decode_peer_message(gc_tuning)
+        message = decode_peer_message(garbage)
     except (ProtocolError, UnsupportedVersion) as error:
         assert "a message between nodes" in error.message  # noqa: PT017 - either outcome is right
     else:

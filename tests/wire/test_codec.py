@@ -75,11 +75,11 @@ def test_the_server_passes_the_command_of_a_submit_through_untouched() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_get_anything_but_a_message_or_a_clear_error(gc_tuning: bytes) -> None:
+def test_no_bytes_get_anything_but_a_message_or_a_clear_error(garbage: bytes) -> None:
     """An exception of another type would escape the connection and harm others."""
     for decode in (codec.decode_client, codec.decode_server, codec.decode_command):
         with contextlib.suppress(ProtocolError, UnsupportedVersion):
-            decode(gc_tuning)
+            decode(garbage)
 
 
 @given(records(ClientMessage), st.data())
