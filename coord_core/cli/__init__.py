@@ -11,5 +11,8 @@ To add an option, write `@click.option` and the argument of the function.  What 
 is the JSON, and into `columns`, if the table shows it.  If the client cannot do it yet, see "Add an operation, a field or a value"
 in docs/extending.md.  Its help is the reference; docs/guide/command-line.md has examples.  The tests are in `tests/cli`.
 
+`--limit` counts the rows that the cluster sends (`lists.print_pages`).  If a command filters them afterwards, it prints fewer.  To
+let the cluster filter `coord locks ls`, add a field to the query `LockList`.
+
 `coord --help` must be fast, so a command imports rich, asyncio and other packages only in the functions that need them.
 """

@@ -297,7 +297,7 @@ class Call(NamedTuple):
     def line(self, argument: str) -> tuple[Any, Kind]:
         """Return the line of an argument: the most exact one."""
         names = (f"{self.owner}.{self.name}.{argument}", f"{self.owner}.{argument}", argument)
-        return next((ARGUMENTS[name] for name in names if name in ARGUMENTS), None) or pytest.fail(f"no line for {names[0]}")
+        return next((ARGUMENTS[name] for name in names if name in ARGUMENTS), None) or pytest.fail(f"ARGUMENTS lacks {names[0]}")
 
     def arguments(self) -> list[str]:
         return [name for name in self.signature.parameters if name != "self"]
@@ -413,6 +413,7 @@ def check_argument(scene: Scene, call: Call, argument: str, run: Callable[[inspe
 @pytest.mark.xdist_group("arguments")
 @pytest.mark.parametrize("kind", [*classes()], ids=lambda kind: kind.__name__)
 def test_odd_arguments_are_taken_or_refused_by_name(scene: Scene, kind: type) -> None:
+    assert kind.__name__ in MADE, f"add a line to MADE that returns a {kind.__name__}"
     faults = []
     for call in calls_of(kind):
 

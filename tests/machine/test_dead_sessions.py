@@ -47,8 +47,8 @@ def resources(machine: Machine) -> dict[str, Resource]:
 
 
 def test_every_type_of_resource_is_in_the_table() -> None:
-    """Who adds one says here how something of it is held."""
-    assert set(WAYS) == set(resources(Machine()))
+    """The tests below cover only the kinds in `WAYS`."""
+    assert set(WAYS) == set(resources(Machine())), "give each kind a line in WAYS; if no session holds it, also add it to NOBODYS"
 
 
 @pytest.mark.parametrize("end", ENDS)

@@ -37,7 +37,9 @@ def call(operation: Operation) -> Call:
 @pytest.mark.parametrize("record", sorted(RECORDS, key=lambda kind: kind.__name__), ids=lambda kind: kind.__name__)
 def test_every_record_is_in_the_table_with_its_fields_in_order(record):
     """The leader never proposes a record or field that is missing: add it to `protocol/introduced.py`, under the next version."""
-    assert list(record.__struct_fields__) == list(TABLE.fields.get(record.__name__, {}))
+    line = " ".join((record.__name__, *record.__struct_fields__))
+    hint = f"protocol/introduced.py must name `{line}`: add what is missing under a version that is not in RELEASED"
+    assert list(record.__struct_fields__) == list(TABLE.fields.get(record.__name__, {})), hint
 
 
 @pytest.mark.parametrize("record", sorted(RECORDS, key=lambda kind: kind.__name__), ids=lambda kind: kind.__name__)
@@ -56,7 +58,8 @@ def test_the_table_names_nothing_else():
 
 
 def test_every_kind_that_can_be_subscribed_to_is_in_the_table():
-    assert set(TABLE.values["Subscribe.kind"]) == set(Machine().streams.watchable)
+    hint = "each kind in a resource's `watched` needs `Subscribe.kind = KIND` in protocol/introduced.py"
+    assert set(TABLE.values["Subscribe.kind"]) == set(Machine().streams.watchable), hint
 
 
 def test_no_version_is_beyond_the_one_that_the_machine_knows():
