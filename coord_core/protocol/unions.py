@@ -187,15 +187,19 @@ Change: TypeAlias = (
 
 
 def _check_tags(*unions: Any) -> None:
-    """Raise `TypeError` if two records of a union have the same tag.  The error names a free one."""
+    """Raise `TypeError` if two records of a union have the same tag.  The error names a free tag for each such record."""
+    clashes = []
     for union in unions:
         records: dict[int, str] = {}
+        free = max(record.__struct_config__.tag for record in get_args(union))
         for record in get_args(union):
             tag = record.__struct_config__.tag
             if tag in records:
-                free = 1 + max(each.__struct_config__.tag for each in get_args(union))
-                raise TypeError(f"{records[tag]} and {record.__name__} have the same tag, {tag}: give the new record tag {free}")
+                free += 1
+                clashes.append(f"{records[tag]} and {record.__name__} have the same tag, {tag}: give the new record tag {free}")
             records[tag] = record.__name__
+    if clashes:
+        raise TypeError("\n".join(clashes))
 
 
 _check_tags(Operation, Result, Query, Answer, Change)
