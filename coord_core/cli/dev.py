@@ -158,7 +158,7 @@ def _announce(settings: Settings, cluster: LocalCluster, *, runs_command: bool) 
     if settings.output in ("json", "jsonl"):
         write_json({"url": url, "nodes": rows, "data": str(cluster.directory)})
     elif runs_command:
-        settings.note(f"coord: {len(rows)} nodes at {url}")
+        settings.note(f"coord: {len(rows)} {'node' if len(rows) == 1 else 'nodes'} at {url}")
     elif settings.output == "plain":
         write_plain([(url,), *(tuple(row.values()) for row in rows)])
     else:
