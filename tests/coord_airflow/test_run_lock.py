@@ -29,6 +29,9 @@ class Lock:
     def retaken(self, held, _context) -> None:
         self.held = held
 
+    def sensor(self) -> "Sensor":
+        return Sensor()
+
     def session_name(self) -> str:
         return "/airflow/taker"
 
@@ -79,7 +82,6 @@ def test_lock_is_kept_if_the_answer_to_a_hand_off_gets_lost(cluster: RealCluster
             return Client(f"{url}?ttl={ttl:.0f}s", **options)
 
     monkeypatch.setattr(run_lock, "CoordHook", Hook)
-    monkeypatch.setattr(run_lock, "_sensor", lambda _taker, _context: Sensor())
     monkeypatch.setattr(TaskSession, "of", lambda _context, _task: TaskSession("/airflow/load", 1, "x", "load"))
     with coord_core.connect(url) as observer:
         lock = Lock(observer)

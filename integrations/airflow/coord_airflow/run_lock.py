@@ -9,7 +9,6 @@ starts, the process of `load` takes it again (`Retaking`) and replaces that outp
 import logging
 import time
 from collections.abc import Mapping
-from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.compat import TaskDeferred
@@ -144,6 +143,19 @@ class RunLock:
             release.held = self.held
             release.end_section(context, release.held, is_patient=False)
 
+    def sensor(self) -> HoldingSensor:
+        """Return a copy of `taker` with its arguments rendered as in its own process: they can name its id, index or parameters."""
+        taker = self.taker
+        ti = self.ti.model_copy(update={"task": taker.prepare_for_execution(), "task_id": taker.task_id, "map_index": self._index})
+        ti._cached_template_context = None
+        context = ti.get_template_context()
+        if getattr(ti, "_upstream_map_indexes", None) is not None:  # Airflow 3.1 has them only for the task of this process
+            ti._upstream_map_indexes = {before.task_id: self._indexes_in_output(before) for before in taker.upstream_list}
+        ti.render_templates(context, taker.dag.get_template_env())
+        sensor: HoldingSensor = ti.task
+        sensor.pre_execute(context)
+        return sensor
+
     def session_name(self) -> str:
         """Return the name of the session in which `taker` takes the lock."""
         return TaskSession.name_of(self.ti, self.taker.task_id, self._index)
@@ -157,6 +169,15 @@ class RunLock:
         HoldLimit.pre_execute(self._limit, context)
         self._hook = CoordHook(held["coord_conn_id"])
         _ = self._hook.url  # read here, because `keep` must not call Airflow
+
+    def _indexes_in_output(self, before: Any) -> int | list[int] | None:
+        """Return the instances of a task before `taker` whose outputs `taker` gets; None if that task is in no mapped group."""
+        group = before.get_closest_mapped_task_group()
+        if group is None:
+            return None
+        if group is self.taker.get_closest_mapped_task_group():
+            return self._index
+        return list(range(_count(self.ti, before)))
 
     def _state_of_taker(self) -> str | None:
         return next(iter(self._states({self.taker.task_id}).values()), None)
@@ -177,7 +198,7 @@ class Retaking:
     def __init__(self, lock: RunLock, context: "Context", *, may_wait: bool, may_defer: bool, has_waited: bool) -> None:
         self._lock = lock
         self._context = context
-        self._sensor = sensor = _sensor(lock.taker, context)
+        self._sensor = sensor = lock.sensor()
         self._defers = sensor.deferrable and may_defer and may_wait
         self._session = TaskSession.of(context, lock.taker.task_id)
         began_s = time.time() if lock.ti.start_date is None else lock.ti.start_date.timestamp()
@@ -258,14 +279,9 @@ class Retaking:
         return grant
 
 
-def _sensor(taker: Any, context: "Context") -> HoldingSensor:
-    """Return a copy of a task that takes a lock, with its arguments rendered for another task of the same run."""
-    sensor: HoldingSensor = taker.prepare_for_execution()
-    names: Any = copy(context)
-    names["task"] = sensor
-    sensor.render_template_fields(names)
-    sensor.pre_execute(names)
-    return sensor
+def _count(ti: Any, task: Any) -> int:
+    """Return how many instances a task has in the run of `ti`."""
+    return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
 
 
 def _is_held(held: Mapping[str, Any]) -> bool:

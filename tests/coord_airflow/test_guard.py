@@ -1,0 +1,89 @@
+"""A task finds the lock of its run, or takes the same one again, in DAGs of many shapes."""
+
+import contextlib
+import sqlite3
+from typing import Any
+
+import pytest
+from airflow.sdk import DAG, TaskGroup, task, task_group
+from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+
+import coord_core
+from tests.coord_airflow.conftest import HOME
+
+pytestmark = pytest.mark.more
+
+TABLES = ["orders", "returns"]
+
+
+def token(client: coord_core.Client, path: str) -> int | None:
+    holder = client.lock(path).holder()
+    return None if holder is None else holder.token
+
+
+def lose(client: coord_core.Client, path: str) -> None:
+    client.lock(path).break_(token(client, path), "the run should lose it")
+
+
+def mark(ti: Any, task_id: str, state: str | None) -> None:
+    """Set the state of another task in the run of `ti`."""
+    with contextlib.closing(sqlite3.connect(HOME / "airflow.db", timeout=60)) as database, database:
+        database.execute("UPDATE task_instance SET state = ? WHERE run_id = ? AND task_id = ?", [state, ti.run_id, task_id])
+
+
+def assert_all_free(client: coord_core.Client, *paths: str) -> None:
+    assert [token(client, path) for path in paths] == [None] * len(paths)
+
+
+@pytest.mark.parametrize("named_by", ["a task", "the argument", "the index"])
+def test_task_of_a_mapped_group_takes_the_lock_of_its_item_again(client: coord_core.Client, run: Any, named_by: str):
+    paths = [f"/{name}" for name in (range(2) if named_by == "the index" else TABLES)]
+    seen = {}
+
+    @task
+    def same(path: Any) -> Any:
+        return path
+
+    @task
+    def first(path: str) -> None:
+        lose(client, path)
+
+    @task
+    def second(path: str, held: Any) -> None:
+        seen[path] = held["lock"], held["token"] == token(client, path)
+
+    @task_group
+    def rebuild(path: Any) -> None:
+        name = same(path) if named_by == "a task" else path if named_by == "the argument" else "/{{ ti.map_index }}"
+        lock = AcquireLockOperator(task_id="lock", lock=name, timeout=5)
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+        with TaskGroup("inner"):
+            work = first(path), second(path, lock.output)
+        lock >> work[0] >> work[1] >> unlock
+
+    with DAG("items", schedule=None) as dag:
+        rebuild.expand(path=same(paths))
+    assert set(run(dag).states.values()) == {"success"}
+    assert seen == {path: (path, True) for path in paths}
+    assert_all_free(client, *paths)
+
+
+def test_lock_is_taken_again_under_the_name_that_its_own_task_gives_it(client: coord_core.Client, run: Any):
+    name = "/{{ ti.task_id }}/{{ task_instance.map_index }}/{{ task.task_id }}/{{ params.table }}"
+    path, seen = "/lock/-1/lock/orders", []
+    with DAG("named", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock=name, params={"table": "orders"})
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+
+        @task
+        def first() -> None:
+            lose(client, path)
+
+        @task(params={"table": "returns"})
+        def second(number: int, held: Any) -> None:
+            seen.append((number, held["lock"], held["token"] == token(client, path)))
+
+        lock >> first() >> second.partial(held=lock.output).expand(number=[1, 2]) >> unlock
+    assert set(run(dag).states.values()) == {"success"}
+    assert sorted(seen) == [(1, path, True), (2, path, True)]
+    assert_all_free(client, path)
