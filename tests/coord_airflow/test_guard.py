@@ -5,8 +5,9 @@ import sqlite3
 from typing import Any
 
 import pytest
-from airflow.sdk import DAG, TaskGroup, task, task_group
+from airflow.sdk import DAG, TaskGroup, chain, task, task_group
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.sensors.lock import LockSensor
 
 import coord_core
 from tests.coord_airflow.conftest import HOME
@@ -87,3 +88,79 @@ def test_lock_is_taken_again_under_the_name_that_its_own_task_gives_it(client: c
     assert set(run(dag).states.values()) == {"success"}
     assert sorted(seen) == [(1, path, True), (2, path, True)]
     assert_all_free(client, path)
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["held", "lost"])
+@pytest.mark.parametrize("shape", ["mapped operators", "mapped group"])
+def test_task_after_mapped_lock_tasks_needs_all_their_locks(client: coord_core.Client, run: Any, shape: str, is_lost: bool):
+    paths, seen = [f"/{name}" for name in TABLES], []
+
+    @task
+    def first() -> None:
+        if is_lost:
+            for path in paths:
+                lose(client, path)
+
+    @task
+    def second() -> None:
+        seen.extend(token(client, path) is not None for path in paths)
+
+    @task_group
+    def each(path: Any) -> None:
+        lock = LockSensor(task_id="lock", lock=path, timeout=5)
+        chain(lock, *work, ReleaseLockOperator(task_id="unlock", held=lock.output))
+
+    with DAG("all", schedule=None) as dag:
+        work = first(), second()
+        if shape == "mapped group":
+            each.expand(path=paths)
+        else:
+            held = AcquireLockOperator.partial(task_id="lock", timeout=5).expand(lock=paths).output
+            chain(held, *work, ReleaseLockOperator.partial(task_id="unlock").expand(held=held))
+    assert set(run(dag).states.values()) == {"success"}
+    assert seen == [True, True]
+    assert_all_free(client, *paths)
+
+
+def test_task_of_a_nested_mapped_group_finds_the_lock_of_the_outer_item(client: coord_core.Client, run: Any):
+    worked = []
+
+    @task
+    def work(number: int) -> None:
+        worked.append(number)
+
+    @task_group
+    def inner(number: Any) -> None:
+        work(number)
+
+    @task_group
+    def outer(path: Any) -> None:
+        lock = AcquireLockOperator(task_id="lock", lock=path, timeout=5)
+        lock >> inner.expand(number=[1, 2]) >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+
+    with DAG("nested", schedule=None) as dag:
+        outer.expand(path=["/orders", "/returns"])
+    assert run(dag).state == "success"
+    assert sorted(worked) == [1, 1, 2, 2]
+    assert_all_free(client, "/orders", "/returns")
+
+
+def test_last_task_releases_mapped_locks_that_it_has_taken_again(client: coord_core.Client, run: Any):
+    paths, seen = [f"/{name}" for name in TABLES], []
+
+    @task
+    def first(ti: Any = None) -> None:
+        mark(ti, "unlock", "success")
+        for path in paths:
+            lose(client, path)
+
+    @task
+    def second() -> None:
+        seen.extend(token(client, path) is not None for path in paths)
+
+    with DAG("orphans", schedule=None) as dag:
+        held = AcquireLockOperator.partial(task_id="lock", timeout=5).expand(lock=paths).output
+        held >> first() >> second() >> ReleaseLockOperator.partial(task_id="unlock").expand(held=held)
+    run(dag)
+    assert seen == [True, True]
+    assert_all_free(client, *paths)

@@ -32,6 +32,9 @@ class Lock:
     def sensor(self) -> "Sensor":
         return Sensor()
 
+    def taker_name(self) -> str:
+        return "lock"
+
     def session_name(self) -> str:
         return "/airflow/taker"
 
@@ -103,7 +106,7 @@ def test_task_is_told_that_its_run_has_lost_the_lock(cluster: RealCluster, caplo
         return coord_core.Client(f"{url}?ttl={ttl:.0f}s", **options)
 
     hook = SimpleNamespace(open=connect, url=SimpleNamespace(timeout_ms=5000))
-    lock = SimpleNamespace(held=held, _hook=hook, taker=SimpleNamespace(ttl=10.0), hold_s=lambda: 60.0)
+    lock = SimpleNamespace(held=held, _hook=hook, _limit=SimpleNamespace(ttl=10.0), hold_s=lambda: 60.0)
     lock.keep = lambda hold_s: RunLock.keep(lock, hold_s)
     lock.keep(60.0)
     with coord_core.connect(url) as operator:

@@ -27,7 +27,7 @@ from airflow.sdk import XComArg
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.operators.keeper import KeeperOperator
 from coord_airflow.operators.release import ReleaseOperator
-from coord_airflow.run_lock import START, Retaking, RunLock
+from coord_airflow.run_lock import START, Retaking, RunLock, indexes_of
 from coord_airflow.section import SectionEnd
 from coord_airflow.sensors.holding import HoldingSensor
 from coord_core.errors import CoordError, LockLost
@@ -178,7 +178,7 @@ def _locks(ti: Any) -> list[RunLock]:
             named = _named(release)
             for task_id in takers.keys() & named if named else takers:
                 releases.setdefault(task_id, []).append(release)
-    found = [RunLock(ti, takers[task_id], releases[task_id]) for task_id in releases]
+    found = [RunLock(ti, takers[name], releases[name], index) for name in releases for index in indexes_of(takers[name], ti)]
     return sorted(found, key=lambda lock: (len(lock.taker.get_flat_relative_ids(upstream=True)), lock.taker.task_id))
 
 
@@ -189,6 +189,8 @@ def _has_keeper(taker: Any) -> bool:
 
 def _named(task: Any) -> set[str]:
     """Return the tasks whose output is the argument `held` of a task."""
+    if task.is_mapped:
+        return {source.task_id for source in task.iter_mapped_dependencies()}
     return {source.task_id for source, _ in XComArg.iter_xcom_references(getattr(task, "held", None))}
 
 

@@ -44,14 +44,16 @@ _ENDED = ("success", "failed", "skipped", "upstream_failed", "removed")
 
 
 class RunLock:
-    """What the task `taker` takes for the run of the task instance `ti`, and the tasks `releases` release."""
+    """What the task `taker` takes for the run of the task instance `ti`, and the tasks `releases` release.
 
-    def __init__(self, ti: Any, taker: Any, releases: list[Any]) -> None:
+    `index`: the map index of `taker`, or -1.
+    """
+
+    def __init__(self, ti: Any, taker: Any, releases: list[Any], index: int) -> None:
         self.ti = ti
         self.taker = taker
         self._releases = releases
-        #: The map index of `taker`, which is in the same mapped task group as `ti` or in none.
-        self._index = -1 if taker.get_closest_mapped_task_group() is None else ti.map_index
+        self._index = index
         #: The output of `taker` if the run has the lock.
         self.held: Mapping[str, Any] | None = None
         self._has_output = False
@@ -102,7 +104,7 @@ class RunLock:
     def hold_s(self) -> float:
         """Return for how many seconds the run should have the lock without a process that renews it."""
         # If nobody releases it, it must soon be free.
-        return max(self.taker.ttl, QUARANTINE_S) if self._is_orphan else max(self.pause_s(), _HOLD_S_MIN)
+        return max(self._limit.ttl, QUARANTINE_S) if self._is_orphan else max(self.pause_s(), _HOLD_S_MIN)
 
     def pause_s(self) -> float:
         """Return for how many seconds the run should have the lock while a task is deferred."""
@@ -120,7 +122,7 @@ class RunLock:
             if not handle_of(observer, self.held).is_held(self.held["token"]):
                 raise LockLost(f"the run has lost {name_of(self.held)}: another one may have it now", token=self.held["token"])
         session = TaskSession(**self.held["session"])
-        client = self._hook.open(ttl=self.taker.ttl, label=session.label, detached=session.detached())
+        client = self._hook.open(ttl=self._limit.ttl, label=session.label, detached=session.detached())
         try:
             client.wait_connected(self._hook.url.timeout_ms / 1000)
             client.hand_off(hold_s)
@@ -139,7 +141,8 @@ class RunLock:
         states = self._states(others | {ti.task_id})
         states.pop(ti.task_id if ti.map_index < 0 else f"{ti.task_id}_{ti.map_index}", None)
         if all(state in _ENDED for state in states.values()):
-            release = self._releases[0].prepare_for_execution()
+            release = self._releases[0]
+            release = release.unmap({"held": self.held}) if release.is_mapped else release.prepare_for_execution()
             release.held = self.held
             release.end_section(context, release.held, is_patient=False)
 
@@ -160,12 +163,16 @@ class RunLock:
         """Return the name of the session in which `taker` takes the lock."""
         return TaskSession.name_of(self.ti, self.taker.task_id, self._index)
 
+    def taker_name(self) -> str:
+        """Return the id of `taker`, with its map index if it has one."""
+        return str(self.taker.task_id) if self._index < 0 else f"{self.taker.task_id}[{self._index}]"
+
     def _found(self, held: Mapping[str, Any], context: "Context") -> None:
         self.held = held
         self.is_retaken = held["session"]["name"] != self.session_name()
         releases = {release.task_id for release in self._releases}
         self._is_orphan = self.is_retaken and all(state in _ENDED for state in self._states(releases).values())
-        self._limit = self.taker.prepare_for_execution()
+        self._limit = self.sensor() if self.taker.is_mapped else self.taker.prepare_for_execution()
         HoldLimit.pre_execute(self._limit, context)
         self._hook = CoordHook(held["coord_conn_id"])
         _ = self._hook.url  # read here, because `keep` must not call Airflow
@@ -183,10 +190,13 @@ class RunLock:
         return next(iter(self._states({self.taker.task_id}).values()), None)
 
     def _states(self, task_ids: set[str]) -> dict[str, str | None]:
-        """Return the states of tasks of the run.  If `taker` is in a mapped task group, return those of the same instance."""
-        which: dict[str, Any] = {"dag_id": self.ti.dag_id, "run_ids": [self.ti.run_id], "task_ids": sorted(task_ids)}
-        states = self.ti.get_task_states(**which, map_index=None if self._index < 0 else self._index)
-        return dict(states.get(self.ti.run_id, {}))
+        """Return the states of tasks of the run.  Of `taker` and its mapped task group, return those of the same instance."""
+        if self._index < 0:
+            return _states(self.ti, task_ids)
+        group, tasks = self.taker.get_closest_mapped_task_group(), self.taker.dag.task_dict
+        same = {name for name in task_ids if group is not None and tasks[name].get_closest_mapped_task_group() is group}
+        same |= task_ids & {self.taker.task_id}
+        return _states(self.ti, same, self._index) | _states(self.ti, task_ids - same)
 
 
 class Retaking:
@@ -200,7 +210,7 @@ class Retaking:
         self._context = context
         self._sensor = sensor = lock.sensor()
         self._defers = sensor.deferrable and may_defer and may_wait
-        self._session = TaskSession.of(context, lock.taker.task_id)
+        self._session = TaskSession.of(context, lock.taker_name())
         began_s = time.time() if lock.ti.start_date is None else lock.ti.start_date.timestamp()
         self._deadline = began_s + sensor.timeout if may_wait else 0.0
         #: The arguments of the triggers.
@@ -277,6 +287,29 @@ class Retaking:
                 deferral.method_name = START
                 raise
         return grant
+
+
+def indexes_of(taker: Any, ti: Any) -> list[int]:
+    """Return the map indexes of the instances of `taker` whose locks a later task instance needs."""
+    group = taker.get_closest_mapped_task_group()
+    if group is None and not taker.is_mapped:
+        return [-1]
+    groups = list(ti.task.iter_mapped_task_groups())
+    if groups and groups[0] is group:
+        return [ti.map_index]
+    if any(each is group for each in groups):  # a group within that of `taker` is mapped, too
+        return [ti.map_index * _count(ti, taker) // _count(ti, ti.task)]
+    # Airflow appends the map index to the name, unless it has not expanded the task.
+    names = [name for name, state in _states(ti, {taker.task_id}).items() if state != "removed"]
+    return sorted(-1 if name == taker.task_id else int(name.rpartition("_")[2]) for name in names)
+
+
+def _states(ti: Any, task_ids: set[str], index: int | None = None) -> dict[str, str | None]:
+    """Return the states of tasks in the run of `ti`: of all their instances, or of those with this map index."""
+    if not task_ids:
+        return {}  # Airflow would return all
+    states = ti.get_task_states(dag_id=ti.dag_id, run_ids=[ti.run_id], task_ids=sorted(task_ids), map_index=index)
+    return dict(states.get(ti.run_id, {}))
 
 
 def _count(ti: Any, task: Any) -> int:
