@@ -2,6 +2,7 @@
 
 import contextlib
 import sqlite3
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -164,3 +165,26 @@ def test_last_task_releases_mapped_locks_that_it_has_taken_again(client: coord_c
     run(dag)
     assert seen == [True, True]
     assert_all_free(client, *paths)
+
+
+def test_lock_that_was_taken_again_is_kept_for_the_retry_of_the_task(client: coord_core.Client, run: Any):
+    """Airflow can start the retry while the process of the failed try still runs its callbacks."""
+    tokens = []
+    with DAG("retried", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders")
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output, quarantine=0).as_teardown(setups=lock)
+
+        @task
+        def first(ti: Any = None) -> None:
+            mark(ti, "unlock", "success")
+            lose(client, "/orders")
+
+        @task(retries=1, retry_delay=timedelta(0))
+        def second() -> None:
+            tokens.append(token(client, "/orders"))
+            assert len(tokens) == 2
+
+        lock >> first() >> second() >> unlock
+    assert run(dag).states["second"] == "success"
+    assert tokens[0] == tokens[1]
+    assert_all_free(client, "/orders")

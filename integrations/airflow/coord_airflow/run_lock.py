@@ -131,9 +131,10 @@ class RunLock:
 
     def leave(self, context: "Context") -> None:
         """Release the lock at the end of the task if no other task will do so."""
-        if not self._is_orphan:
-            return
         ti = self.ti
+        # Airflow does not wait for the end of this process to start a retry, which may have found the lock held.
+        if not self._is_orphan or ti.state == "up_for_retry":
+            return
         before = {name for release in self._releases for name in release.get_flat_relative_ids(upstream=True)}
         others = before & self.taker.get_flat_relative_ids()
         if ti.state != "success":
