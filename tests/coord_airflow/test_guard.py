@@ -188,3 +188,21 @@ def test_lock_that_was_taken_again_is_kept_for_the_retry_of_the_task(client: coo
     assert run(dag).states["second"] == "success"
     assert tokens[0] == tokens[1]
     assert_all_free(client, "/orders")
+
+
+def test_task_needs_the_lock_that_was_marked_as_skipped(
+    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
+):
+    """Airflow kills the process of such a task, so it reports no end.  Nor does a task that a branch has left out."""
+    monkeypatch.setattr("coord_airflow.section.report_end", lambda _: None)
+    with DAG("marked", schedule=None) as dag:
+        lock = LockSensor(task_id="lock", lock="/orders", timeout=0, soft_fail=True)
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output)
+
+        @task(trigger_rule="none_failed")
+        def work() -> None: ...
+
+        lock >> work() >> unlock
+    with client.lock("/orders"):
+        states = run(dag).states
+    assert (states["lock"], states["work"]) == ("skipped", "failed")

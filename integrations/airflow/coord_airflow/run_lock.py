@@ -81,8 +81,10 @@ class RunLock:
         """Return False if the DAG itself lets the task run although the run does not have the lock."""
         match self._state_of_taker():
             case "skipped":
-                # A task that a branch has skipped reports no end.  One that has skipped itself did not get the lock.
-                return self.ti.xcom_pull(task_ids=self.taker.task_id, key=REPORT, map_indexes=self._index) is not None
+                # A task that a branch has skipped has not started.  One that has skipped itself has reported its end, and one that
+                # a user has marked while it waited has stored its link.
+                keys = [REPORT, *(link.xcom_key for link in self.taker.operator_extra_links)]
+                return any(self.ti.xcom_pull(self.taker.task_id, key=key, map_indexes=self._index) is not None for key in keys)
             case "failed" | "upstream_failed":
                 return self.ti.task.trigger_rule not in _AFTER_FAILURES
         return True
