@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -190,9 +191,7 @@ def test_lock_that_was_taken_again_is_kept_for_the_retry_of_the_task(client: coo
     assert_all_free(client, "/orders")
 
 
-def test_task_needs_the_lock_that_was_marked_as_skipped(
-    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
-):
+def test_task_needs_the_lock_that_was_marked_as_skipped(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     """Airflow kills the process of such a task, so it reports no end.  Nor does a task that a branch has left out."""
     monkeypatch.setattr("coord_airflow.section.report_end", lambda _: None)
     with DAG("marked", schedule=None) as dag:
@@ -206,3 +205,37 @@ def test_task_needs_the_lock_that_was_marked_as_skipped(
     with client.lock("/orders"):
         states = run(dag).states
     assert (states["lock"], states["work"]) == ("skipped", "failed")
+
+
+@pytest.mark.parametrize("state", ["running", "deferred"])
+def test_release_waits_for_a_working_task(
+    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch, state: str
+):
+    """Airflow starts the release when the tasks directly before it have ended, for example because another task has failed."""
+    instances, seen = [], []
+
+    def end_first(_seconds: float) -> None:
+        seen.append(token(client, "/orders") is not None)
+        mark(instances[0], "first", "success")
+
+    monkeypatch.setattr("coord_airflow.operators.release.time", SimpleNamespace(sleep=end_first))
+    with DAG("overtaken", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders")
+
+        def overtake(context: Any) -> None:
+            instances.append(context["ti"])
+            mark(context["ti"], "first", state)
+
+        unlock = ReleaseLockOperator(task_id="unlock", held=lock.output, pre_execute=overtake)
+        unlock.on_success_callback = [lambda context: mark(context["ti"], "first", "success")]
+
+        @task
+        def first() -> None: ...
+
+        @task
+        def second() -> None: ...
+
+        lock >> first() >> second() >> unlock
+    assert run(dag).state == "success"
+    assert seen == [True]
+    assert_all_free(client, "/orders")

@@ -73,7 +73,7 @@ class RunLock:
         pulled = self.ti.xcom_pull(task_ids=self.taker.task_id, map_indexes=self._index)
         held = pulled or self._retaken
         self._has_output = held is not None
-        if isinstance(held, Mapping) and _is_held(held):
+        if isinstance(held, Mapping) and is_still_held(held):
             self._found(held, context)
         return self.held is not None
 
@@ -320,7 +320,8 @@ def _count(ti: Any, task: Any) -> int:
     return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
 
 
-def _is_held(held: Mapping[str, Any]) -> bool:
+def is_still_held(held: Mapping[str, Any]) -> bool:
+    """Return whether what a task has taken is held with its token.  Ask the cluster until it answers."""
     hook = CoordHook(held["coord_conn_id"])
     while True:
         try:
