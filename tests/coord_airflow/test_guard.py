@@ -2,17 +2,21 @@
 
 import contextlib
 import sqlite3
+import threading
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from airflow.sdk import DAG, TaskGroup, chain, task, task_group
-from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.compat import TaskDeferred
+from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
+from coord_airflow.run_lock import RunLock
 from coord_airflow.sensors.lock import LockSensor
 
 import coord_core
 from tests.coord_airflow.conftest import HOME
+from tests.coord_airflow.test_lock import instance
 
 pytestmark = pytest.mark.more
 
@@ -239,3 +243,31 @@ def test_release_waits_for_a_working_task(
     assert run(dag).state == "success"
     assert seen == [True]
     assert_all_free(client, "/orders")
+
+
+def test_task_renews_the_lock_if_its_keeper_has_ended(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    """A keeper ends after a long pause, and leaves the lock to the run for two more minutes.  In `dag.test()` it ends at once."""
+    renewed = threading.Event()
+    monkeypatch.setattr("coord_airflow.guard._RENEWALS", 3600)
+    with DAG("kept", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders")
+        LockKeeperOperator(task_id="keep", held=lock.output)
+
+        @task
+        def first() -> None: ...
+
+        @task(pre_execute=lambda _: monkeypatch.setattr(RunLock, "keep", lambda *_: renewed.set()))
+        def second() -> None:
+            assert renewed.wait(30)
+
+        lock >> first() >> second() >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+    assert set(run(dag).states.values()) == {"success"}
+
+
+@pytest.mark.parametrize("state", ["queued", "running"])
+def test_keeper_continues_with_its_paused_dag(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, state: str):
+    """Its trigger has given up during the pause.  Airflow tells it so only now, and the next task counts on it."""
+    held = LockSensor(task_id="lock", lock="/orders").execute(instance())
+    monkeypatch.setattr("coord_airflow.triggers.keeper.other_states", lambda *_: ["success", state, None])
+    with pytest.raises(TaskDeferred):
+        LockKeeperOperator(task_id="keep", held=held).execute_complete(instance(), {"is_last": True})

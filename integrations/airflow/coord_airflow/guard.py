@@ -99,7 +99,7 @@ class SectionGuard:
                 _log.warning("%s", error)
 
     def _start_renewing(self) -> None:
-        locks = [lock for lock in self._locks if lock.is_retaken or not _has_keeper(lock.taker)]
+        locks = [lock for lock in self._locks if lock.is_retaken or lock.have_ended(_keepers(lock.taker))]
         if not locks:
             return
         pause_s = max(_RENEWAL_S_MIN, min(lock.hold_s() for lock in locks) / _RENEWALS)
@@ -182,9 +182,9 @@ def _locks(ti: Any) -> list[RunLock]:
     return sorted(found, key=lambda lock: (len(lock.taker.get_flat_relative_ids(upstream=True)), lock.taker.task_id))
 
 
-def _has_keeper(taker: Any) -> bool:
+def _keepers(taker: Any) -> set[str]:
     keepers = [each for each in taker.get_flat_relatives() if issubclass(each.operator_class, KeeperOperator)]
-    return any(taker.task_id in _named(keeper) for keeper in keepers)
+    return {keeper.task_id for keeper in keepers if taker.task_id in _named(keeper)}
 
 
 def _named(task: Any) -> set[str]:

@@ -131,6 +131,10 @@ class RunLock:
         finally:
             client.abandon()
 
+    def have_ended(self, task_ids: set[str]) -> bool:
+        """Return whether all these tasks of the run have ended."""
+        return all(state in _ENDED for state in self._states(task_ids).values())
+
     def leave(self, context: "Context") -> None:
         """Release the lock at the end of the task if no other task will do so."""
         ti = self.ti
@@ -174,7 +178,7 @@ class RunLock:
         self.held = held
         self.is_retaken = held["session"]["name"] != self.session_name()
         releases = {release.task_id for release in self._releases}
-        self._is_orphan = self.is_retaken and all(state in _ENDED for state in self._states(releases).values())
+        self._is_orphan = self.is_retaken and self.have_ended(releases)
         self._limit = self.sensor() if self.taker.is_mapped else self.taker.prepare_for_execution()
         HoldLimit.pre_execute(self._limit, context)
         self._hook = CoordHook(held["coord_conn_id"])

@@ -60,11 +60,17 @@ class KeeperOperator(HoldLimit):
         """End if it is no longer held, or all other tasks have ended; an event may come too early."""
         if not self._is_held():
             return
-        if not event.get("is_last"):
+        if not event.get("is_last") or self._has_run_continued(context["ti"]):
             self._keep()
         self.log.warning(
             "no other task works, and none has released the %s: it is free in %g s", self.kind, max(self.ttl, QUARANTINE_S)
         )
+
+    def _has_run_continued(self, ti: Any) -> bool:
+        """Return whether another task works again.  If the DAG was paused, the event is as old as that pause."""
+        from coord_airflow.triggers.keeper import other_states
+
+        return any(state in ("queued", "running") for state in other_states(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers]))
 
     def _is_held(self) -> bool:
         """Ask the cluster.  If it does not answer, assume that it is held."""

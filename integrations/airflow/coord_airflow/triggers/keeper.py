@@ -88,7 +88,7 @@ class KeeperTrigger(SessionTrigger):
         if ti is None:
             return []
         try:
-            return await sync_to_async(_other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers])
+            return await sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers])
         except Exception as error:  # noqa: BLE001 -- the other tasks may still be running
             self.log.warning("could not ask Airflow for the other tasks: %s", escaped(str(error)))
             return []
@@ -107,7 +107,7 @@ class KeeperTrigger(SessionTrigger):
             await client.abandon()
 
 
-def _other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:
+def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:
     """Return the states of all tasks of a DAG run but these."""
     from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
 
