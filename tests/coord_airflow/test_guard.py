@@ -271,3 +271,19 @@ def test_keeper_continues_with_its_paused_dag(client: coord_core.Client, monkeyp
     monkeypatch.setattr("coord_airflow.triggers.keeper.other_states", lambda *_: ["success", state, None])
     with pytest.raises(TaskDeferred):
         LockKeeperOperator(task_id="keep", held=held).execute_complete(instance(), {"is_last": True})
+
+
+def test_release_with_a_template_belongs_to_the_lock_that_it_names(client: coord_core.Client, run: Any):
+    seen = []
+    with DAG("templates", schedule=None, render_template_as_native_obj=True) as dag:
+        locks = [AcquireLockOperator(task_id=name, lock=f"/{name}") for name in TABLES]
+        unlocks = [ReleaseLockOperator(task_id=f"un{name}", held=f"{{{{ ti.xcom_pull('{name}') }}}}") for name in TABLES]
+
+        @task
+        def work() -> None:
+            seen.extend(token(client, f"/{name}") is not None for name in TABLES)
+
+        locks[0] >> unlocks[0] >> locks[1] >> work() >> unlocks[1]
+    assert run(dag).state == "success"
+    assert seen == [False, True]
+    assert_all_free(client, "/orders", "/returns")

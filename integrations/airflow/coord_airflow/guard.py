@@ -191,7 +191,10 @@ def _named(task: Any) -> set[str]:
     """Return the tasks whose output is the argument `held` of a task."""
     if task.is_mapped:
         return {source.task_id for source in task.iter_mapped_dependencies()}
-    return {source.task_id for source, _ in XComArg.iter_xcom_references(getattr(task, "held", None))}
+    held = getattr(task, "held", None)
+    if isinstance(held, str):  # a template, such as "{{ ti.xcom_pull('lock') }}"
+        return {name for name in task.get_flat_relative_ids(upstream=True) if f"'{name}'" in held or f'"{name}"' in held}
+    return {source.task_id for source, _ in XComArg.iter_xcom_references(held)}
 
 
 def _render_again(ti: Any, context: Any) -> None:
