@@ -212,9 +212,7 @@ def test_task_needs_the_lock_that_was_marked_as_skipped(client: coord_core.Clien
 
 
 @pytest.mark.parametrize("state", ["running", "deferred"])
-def test_release_waits_for_a_working_task(
-    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch, state: str
-):
+def test_release_waits_for_a_working_task(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch, state: str):
     """Airflow starts the release when the tasks directly before it have ended, for example because another task has failed."""
     instances, seen = [], []
 

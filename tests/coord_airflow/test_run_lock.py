@@ -93,6 +93,16 @@ def test_lock_is_kept_if_the_answer_to_a_hand_off_gets_lost(cluster: RealCluster
         assert lock.is_held({})
 
 
+def test_task_that_was_deferred_does_not_start_anew_in_a_paused_dag(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    """Airflow forgets where a rescheduled task was to continue, so it would do its work twice."""
+    monkeypatch.setattr(Sensor, "coord_conn_id", "coord_default")
+    monkeypatch.setattr(Sensor, "require_unpaused_dag", lambda _: pytest.fail("it would be rescheduled"))
+    monkeypatch.setattr(TaskSession, "of", lambda _context, _task: TaskSession("/airflow/load", 1, "x", "load"))
+    lock = Lock(client)
+    Retaking(lock, {}, may_wait=True, may_defer=False, has_waited=False).run()
+    assert lock.is_held({})
+
+
 def test_task_is_told_that_its_run_has_lost_the_lock(cluster: RealCluster, caplog: pytest.LogCaptureFixture):
     """The renewal opens the run's session by its name, which also succeeds if that session has ended."""
     url = f"coord://{cluster.address(0)},{cluster.address(1)},{cluster.address(2)}/lost-lock"

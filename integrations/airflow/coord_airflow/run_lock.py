@@ -216,6 +216,7 @@ class Retaking:
         self._lock = lock
         self._context = context
         self._sensor = sensor = lock.sensor()
+        self._may_start_anew = may_defer
         self._defers = sensor.deferrable and may_defer and may_wait
         self._session = TaskSession.of(context, lock.taker_name())
         began_s = time.time() if lock.ti.start_date is None else lock.ti.start_date.timestamp()
@@ -273,7 +274,8 @@ class Retaking:
         grant = self._acquire(client, handle, sensor.trigger)
         if grant is None:
             return False
-        sensor.require_unpaused_dag()
+        if self._may_start_anew:  # a task that was deferred would repeat what it did before
+            sensor.require_unpaused_dag()
         sensor.outlast_cleared_tasks()
         held = {"token": grant.token, "session": self._session.plain(), "coord_conn_id": sensor.coord_conn_id}
         self._lock.retaken({**sensor.wanted(), **held}, self._context)
