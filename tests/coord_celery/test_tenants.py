@@ -133,6 +133,22 @@ def test_key_stays_the_same_in_retries_and_with_messages_of_older_releases(app, 
     assert sync.keys == ['"north" account=7', '"north" account=7', "account=7", '"south" account=7']
 
 
+@pytest.mark.parametrize("headers", [NORTH, {"reason": "timeout"}, None])
+def test_retry_with_headers_of_its_own_keeps_its_tenant(app, headers):
+    """Celery sends them in place of those of the run."""
+    keys = []
+
+    @singleton_task(app, name="again", shared=False, bind=True)
+    def again(self, account):
+        keys.append(self.coord.key)
+        if not self.request.retries:
+            raise self.retry(countdown=0, headers=headers)
+
+    again.apply_async((7,), headers=NORTH)
+    run_next(again), run_next(again)
+    assert keys == ['"north" account=7'] * 2
+
+
 def test_task_of_another_program_keeps_its_tenant_while_it_waits(app, sync):
     key = '"south" account=7'
     lock = app.coord_link.client().lock(sync.guard.gate_path(sync.name, key))

@@ -19,7 +19,7 @@ from typing import Any
 from celery import Celery, Task
 
 from coord_celery.link import AppLink
-from coord_celery.messages import fresh_headers, queue_of
+from coord_celery.messages import TENANT_HEADER, fresh_headers, queue_of
 from coord_celery.publishing.publish import publish
 from coord_celery.running import runner
 from coord_celery.running.run_lock import KeyLock
@@ -242,6 +242,8 @@ class GuardedTask(Task):  # type: ignore[misc]
     ) -> Any:
         """Return the call of a retry, for the queue of its task: with quorum queues, Celery would send it to the default queue."""
         request = self.request if request is None else request
+        if "headers" in options and (tenant := (request.headers or {}).get(TENANT_HEADER)):  # they replace those of the run
+            options["headers"] = {**(options["headers"] or {}), TENANT_HEADER: tenant}
         return super().signature_from_request(request, args, kwargs, queue or queue_of(self.app, request.delivery_info), **options)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
