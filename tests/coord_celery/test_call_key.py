@@ -104,9 +104,15 @@ def test_key_can_be_a_function_of_the_arguments():
     assert key_of(7, c=1, key=lambda a, c: f"{a}/{c}") == "7/1"
 
 
-def test_key_function_must_return_text():
-    with pytest.raises(TypeError, match="must return a str, not int"):
-        key_of(7, key=lambda a: a)
+@pytest.mark.parametrize("number", [7, uuid.UUID(int=7)])
+def test_key_function_can_return_an_id(number):
+    assert key_of(number, key=lambda a: a) == key_of(number, key="{a}") == key_of(str(number), key=lambda a: a)
+
+
+@pytest.mark.parametrize("value", [None, True, object()], ids=["NoneType", "bool", "object"])
+def test_key_function_must_return_text_or_an_id(value):
+    with pytest.raises(TypeError, match=f"must return a str, an int or a UUID, not {type(value).__name__}"):
+        key_of(value, key=lambda a: a)
 
 
 def test_argument_without_stable_text_is_refused_with_a_way_out():

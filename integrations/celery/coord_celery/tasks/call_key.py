@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 #: The key of all calls with `unique_on=()`.
 GLOBAL_KEY = "*"
 
+#: Returns the key of a call with these arguments.
+KeyFunction = Callable[..., str | int | UUID]
+
 #: Returns the tenant of a call with these headers; None or "" if there is none.
 TenantOf = Callable[[Mapping[str, Any]], object]
 
@@ -49,7 +52,7 @@ def call_key(
     args: Iterable[Any],
     kwargs: Mapping[str, Any],
     *,
-    key: str | Callable[..., str] | None,
+    key: str | KeyFunction | None,
     unique_on: tuple[str, ...] | None,
 ) -> str:
     """Return the key of one call.
@@ -58,10 +61,12 @@ def call_key(
     arguments that matter with `unique_on`, or give a `key`.
     """
     if callable(key):
-        text = key(*args, **kwargs)
-        if not isinstance(text, str):
-            raise TypeError(f"the function given as key=... must return a str, not {type(text).__name__}")
-        return text
+        named = key(*args, **kwargs)
+        if isinstance(named, str):
+            return named
+        if isinstance(named, bool) or not isinstance(named, int | UUID):
+            raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(named).__name__}")
+        return str(_plain(named))
     bound = signature.bind(*args, **kwargs)
     bound.apply_defaults()
     arguments: dict[str, Any] = {}

@@ -6,6 +6,7 @@ from typing import Any
 
 from celery import Celery, Task, shared_task
 
+from coord_celery.tasks.call_key import KeyFunction
 from coord_celery.tasks.declaration import reject_unknown
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.tasks.task import LimitedTask, SingletonTask
@@ -14,7 +15,7 @@ from coord_celery.tasks.task import LimitedTask, SingletonTask
 def singleton_task(
     app: Celery | None = None,
     *,
-    key: str | Callable[..., str] | None = None,
+    key: str | KeyFunction | None = None,
     unique_on: tuple[str, ...] | list[str] | str | None = None,
     scope: str = "both",
     on_duplicate: str = "return",
@@ -67,7 +68,7 @@ def limited_task(
     limit: int | Callable[..., int] | None = None,
     rate_limit: str | float | None = None,
     burst: int = 1,
-    key: str | Callable[..., str] | None = None,
+    key: str | KeyFunction | None = None,
     unique_on: tuple[str, ...] | list[str] | str | None = (),
     on_full: str = "wait",
     max_waiting: int | None = None,

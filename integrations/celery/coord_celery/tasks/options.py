@@ -14,7 +14,7 @@ from celery.utils.time import rate
 
 from coord_celery.paths import lock_path, permits_path
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
-from coord_celery.tasks.call_key import template_fields
+from coord_celery.tasks.call_key import KeyFunction, template_fields
 from coord_core import Client, errors
 from coord_core.client import arguments
 from coord_core.protocol.limiters import BURST_MAX
@@ -50,7 +50,7 @@ class GuardOptions:
 
     #: Format string over the arguments (`"user-{user_id}"`), or a function of the task's arguments that returns a str.  None: see
     #: `unique_on`.
-    key: str | Callable[..., str] | None = None
+    key: str | KeyFunction | None = None
     #: Names of the arguments that make the key.  None: all arguments.  (): one key for all calls of the task.
     unique_on: tuple[str, ...] | list[str] | str | None = None
     #: How many tasks may wait for one key; more are skipped.  None: any number.
