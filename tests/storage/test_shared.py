@@ -1,12 +1,15 @@
 """What shared storages promise in addition (`coord_core.storage.shared`), on each of their databases."""
 
+import math
 import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from threading import Thread
+from typing import Any
 
 import msgspec
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
@@ -119,6 +122,34 @@ def test_an_owner_that_stops_in_a_transaction_does_not_block_the_next(open_share
         connection.execute(sa.select(1))
     if second.observe().name != "n2":  # on a busy machine, the transaction was over before the takeover
         assert second.take(second.observe(), "n2", "")
+    with pytest.raises(Fenced):
+        first.write(Batch())
+
+
+def test_an_owner_that_stops_in_the_middle_of_a_statement_does_not_block_the_next(
+    open_shared: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A large statement, or one with several rows, is sent in parts.  No timeout of PostgreSQL runs between them."""
+    monkeypatch.setattr(database, "IDLE_TRANSACTION_S", 1)
+    monkeypatch.setattr(database, "LOCK_WAIT_S", 1)
+    first, second = own(open_shared()), open_shared()
+    if not isinstance(first, SqlStorage) or first._kind != "postgresql":
+        pytest.skip("only PostgreSQL waits without limit")
+    assert first._writer is not None
+    first._link._hangs_s = math.inf  # the whole process stands still
+
+    def takes_over() -> bool:
+        with suppress(Unavailable):
+            second.take(second.observe(), "n2", "")
+        return second.observe().name == "n2"
+
+    with suppress(DBAPIError, psycopg.Error), first._link.transaction() as connection:
+        first._writer.check_end(connection)
+        driver: Any = connection.connection.driver_connection
+        with driver.pipeline():
+            driver.execute("SELECT 1").fetchall()
+            until(takes_over, what="the takeover")
+    until(takes_over, what="the takeover")  # on a busy machine, the transaction was over before
     with pytest.raises(Fenced):
         first.write(Batch())
 

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Dialect, Engine
-from sqlalchemy.exc import DBAPIError, NoSuchModuleError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, NoSuchModuleError, ProgrammingError, SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
 from coord_core.errors import InvalidConfig
@@ -60,6 +60,27 @@ def _begin(isolation: str) -> str:
         f"BEGIN ISOLATION LEVEL {isolation}; SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TRANSACTION_S}s'; "
         f"SET LOCAL lock_timeout = '{LOCK_WAIT_S}s'; SET LOCAL statement_timeout = '{_HANGS_S_MAX:.0f}s'"
     )
+
+
+#: The other connections of this role that have locked the owner or its beat, and wait for their client for too long.
+_END_STALLED = sa.text(
+    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = session_user AND datname = current_database() "
+    "AND wait_event_type = 'Client' AND state_change < now() - make_interval(secs => :idle_s) AND pid IN ("
+    "SELECT l.pid FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_namespace n ON n.oid = c.relnamespace "
+    "WHERE l.mode <> 'AccessShareLock' AND n.nspname = :schema AND c.relname IN (:owner, :beat))"
+)
+
+
+def end_stalled(connection: Connection, tables: Tables) -> None:
+    """End the transactions of PostgreSQL whose node has stopped in the middle of a statement, because they block a takeover.
+
+    A large statement, or one with several rows, is sent in parts.  Between them, the transaction is not idle, and no timeout runs.
+    """
+    if connection.dialect.name != "postgresql":
+        return
+    names = {"schema": tables.schema, "owner": tables.owner.name, "beat": tables.beat.name}
+    with suppress(ProgrammingError), connection.begin_nested():  # a managed service may refuse these functions
+        connection.execute(_END_STALLED, {"idle_s": IDLE_TRANSACTION_S, **names})
 
 
 def _mysql() -> dict[str, Any]:

@@ -17,7 +17,7 @@ from coord_core.storage.compiler import Compiler
 from coord_core.storage.engine.loading import Loaded, corrupt, follow, load, load_snapshot
 from coord_core.storage.engine.owner_calls import OwnerCalls
 from coord_core.storage.engine.rows import empty_log, founding_row, pack
-from coord_core.storage.engine.sql.database import Database, DatabaseLink
+from coord_core.storage.engine.sql.database import Database, DatabaseLink, end_stalled
 from coord_core.storage.engine.sql.fence import LOST, OwnerFence, Taken, clock, enter, is_durable, need_not_be_durable, read_history
 from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.reader import SqlReader
@@ -105,6 +105,7 @@ class SqlStorage(OwnerCalls):
             owner, beat = self._tables.owner, self._tables.beat
             if seen.name and name != seen.name:
                 self._let_give_back(connection)
+            end_stalled(connection, self._tables)
             is_same = owner.c.epoch == seen.epoch, is_durable(self._kind)
             if connection.execute(sa.update(owner).where(*is_same).values(epoch=epoch, name=name, address=address)).rowcount == 0:
                 return False
