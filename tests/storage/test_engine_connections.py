@@ -1,6 +1,7 @@
 """Connections to a shared database: they break, hang and are refused."""
 
 import logging
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -18,11 +19,11 @@ from coord_core.errors import InvalidConfig, StorageFailed, Unavailable
 from coord_core.server.ports import reserve
 from coord_core.storage.api import Batch
 from coord_core.storage.engine import open_engine
-from coord_core.storage.engine.sql import primary
+from coord_core.storage.engine.sql import database, primary
 from coord_core.storage.engine.sql.options import parse
 from coord_core.storage.engine.sql.storage import MEASURE_EVERY_S, SqlStorage
 from coord_core.types import LogIndex
-from tests.cli.running import until
+from tests.cli.running import PATIENCE_S, until
 from tests.engines.servers import MariaDB, PostgreSQL, _postgresql_program, new_schema, pgbouncer, postgresql
 from tests.storage.building import BOOTSTRAP, content, entries, state
 from tests.storage.test_records import records
@@ -291,6 +292,35 @@ def test_an_option_that_the_driver_of_mysql_does_not_know_is_named(options: str,
     """The driver raises whatever error it meets."""
     with reserve("127.0.0.1") as port, pytest.raises(InvalidConfig, match=expected):
         open_engine(f"mysql://coord:s3cret@127.0.0.1:{port.getsockname()[1]}/coord?{options}")
+
+
+@pytest.mark.more
+def test_transactions_of_mariadb_end_whatever_the_url_runs_first(mariadb_server: MariaDB) -> None:
+    """Other programs often set the time zone or the SQL mode there."""
+    with closing(open_engine(f"{new_schema(mariadb_server.url)}?init_command=SET+%40mine%3D7")) as storage:
+        assert isinstance(storage, SqlStorage)
+        with storage._link.transaction() as connection:
+            found = connection.execute(sa.text("SELECT @mine, @@wait_timeout, @@innodb_lock_wait_timeout")).one()
+    assert found == (7, database.IDLE_TRANSACTION_S, database.LOCK_WAIT_S)
+
+
+def test_a_mysql_that_does_not_greet_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The system accepts connections for a server that is stopped.  Its address may lead to another one soon."""
+    monkeypatch.setattr(database, "_GREETING_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Unavailable, match="timed out"):
+        open_engine(f"mysql://coord@127.0.0.1:{silent.getsockname()[1]}/coord")
+
+
+@pytest.mark.more
+def test_a_statement_of_mariadb_may_take_longer_than_a_login(mariadb_server: MariaDB, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A commit waits for a replica that is away."""
+    monkeypatch.setattr(database, "_GREETING_S", PATIENCE_S)
+    with closing(open_engine(new_schema(mariadb_server.url))) as storage:
+        assert isinstance(storage, SqlStorage)
+        with storage._link.transaction() as connection:
+            connection.execute(sa.select(1))
+            driver: Any = connection.connection.driver_connection
+            assert driver._sock.gettimeout() is None
 
 
 def test_a_login_of_mysql_8_needs_another_package(monkeypatch: pytest.MonkeyPatch) -> None:

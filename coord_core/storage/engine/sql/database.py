@@ -24,6 +24,9 @@ Kind: TypeAlias = Literal["postgresql", "mysql"]
 
 #: A server that does not answer for this long counts as lost.
 _SILENCE_S = 5
+#: How long MySQL has for each step of a login; it may look up the name of this machine first.  A server that is stopped still
+#: accepts connections, and PyMySQL's `connect_timeout` ends there.
+_GREETING_S = 30
 
 #: Of libpq, where the URL does not say otherwise.
 _POSTGRESQL: dict[str, Any] = {
@@ -83,13 +86,15 @@ def end_stalled(connection: Connection, tables: Tables) -> None:
         connection.execute(_END_STALLED, {"idle_s": IDLE_TRANSACTION_S, **names})
 
 
-def _mysql() -> dict[str, Any]:
-    """Return the arguments of a connection.  MySQL ends an idle transaction only with its connection.
+def _limit_mysql(driver: Any, read_timeout: object) -> None:
+    """Set the limits of a new connection.  MySQL ends an idle transaction only with its connection.  `read_timeout`: of the URL.
 
     There is no limit for all statements: MariaDB's `max_statement_time` would also end the wait for a replica, and report success.
     """
     limits = f"wait_timeout = {IDLE_TRANSACTION_S}, innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}"
-    return {"connect_timeout": _SILENCE_S, "init_command": f"SET SESSION {limits}"}
+    driver.query(f"SET SESSION {limits}")  # not as `init_command`, which the URL may have
+    if read_timeout is None:
+        driver._read_timeout = None  # `_GREETING_S` is over: a commit may wait for a replica
 
 
 #: After this time without work, a connection may be closed: by a firewall, or because the server has ended.
@@ -109,7 +114,7 @@ class Database:
         self.kind: Kind = kind
         #: Whether the server tells its history (`fence`).  Amazon Aurora does not, and needs not.
         self.shows_history = True
-        defaults = _POSTGRESQL if kind == "postgresql" else _mysql()
+        defaults = _POSTGRESQL if kind == "postgresql" else {"connect_timeout": _SILENCE_S, "read_timeout": _GREETING_S}
         arguments = {name: value for name, value in defaults.items() if name not in url.query}
         try:
             self.engine: Engine = sa.create_engine(url, poolclass=NullPool, connect_args=arguments, hide_parameters=True)
@@ -120,6 +125,8 @@ class Database:
             raise self.unusable(error) from error
         if kind == "postgresql":
             sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.dbapi, found))
+        else:
+            sa.event.listen(self.engine, "connect", lambda driver, _: _limit_mysql(driver, url.query.get("read_timeout")))
         self.tables = Tables(options.schema) if kind == "postgresql" else Tables(prefix="coord_")
 
     @property
