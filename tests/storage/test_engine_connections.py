@@ -230,6 +230,15 @@ def test_what_is_wrong_is_named(url: str, before: str, after: str, expected: str
         open_engine(url.replace(before, after))
 
 
+@pytest.mark.parametrize("seconds", ["0", "-1"])
+def test_a_connection_without_a_timeout_is_not_ended_at_once(seconds: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For libpq, these numbers mean no limit."""
+    timeouts: list[float] = []
+    monkeypatch.setattr(primary, "_is_read_only", lambda _, timeout_s: timeouts.append(timeout_s))
+    primary.connect(Servers(**{"/a": False}), {"host": "/a", "target_session_attrs": "read-write", "connect_timeout": seconds})
+    assert timeouts == [primary._ANSWER_S]
+
+
 def test_a_missing_driver_is_named(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psycopg", None)
     with pytest.raises(InvalidConfig, match=r"driver for postgresql.psycopg is not installed.*pip install 'coord-core.postgresql"):

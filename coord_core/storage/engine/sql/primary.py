@@ -13,7 +13,7 @@ from threading import Timer
 from typing import Any
 
 _TARGET = "target_session_attrs"
-#: How long a server has to answer if the operator has set no `connect_timeout`, in seconds.
+#: How long a server has to answer if the operator has set no `connect_timeout`, or 0 for no limit, in seconds.
 _ANSWER_S = 5.0
 #: In a standby server, or if the operator has set `default_transaction_read_only`.
 _IS_READ_ONLY = "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on'"
@@ -31,7 +31,8 @@ def connect(driver: Any, arguments: Mapping[str, Any]) -> Any:
         connection = None
         try:
             connection = driver.connect(**{**arguments, **place, _TARGET: "any"})
-            if not _is_read_only(connection, float(arguments.get("connect_timeout") or _ANSWER_S)):
+            timeout_s = float(arguments.get("connect_timeout") or 0)
+            if not _is_read_only(connection, timeout_s if timeout_s > 0 else _ANSWER_S):
                 return connection
             errors.append(f"{place['host']} is read-only")
         except driver.Error as error:
