@@ -222,6 +222,7 @@ def test_a_wrong_password_is_named_and_not_shown(url: str, postgresql_server: Po
         ("postgresql+psycopg", "sqlite", "no engine for sqlite"),
         ("?", "?colour=blue&", 'invalid connection option "colour".*correct the options'),
         ("?", "?sslmode=on&", 'invalid sslmode value: "on".*correct the options'),
+        ("?", "?port=next&", "non-integer port.*correct the options"),
         ("?", "?connect_timeout=long&", "bad value for connect_timeout.*correct the options"),
     ],
 )
@@ -274,6 +275,9 @@ def test_an_at_in_the_password_is_a_mistake(password: str) -> None:
     [
         ("root:s3cret", "", "check user and password"),
         ("root", "nowhere", "create the database first"),
+        ("root", "?charset=utf8mb4", "names no database"),
+        ("root", "mysql?sql_mode=plain", "sql_mode.*correct the options"),
+        ("root", "mysql?init_command=plain", "syntax.*correct the options"),
         ("plain", "", "GRANT ALL ON"),
     ],
 )
@@ -286,6 +290,16 @@ def test_mariadb_says_what_is_wrong(mariadb_server: MariaDB, user: str, database
     with pytest.raises(InvalidConfig, match=expected) as refused:
         open_engine(text)
     assert "s3cret" not in str(refused.value)
+
+
+@pytest.mark.more
+def test_a_user_of_mariadb_without_a_free_connection_tries_again(mariadb_server: MariaDB) -> None:
+    """Nothing is wrong with the tables."""
+    url = sa.make_url(new_schema(mariadb_server.url))
+    mariadb_server.execute("CREATE USER limited WITH MAX_USER_CONNECTIONS 1")
+    mariadb_server.execute(f"GRANT ALL ON {url.database}.* TO limited")
+    with closing(open_engine(str(url.set(username="limited")))) as storage, pytest.raises(Unavailable, match="reached a limit"):
+        storage.observe()
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Dialect, Engine
-from sqlalchemy.exc import DBAPIError, NoSuchModuleError, ProgrammingError, SQLAlchemyError
+from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, ProgrammingError, SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
 from coord_core.errors import InvalidConfig
@@ -111,6 +111,9 @@ class Database:
         if kind is None:
             message = f"coord has no engine for {url.get_backend_name()}: use PostgreSQL, MySQL or MariaDB"
             raise InvalidConfig(message, faults=[message])
+        if kind == "mysql" and not (url.database or url.query.keys() & {"database", "db", "read_default_file", "init_command"}):
+            message = "the engine's URL names no database; it looks like mysql://user:password@host:3306/database"
+            raise InvalidConfig(message, faults=[message])
         self.kind: Kind = kind
         #: Whether the server tells its history (`fence`).  Amazon Aurora does not, and needs not.
         self.shows_history = True
@@ -121,7 +124,7 @@ class Database:
         except (ImportError, NoSuchModuleError) as error:
             message = f"the driver for {url.drivername} is not installed ({error}): run pip install 'coord-core[{kind}]'"
             raise InvalidConfig(message, faults=[message]) from error
-        except (TypeError, ValueError) as error:
+        except (ArgumentError, TypeError, ValueError) as error:
             raise self.unusable(error) from error
         if kind == "postgresql":
             sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.dbapi, found))

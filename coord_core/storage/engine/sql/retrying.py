@@ -106,6 +106,8 @@ _WRONG = ("22", "42")
 #: Of MySQL: unknown table or column, syntax error.
 _WRONG_OF_MYSQL = frozenset({1054, 1064, 1146})
 _DENIED_OF_MYSQL = frozenset({1044, 1142, 1227})
+#: The user has too many connections or statements for now.  Their SQLSTATE is that of a syntax error.
+_LIMITS_OF_MYSQL = frozenset({1203, 1226})
 
 _OPTION = "correct the options in the engine's URL"
 #: A part of the message of the server or the driver, and what to do.  At a connection, libpq has no code.  A server may use another
@@ -135,7 +137,11 @@ def explain(error: BaseException, options: EngineOptions) -> CoordError:
             return _invalid(f"the database refuses the connection ({text}): {advice}")
     if code == "42501" or number in _DENIED_OF_MYSQL:
         return _invalid(f"the database user may not do what coord needs ({text}). {_grants(options)}")
+    if number in _LIMITS_OF_MYSQL:
+        return Unavailable(f"the database user has reached a limit ({text}): raise it; each node needs up to six connections")
     if (code or "").startswith(_WRONG) or number in _WRONG_OF_MYSQL:
+        if isinstance(error, DBAPIError) and error.statement is None:  # the driver has run it for an option, such as `sql_mode`
+            return _invalid(f"the database refuses the connection ({text}): {_OPTION}")
         return StorageFailed(
             f"coord's tables in the database cannot be used ({text}). Did somebody change or delete them?  Stop all nodes, and "
             "restore a backup.  Without one, drop coord's schema and make it anew: the nodes then form a new cluster"
