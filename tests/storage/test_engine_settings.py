@@ -30,9 +30,24 @@ from tests.storage.test_shared import own
 )
 def test_every_server_that_may_take_over_must_have_a_write(setting: str, standbys: int, advice: str) -> None:
     """PostgreSQL waits for the first name only, if the setting has no number."""
-    found = [*faults_of_postgresql(setting, standbys)]
+    found = [*faults_of_postgresql(setting, [f"s{number + 1}" for number in range(standbys)])]
     assert len(found) == bool(advice)
     assert all(f"synchronous_standby_names = '{advice}'" in fault for fault in found)
+
+
+@pytest.mark.parametrize(
+    ("setting", "name", "advice"),
+    [
+        ("walreceiver", "walreceiver", "FIRST 2 (walreceiver)"),
+        ('"15/MAIN"', "15/main", 'FIRST 2 ("15/MAIN")'),
+        ('"*"', "s1", 'FIRST 2 ("*")'),
+    ],
+)
+def test_servers_with_the_same_name_count_each(setting: str, name: str, advice: str) -> None:
+    """Standby servers have the same name unless the operator gives them one."""
+    (fault,) = faults_of_postgresql(setting, [name, name])
+    assert f"synchronous_standby_names = '{advice}'" in fault
+    assert not [*faults_of_postgresql(advice, [name, name])]
 
 
 #: Semisynchronous replication that never gives up.

@@ -4,7 +4,7 @@ coord cannot know which servers may take over. So it compares how many servers e
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
@@ -13,7 +13,8 @@ from sqlalchemy.engine import Connection
 _COPIES = ("pg_basebackup", "pg_receivewal", "pg_recvlogical", "barman_receive_wal", "barman_streaming_backup")
 #: Subscribers of logical replication cannot take over.
 _STANDBYS = sa.text(
-    "SELECT count(*) FROM pg_stat_replication WHERE coalesce(application_name, '') <> ALL(:copies) AND pid NOT IN "
+    "SELECT coalesce(application_name, '') FROM pg_stat_replication "
+    "WHERE coalesce(application_name, '') <> ALL(:copies) AND pid NOT IN "
     "(SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"
 ).bindparams(copies=list(_COPIES))
 #: `FIRST 2 (s1, s2)`, `ANY 1 (s1, s2)`, `2 (s1, s2)`, or only the names.
@@ -27,33 +28,36 @@ _WEEK_MS = 7 * _PATIENCE_MS
 _LOSS = "If a server takes over that lacks the last writes, locks that coord has granted are lost"
 
 
-def count_standbys(connection: Connection) -> int:
-    """Return how many servers of PostgreSQL follow this one, and could take over."""
-    return int(connection.execute(_STANDBYS).scalar_one())
+def standby_names(connection: Connection) -> Sequence[str]:
+    """Return the name of each server of PostgreSQL that follows this one, and could take over."""
+    return connection.execute(_STANDBYS).scalars().all()
 
 
 def faults(connection: Connection) -> list[str]:
     """Return what is wrong with a replication that is declared to be synchronous, and what to do."""
     if connection.dialect.name == "postgresql":
         names = str(connection.execute(sa.text("SELECT current_setting('synchronous_standby_names')")).scalar_one())
-        return [*faults_of_postgresql(names.strip(), count_standbys(connection))]
+        return [*faults_of_postgresql(names.strip(), standby_names(connection))]
     found = [*connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all(), *connection.execute(sa.text("SHOW GLOBAL STATUS")).all()]
     return [*faults_of_mysql({str(name).lower(): str(value) for name, value in found})]
 
 
-def faults_of_postgresql(setting: str, standbys: int) -> Iterator[str]:
-    """`setting`: `synchronous_standby_names`. `standbys`: how many servers follow this one."""
+def faults_of_postgresql(setting: str, standbys: Sequence[str]) -> Iterator[str]:
+    """`setting`: `synchronous_standby_names`. `standbys`: the names of the servers that follow this one."""
     if not setting:
         if standbys:
             yield (
-                f"{standbys} standby servers of the database replicate asynchronously, because synchronous_standby_names is empty. "
-                f"{_LOSS}. Run: {_set_names(standbys, '*')}. Or never let them take over"
+                f"{len(standbys)} standby servers of the database replicate asynchronously, because synchronous_standby_names is "
+                f"empty. {_LOSS}. Run: {_set_names(len(standbys), '*')}. Or never let them take over"
             )
         return
     match = _NAMES.fullmatch(setting)
     assert match is not None, "the last form fits everything"
     waits_for, names = int(match[1] or 1), _NAME.findall(match[2] or match[3] or "")
-    servers = standbys if "*" in names else len(names)
+    named = {name.strip('"').lower() for name in names}
+    # Several servers can have the same name, such as the default one.  A server that is away counts by its name.
+    connected = [name.lower() for name in standbys if "*" in named or name.lower() in named]
+    servers = len(connected) + len(named - {"*", *connected})
     if waits_for < servers:
         yield (
             f"synchronous_standby_names is {setting!r}, so a write waits for {waits_for} of {servers} standby servers. {_LOSS}. "

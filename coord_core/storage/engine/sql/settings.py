@@ -13,7 +13,7 @@ from coord_core.errors import InvalidConfig
 from coord_core.storage.engine.sql.database import Database
 from coord_core.storage.engine.sql.fence import current_history
 from coord_core.storage.engine.sql.options import EngineOptions
-from coord_core.storage.engine.sql.replicas import count_standbys, faults
+from coord_core.storage.engine.sql.replicas import faults, standby_names
 from coord_core.storage.engine.sql.tables import Tables
 
 log = logging.getLogger("coord.server")
@@ -46,7 +46,7 @@ def _check_isolation(connection: Connection, options: EngineOptions) -> None:
 
 def _check_undeclared(connection: Connection) -> None:
     is_synchronous = bool(_setting(connection, "synchronous_standby_names"))
-    if not is_synchronous and count_standbys(connection):
+    if not is_synchronous and standby_names(connection):
         raise _undeclared("synchronous_standby_names is empty")
     if is_synchronous:
         log.warning(
