@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from coord_core.errors import InvalidConfig
 from coord_core.storage.engine import open_engine
 from coord_core.storage.engine.sql.replicas import faults_of_mysql, faults_of_postgresql
+from tests.cli.running import until
 from tests.engines.servers import MariaDB, PostgreSQL, new_schema
 from tests.storage.test_shared import own
 
@@ -86,7 +87,7 @@ def test_a_replica_that_may_take_over_must_have_a_write(found: dict[str, str], a
 
 
 def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture) -> None:
-    """Once, however long it stays."""
+    """Once, however long it stays.  Also by an owner that is never idle."""
 
     def set_names(names: str) -> None:
         postgresql_server.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
@@ -97,9 +98,10 @@ def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog
         assert "synchronous_standby_names" not in caplog.text
         set_names("s1, s2")
         try:
+            until(lambda: postgresql_server.execute("SHOW synchronous_standby_names") == [("s1, s2",)], what="the setting")
             for _ in range(3):
-                storage._measure_at = 0.0  # type: ignore[attr-defined]
-                storage.idle()
+                storage._check_at = 0.0  # type: ignore[attr-defined]
+                storage.beat()
         finally:
             set_names("")
     assert caplog.text.count("FIRST 2 (s1, s2)") == 1

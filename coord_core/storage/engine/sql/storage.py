@@ -41,6 +41,8 @@ T = TypeVar("T")
 IDLE_ROWS = 16
 #: Pause between two measurements of the tables.
 MEASURE_EVERY_S = 60.0
+#: Pause between two checks of the replication's settings.
+CHECK_EVERY_S = 60.0
 
 #: After another server of the database has taken over, the owner gets this time to give back what that server lacks.
 GIVE_BACK_S = 10.0
@@ -73,7 +75,7 @@ class SqlStorage(OwnerCalls):
         self._writer: Writer | None = None
         self._fast_path: FastPath | None = None
         self._size_bytes = 0
-        self._measure_at = 0.0
+        self._measure_at = self._check_at = 0.0
         # What is wrong with the replication, as the log says.
         self._faults: list[str] = []
         # The first look at the present history of the server, in seconds of the monotonic clock.
@@ -141,6 +143,10 @@ class SqlStorage(OwnerCalls):
         work = sa.update(beat).where(*is_own).values(number=beat.c.number + 1, time=now)
         if self._epoch:
             self._once(self._beater, lambda connection: connection.execute(work), alone=True)
+            # Not in `idle`, which a busy owner never calls.
+            if self._may_change and time.monotonic() >= self._check_at:
+                self._check_at = time.monotonic() + CHECK_EVERY_S
+                self._once(self._beater, self._check_replication)
 
     def read_snapshot(self) -> FollowedSnapshot | None:
         found = self._once(self._follower, lambda connection: load_snapshot(SqlReader(connection, self._tables), has_chunks=True))
@@ -286,7 +292,6 @@ class SqlStorage(OwnerCalls):
                 return left_s
             self._measure_at = time.monotonic() + MEASURE_EVERY_S
             self._size_bytes = self._once(self._link, lambda connection: measure(connection, self._tables))
-            self._once(self._link, self._check_replication)
             return MEASURE_EVERY_S
         self._once(self._link, lambda connection: writer.clean_up(connection, IDLE_ROWS))
         writer.cleaned_up()
