@@ -90,7 +90,7 @@ class Core:
         self.claimed: dict[tuple[str, str], OwnClaim] = {}
         #: By the same keys, what consumers of one group share (for the resources).
         self.sharing: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
-        #: What each task or thread reads and writes in this session, by full path and `callers.note_of` (for read-write locks).
+        #: What each task or thread reads and writes in this session, by full path and `callers.job_of` (for read-write locks).
         self.reads_writes: dict[tuple[str, Hashable], dict[FencingToken, Any]] = {}
         #: Parking lots whose consumers have ended, as `claimed`.
         self.dropped: set[tuple[str, str]] = set()

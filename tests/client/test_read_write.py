@@ -1,13 +1,18 @@
 """Read-write locks: what both clients promise, on the fake cluster and on a real node."""
 
 import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
 from typing import Any
 
 import pytest
 
 from coord_core import InvalidRequest, LockLost, NotHolder, WrongType
+from coord_core.client.runtime import driver
 from tests.client.fake import PATIENCE_S, FakeCluster, until
-from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
+from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell
 
 Addresses = list[str]
 
@@ -119,6 +124,32 @@ async def test_task_does_not_wait_for_itself_without_a_statement(
         await waiting
         await wanted.release()
     assert client.reads_writes == {}
+
+
+async def test_jobs_of_one_thread_take_turns(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """FastAPI runs the start and the end of each `with` statement of a dependency in any thread of its pool."""
+    looks: list[dict[str, bool]] = []
+    monkeypatch.setattr(driver.DeadlockCheck, "look", lambda _, paths, __: looks.append(paths))
+    shell, loop = SyncShell(), asyncio.get_running_loop()
+    lock = shell.connect(fake.addresses, "/test?ttl=2s").read_write_lock("/rw")
+
+    @contextmanager
+    def writing() -> Iterator[None]:
+        with lock.write():
+            yield
+
+    first, second = writing(), writing()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            await loop.run_in_executor(pool, copy_context().run, first.__enter__)
+            waiting = loop.run_in_executor(pool, copy_context().run, second.__enter__)
+            await until(lambda: waiting.done() or any(looks))
+            await shell.go(first.__exit__, None, None, None)
+            await waiting
+            await shell.go(second.__exit__, None, None, None)
+        finally:
+            await shell.close_all()
+    assert {"/test/rw": True} not in looks, "no warning of a deadlock"
 
 
 async def test_task_that_lost_its_read_write_lock_can_acquire_it_again(fake: FakeCluster, shell: Shell) -> None:

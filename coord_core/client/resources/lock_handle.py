@@ -358,7 +358,7 @@ class AsyncLockHandle(ABC):
             return None
         wanted, done_path = (operation, None) if job is None else self._for_job(operation, job)
         # The session must not keep a task alive that nobody refers to.
-        call, future = driver.submit(wanted, caller=callers.note_of(caller))
+        call, future = driver.submit(wanted, caller=callers.job_of(caller))
         # Tasks that share a reentrant handle can acquire at the same time.
         key = call if self._reentrant else holder
         self._acquiring[key] = call

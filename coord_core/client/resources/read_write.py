@@ -5,6 +5,7 @@ The lock makes handles, with `read` and `write`. Each task that uses one is a re
 
 import asyncio
 import gc
+from collections.abc import Hashable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -76,19 +77,21 @@ class AsyncReadWriteLock:
 class _Grants(HeldGrants):
     """What one handle holds. Also notes in its client which task or thread reads and writes."""
 
-    __slots__ = ("_client", "_path", "_writes")
+    __slots__ = ("_client", "_jobs", "_path", "_writes")
 
     def __init__(self, client: "Core", path: str, *, writes: bool) -> None:
         super().__init__()
         self._client, self._path, self._writes = client, path, writes
+        self._jobs: dict[FencingToken, Hashable] = {}
 
     def add(self, held: HeldGrant) -> None:
         super().add(held)
-        self._client.reads_writes.setdefault((self._path, callers.note_of(held.caller)), {})[held.grant.token] = self._writes, held
+        job = self._jobs[held.grant.token] = callers.job_of(held.caller)
+        self._client.reads_writes.setdefault((self._path, job), {})[held.grant.token] = self._writes, held
 
     def remove(self, held: HeldGrant) -> None:
         super().remove(held)
-        key = self._path, callers.note_of(held.caller)
+        key = self._path, self._jobs.pop(held.grant.token)
         noted = self._client.reads_writes.get(key, {})
         if noted.pop(held.grant.token, None) is not None and not noted:
             del self._client.reads_writes[key]
@@ -186,7 +189,7 @@ class AsyncReadWriteHandle(AsyncLockHandle):
         caller = callers.caller(self._client.driver().loop)
         # A thread of a pool has many jobs.  What it has acquired without a statement, another thread may release.
         has_many_jobs = isinstance(caller, tuple)
-        held = self._client.reads_writes.get((self._full_path, callers.note_of(caller)), {})
+        held = self._client.reads_writes.get((self._full_path, callers.job_of(caller)), {})
         return any((self.writes or writes) and (not has_many_jobs or it.is_in_statement) for writes, it in held.values())
 
     async def _ask_holder(self, token: FencingToken) -> ReadWriteParty | None:

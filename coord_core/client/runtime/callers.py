@@ -30,6 +30,8 @@ _waiting: contextvars.ContextVar[Hashable] = contextvars.ContextVar("coord_calle
 #: The threads, tasks and greenlets that have acquired or released something in the present context, the latest last. Threads are
 #: stored as numbers, the others as weak references. A new task gets a copy of the context that has started it.
 _holders: contextvars.ContextVar[tuple[Any, ...]] = contextvars.ContextVar("coord_holders", default=())
+#: The thread that has acquired something in the present context, and what stands for its job: see `job_of`.
+_job: contextvars.ContextVar[tuple[Hashable, object]] = contextvars.ContextVar("coord_job", default=(None, None))
 #: Which task has called a method that `notes_caller` decorates, by the `id` of the coroutine that the call has returned. Entries
 #: of coroutines that have ended stay until `_forget_ended`, or until another coroutine gets the same `id`.
 _made_by: dict[int, weakref.ref[Task[Any]]] = {}
@@ -121,7 +123,11 @@ def context_of_caller(*, acquires: bool = False) -> contextvars.Context:
 
     `acquires`: threads that get a copy of the present context later, as with `asyncio.to_thread`, see what this one holds.
     """
-    holder, context = thread(), contextvars.copy_context()
+    holder = thread()
+    if acquires and type(holder) is tuple and _job.get()[0] != holder:
+        # The main thread is in no pool.  If it runs an event loop, a blocking call stops all its tasks.
+        _job.set((holder, None if holder[0] == threading.main_thread().ident else object()))
+    context = contextvars.copy_context()
     context.run(_waiting.set, holder)
     if acquires:
         _note_holder(note_of(holder))
@@ -169,6 +175,15 @@ def note_of(holder: Hashable) -> Hashable:
     noted = weakref.ref(holder)
     hash(noted)  # from now on it has one, also when the holder has ended
     return noted
+
+
+def job_of(holder: Hashable) -> Hashable:
+    """Like `note_of`, for the present `caller`, but tell the jobs of a thread apart if each has a context of its own.
+
+    `asyncio.to_thread` and FastAPI run jobs like that. What one of them has acquired, a later one in any thread can release.
+    """
+    job = _job.get()
+    return job if job[0] is not None and job[0] == holder else note_of(holder)
 
 
 def has_ended(holder: Hashable) -> bool:
