@@ -396,6 +396,22 @@ client = coord_core.connect(url)
     assert isinstance(fake.log[-1], CloseSession)
 
 
+async def test_only_thread_of_a_program_does_not_wait_for_its_own_read_write_lock(fake: FakeCluster) -> None:
+    """Also without a `with` statement: no other thread can release it."""
+    script = """
+with coord_core.connect(url) as client:
+    lock = client.read_write_lock("/a")
+    for first, second in ((lock.write(), lock.read()), (lock.read(), lock.write())):
+        first.acquire()
+        try:
+            second.acquire()
+        except coord_core.InvalidRequest:
+            print("refused")
+        first.release()
+"""
+    assert await finish(run_main(script, fake)) == "refused\n" * 2
+
+
 async def test_client_works_where_a_standard_file_is_closed(fake: FakeCluster) -> None:
     """As in daemons that close what they were given: the client's own files must not take that place, where libuv aborts."""
     process = run_main("os.close(0)\nwith coord_core.connect(url) as client: client.lock('/a').acquire()\nprint('ended')", fake)

@@ -186,6 +186,11 @@ def job_of(holder: Hashable) -> Hashable:
     return job if job[0] is not None and job[0] == holder else note_of(holder)
 
 
+def is_only_thread(holder: tuple[int, ...]) -> bool:
+    """Return whether the program has no other thread than `holder`, apart from the present one, which is the client's."""
+    return sys._current_frames().keys() <= {holder[0], threading.get_ident()}
+
+
 def has_ended(holder: Hashable) -> bool:
     """Return whether a former `caller` has ended, so that it cannot release anything."""
     if isinstance(holder, Task):
