@@ -190,8 +190,8 @@ async def test_tasks_that_take_turns_are_told_nothing(
 
 @pytest.mark.parametrize(
     "make",
-    [KINDS["lock"], lambda client: client.read_write_lock("/a").write(), lambda client: client.read_write_lock("/a").read()],
-    ids=["lock", "writer", "reader"],
+    [*KINDS.values(), lambda client: client.read_write_lock("/a").write(), lambda client: client.read_write_lock("/a").read()],
+    ids=[*KINDS, "writer", "reader"],
 )
 async def test_lock_that_this_handle_holds_is_not_free(fake: FakeCluster, shell: Shell, make) -> None:
     """As with `threading.Lock`: only a call that would wait for itself is an error."""

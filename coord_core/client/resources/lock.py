@@ -122,7 +122,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             OutcomeUnknown: The disks are full, and an earlier copy of the request may have been
                 granted. It is withdrawn; the lock is not held.
             InvalidRequest: The caller already holds the lock through this handle, and would wait
-                for itself. Use a second handle, or a reentrant one.
+                for itself. Release it first.
             LockLost: This reentrant handle has lost the lock. Release it as often as it was
                 acquired, then acquire it again.
             WrongType: The path belongs to a resource of another type.

@@ -577,8 +577,9 @@ class AsyncLockHandle(ABC):
         if not held.grant.is_held_locally():
             self._held.remove(held)
             return True
-        # A semaphore may have another permit, so it is not simply taken.
-        if operation.wait_ms == 0 and not isinstance(operation, SemaphoreAcquire):
+        # A semaphore may have another permit, so it is not simply taken, unless the caller wants all its permits.
+        may_have_more = isinstance(operation, SemaphoreAcquire) and operation.permits < operation.limit
+        if operation.wait_ms == 0 and not may_have_more:
             self._refusal = NotGranted("busy", self._owner)
             return False
         raise InvalidRequest(f"this handle already holds {self.path} in this thread or task: a second holder needs its own handle")
