@@ -221,6 +221,17 @@ def test_error_of_a_call_that_got_no_place_names_the_limit(script: Script) -> No
         assert error.details["limit"] == limit
 
 
+def test_lock_that_was_never_asked_for_does_not_count_as_taken(script: Script) -> None:
+    """It may be free.  None would tell the program that another one holds it."""
+    for number in range(WAITING_MAX):
+        script.acquire(f"/{number}")
+    late = script.acquire("/free", wait_ms=300)
+    script.sleep(310)
+    error = script.outcomes[late]
+    assert isinstance(error, Unavailable)
+    assert error.message.startswith(f"{WAITING_MAX} calls of this client wait for other clients")
+
+
 def test_calls_without_a_place_end_with_the_client(script: Script) -> None:
     waits = [script.acquire() for _ in range(BEHIND_MAX + 1)]
     waits += [script.session.call(BarrierWait("/b", None, OWNER, 2), script.now_ms) for _ in range(PARTIES_MAX)]

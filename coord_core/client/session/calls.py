@@ -17,7 +17,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sized
 from itertools import count, takewhile
 from typing import Any, TypeAlias, cast, get_args
 
-from coord_core.client.session.crowd import BEHIND_MAX, Crowd, waits
+from coord_core.client.session.crowd import BEHIND_MAX, WAITING_MAX, Crowd, waits
 from coord_core.client.session.leader_link import READY, LeaderLink, Trouble
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Queue, Ranges, Request
 from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE, WINDOW_URGENT_MAX, SessionConfig
@@ -328,10 +328,14 @@ class Calls:
     def _never_sent(self, request: Request, reason: str) -> Outcome:
         trouble, crowd = self._link.trouble, self.ledger.crowd
         is_crowded = crowd is not None and request.kind is CALL and self._link.phase is READY
-        if isinstance(request.body, Waiting) and (is_crowded or reason == "cancelled"):
+        # Unless another call waits for the same path, the lock may be free.
+        is_behind = is_crowded and crowd is not None and crowd.is_behind(request)
+        if isinstance(request.body, Waiting) and (is_behind or reason == "cancelled"):
             return NotGranted(reason)
         if is_crowded:
-            limit, what = (BEHIND_MAX, "wait for other clients") if waits(request) else (WINDOW_REQUESTS_MAX, "are unanswered")
+            limit, what = WINDOW_REQUESTS_MAX, "are unanswered"
+            if is_behind or (waits(request) and len(self.ledger.unanswered) < WINDOW_REQUESTS_MAX):
+                limit, what = BEHIND_MAX if is_behind else WAITING_MAX, "wait for other clients"
             message = f"{limit} calls of this client {what}, the most that are sent at a time; nothing was applied"
             return Unavailable(message, reason=reason, limit=limit)
         return Unavailable(trouble.explain("no leader was reached in time; nothing was applied"), reason=reason, **trouble.details)

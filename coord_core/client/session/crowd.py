@@ -100,6 +100,10 @@ class Crowd:
         """Return the calls that wait here for the same path as this one; None: there are none, or it does not wait."""
         return self.held.get(_path(request)) if waits(request) else None
 
+    def is_behind(self, request: Request) -> bool:
+        """Return whether this call waits, and another one that was sent waits for the same path."""
+        return waits(request) and _path(request) in self._sent
+
     def remove(self, request: Request) -> bool:
         """Remove a call that waits here; return False if it does not."""
         path = _path(request)
