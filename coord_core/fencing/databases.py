@@ -4,8 +4,8 @@ With AUTOCOMMIT, each statement is a transaction: the writes are committed befor
 error then, and a former holder would write.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Dialect
@@ -34,9 +34,24 @@ def comparing_again(compare: Callable[[], object]) -> Iterator[None]:
     try:
         yield
     except sa.exc.DBAPIError as error:
-        if getattr(error.orig, "args", ())[:1] == (_CHANGED,):
+        if _has_changed(error):
             compare()
         raise
+
+
+@asynccontextmanager
+async def comparing_again_async(compare: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+    """`comparing_again` for an asynchronous connection or session."""
+    try:
+        yield
+    except sa.exc.DBAPIError as error:
+        if _has_changed(error):
+            await compare()
+        raise
+
+
+def _has_changed(error: sa.exc.DBAPIError) -> bool:
+    return getattr(error.orig, "args", ())[:1] == (_CHANGED,)
 
 
 def connection_of(db: sa.Connection | Session) -> sa.Connection:

@@ -28,6 +28,7 @@ from coord_core.errors import InvalidRequest
 from coord_core.fencing.databases import (
     check_in_transaction,
     comparing_again,
+    comparing_again_async,
     connection_of,
     open_before_savepoints,
     open_transaction,
@@ -164,7 +165,7 @@ class SqlFences:
             StaleToken: A later holder's token is stored. The transaction was rolled back.
         """
         fencing = fencing_of(holding, name)
-        with engine() if callable(engine) else engine.connect() as db:
+        with engine() if callable(engine) else engine.connect() as db, comparing_again(lambda: self._is_stored(db, fencing)):
             with db.begin():
                 stored = self._is_stored(db, fencing)
                 if stored:
@@ -193,7 +194,10 @@ class SqlFences:
     async def begin_async(self, engine: Any, holding: Holding, *, name: str | None = None) -> AsyncIterator[Any]:
         """`begin` for an asynchronous engine, or an `async_sessionmaker`."""
         fencing = fencing_of(holding, name)
-        async with engine() if callable(engine) else engine.connect() as db:
+        async with (
+            engine() if callable(engine) else engine.connect() as db,
+            comparing_again_async(lambda: db.run_sync(self._is_stored, fencing)),
+        ):
             async with db.begin():
                 stored = await db.run_sync(self._is_stored, fencing)
                 if stored:

@@ -154,6 +154,24 @@ def test_a_block_of_the_orm_gets_a_session(engine: sa.Engine, fences: SqlFences)
     assert texts(engine) == ["new"]
 
 
+async def test_asynchronous_block_compares_again_if_a_row_has_changed(database_url: str):
+    """The error is MariaDB's, for which the tests have no asynchronous driver."""
+    engine, fences = create_async_engine(database_url.replace("sqlite:", "sqlite+aiosqlite:")), SqlFences()
+    await fences.create_async(engine)
+
+    async def write(token: int, meanwhile: int) -> None:
+        async with fences.begin_async(engine, token, name=NAME):
+            async with fences.begin_async(engine, meanwhile, name=NAME):
+                pass
+            raise sa.exc.OperationalError("UPDATE", None, Exception(1020, "Record has changed since last read"))
+
+    with pytest.raises(sa.exc.OperationalError, match="Record has changed"):
+        await write(8, meanwhile=8)
+    with pytest.raises(StaleToken):
+        await write(8, meanwhile=9)
+    await engine.dispose()
+
+
 async def test_asynchronous_engines_and_sessions_are_guarded_alike(database_url: str):
     """By the same statements: the guard is one."""
     engine = create_async_engine(database_url.replace("sqlite:", "sqlite+aiosqlite:"))

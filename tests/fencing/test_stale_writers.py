@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import sessionmaker
 
 from coord_core.errors import StaleToken
 from coord_core.fencing import FencedColumn, SqlFences
@@ -296,6 +297,23 @@ def test_a_row_that_has_changed_is_compared_again(engine: sa.Engine):
                 fences.guard(db, 1, name=NAME)
             with pytest.raises(error):
                 read_and_write(write, then, first)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("engine", [MORE[-1]], indirect=True, ids=str)
+@pytest.mark.parametrize("has_session", [False, True], ids=["connection", "session"])
+def test_a_block_that_writes_a_row_after_a_later_holder_is_stale(engine: sa.Engine, has_session: bool):
+    """MariaDB refuses the program's own statement, before the guard at the end of the block."""
+
+    def write_late() -> None:
+        with fences.begin(sessionmaker(engine) if has_session else engine, STALE, name=NAME) as db:
+            db.scalar(sa.select(accounts.c.balance))
+            assert overtake(engine)
+            db.execute(update(STALE))
+
+    prepare(engine)
+    with pytest.raises(StaleToken):
+        write_late()
 
 
 @pytest.mark.parametrize(
