@@ -15,8 +15,7 @@ import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-import uvloop
-
+from coord_core.client.blocking.threads import new_loop
 from coord_core.client.runtime import forks
 from coord_core.client.runtime.descriptors import open_files
 from coord_core.client.runtime.greenlets import RLock, patched_by
@@ -114,7 +113,7 @@ class NodeHost:
 
     def _serve_locked(self, lock: int) -> None:
         try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
                 runner.run(self._serve())
         finally:
             os.close(lock)

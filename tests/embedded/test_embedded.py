@@ -147,6 +147,23 @@ def test_end_of_the_interpreter_stops_the_node_in_order(url: str, directory: Pat
         assert client.lock("/a").try_lock() is not None
 
 
+@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it starts no thread after the end of the main one")
+def test_first_client_can_be_made_after_the_end_of_the_main_thread(url: str):
+    """uvloop cannot be imported then."""
+    code = f"""
+import coord_core, threading
+
+def work():
+    threading.main_thread().join()
+    with coord_core.connect({url!r}) as client:
+        print(client.value("/last-words").set(b"done") > 0)
+
+threading.Thread(target=work).start()
+"""
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True, timeout=120)
+    assert done.stdout == "True\n", done.stderr
+
+
 # --- directories that will not do ------------------------------------------------------------------------------------------------
 
 
