@@ -7,10 +7,11 @@ First come the kinds of arguments, then each argument with its limits, then whol
 
 import functools
 import inspect
+import logging
 import math
 import operator
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -18,7 +19,7 @@ from fractions import Fraction
 from itertools import islice
 from numbers import Number
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -47,6 +48,10 @@ from coord_core.protocol.unions import Command, Operation, Query
 
 if TYPE_CHECKING:
     from coord_core.client.resources.topic_data import OutgoingMessage
+
+_log = logging.getLogger("coord.client")
+
+T = TypeVar("T")
 
 #: A duration, such as a timeout.
 Seconds: TypeAlias = float | timedelta
@@ -83,6 +88,19 @@ def whole(field: str, given: object, least: int = 0, most: int = WHOLE_MAX) -> i
 def length(field: str, given: object) -> int:
     """Return how many things a list has at most; less than 0 is none. Raises `InvalidRequest`."""
     return max(0, whole(field, given, -WHOLE_MAX))
+
+
+def listed(what: str, found: Sequence[T], total: int, limit: int) -> Sequence[T]:
+    """Return a list from the cluster. Log it if the cluster has cut the list before the caller's `limit`."""
+    if len(found) < min(total, limit):
+        _warn_of_cut(what, len(found))
+    return found
+
+
+@functools.lru_cache(maxsize=16)
+def _warn_of_cut(what: str, most: int) -> None:
+    """Log it once in this process."""
+    _log.warning("%s returns only the first %d, whatever its limit is: the cluster lists no more", what, most)
 
 
 def seconds(given: object) -> float:

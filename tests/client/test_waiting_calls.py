@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import coord_core
+from coord_core.client import arguments
 from coord_core.client.session import calls, crowd
 from coord_core.client.session.crowd import BEHIND_MAX, WAITING_MAX
 from coord_core.errors import SessionClosed, Unavailable
@@ -134,6 +135,36 @@ async def test_all_parties_of_the_largest_barrier_can_be_tasks_of_one_client(fak
         meetings = await asyncio.gather(*(barrier.wait() for _ in range(PARTIES_MAX)))
     assert len({meeting.place for meeting in meetings}) == PARTIES_MAX
     await client.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "make", "take", "listing"),
+    [
+        ("locks", lambda client: client.lock("/hot"), "acquire", "waiters"),
+        ("semaphores", lambda client: client.semaphore("/hot", 1), "acquire", "waiters"),
+        ("semaphores", lambda client: client.semaphore("/hot", 9), "acquire", "holders"),
+        ("elections", lambda client: client.election("/hot"), "enter", "candidates"),
+    ],
+)
+async def test_list_that_the_cluster_has_cut_is_logged(
+    node: list[str], shell: Shell, kind: str, make, take: str, listing: str, monkeypatch: pytest.MonkeyPatch, caplog
+) -> None:
+    """Otherwise a program takes it for the whole list."""
+    most = "PARTIES_NAMED_MAX" if kind == "semaphores" else "WAITERS_NAMED_MAX"
+    monkeypatch.setattr(f"coord_core.machine.{kind}.{most}", 1)
+    arguments._warn_of_cut.cache_clear()
+    client = shell.connect(node)
+    taking = [shell.start(getattr(make(client), take)) for _ in range(3)]
+    look = getattr(make(client), listing)
+    async with asyncio.timeout(PATIENCE_S):
+        while f"{listing}() returns only the first 1," not in caplog.text:
+            await shell.go(look, 20_000)
+    caplog.clear()
+    arguments._warn_of_cut.cache_clear()
+    assert len(await shell.go(look, 1)) == 1
+    assert "returns only" not in caplog.text, "the caller has asked for no more"
+    await shell.close_all()
+    await asyncio.gather(*taking, return_exceptions=True)
 
 
 # --- what is sent ----------------------------------------------------------------------------------------------------------------

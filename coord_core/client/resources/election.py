@@ -17,6 +17,7 @@ from coord_core.client.arguments import (
     function,
     is_coroutine_function,
     length,
+    listed,
     patience,
     switch,
     whole,
@@ -263,7 +264,9 @@ class AsyncDistributedLeaderElection:
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return (await self._state(length("limit", limit))).candidates
+        most = length("limit", limit)
+        state = await self._state(most)
+        return listed("candidates()", state.candidates, state.candidates_total, most)
 
     def observe(self) -> "AsyncWatch[Candidate | None]":
         """Iterate over the leaders, starting with the current one.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Order, Seconds, length, sort_key, switch, text, whole
+from coord_core.client.arguments import Order, Seconds, length, listed, sort_key, switch, text, whole
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
@@ -287,7 +287,9 @@ class AsyncDistributedLock(AsyncLockHandle):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return (await self._client.lock_state(self.path, length("limit", limit))).waiters
+        most = length("limit", limit)
+        state = await self._client.lock_state(self.path, most)
+        return listed("waiters()", state.waiters, state.waiters_total, most)
 
     async def closure(self) -> LockClosure | None:
         """Return why and for how long the lock is closed; None if it is held or free.

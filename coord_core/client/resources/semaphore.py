@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Order, Seconds, length, sort_key, switch, whole
+from coord_core.client.arguments import Order, Seconds, length, listed, sort_key, switch, whole
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
@@ -166,7 +166,9 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return (await self.state(length("limit", limit), 0)).holders
+        most = length("limit", limit)
+        state = await self.state(most, 0)
+        return listed("holders()", state.holders, state.holders_total, most)
 
     async def waiters(self, limit: int = 100) -> Sequence[SemaphoreParty]:
         """Return who waits for permits, the next holder first.
@@ -177,7 +179,9 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return (await self.state(0, length("limit", limit))).waiters
+        most = length("limit", limit)
+        state = await self.state(0, most)
+        return listed("waiters()", state.waiters, state.waiters_total, most)
 
     async def is_held(self, token: int) -> bool:
         """Return whether anyone holds permits under `token`, as the cluster knows it now.
