@@ -23,6 +23,11 @@ program has, says all that another console needs.  So any console can serve the 
 are made from the program's `Idempotency-Key`.  If the request comes again, on any console, the cluster returns the same session.
 The operation is always the session's first request.  The cluster applies each request of a session once, and returns its first
 answer if it comes again.  Without a key, both are random.
+
+**Why a candidate that gives up takes nothing from another request with its key.**  The cluster ends the wait for a lock, but not
+that of a candidate, so the console withdraws it.  At that moment, it may be elected, and another console may say so.  The session's
+second request decides: it either resigns (`withdraw`) or does nothing (`stay`), and the cluster applies only the one that comes
+first.  A console returns the lease only if the candidate leads after that.
 """
 
 import asyncio
@@ -40,14 +45,14 @@ from coord_core.client.client import AsyncClient
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.session.session import CallId
 from coord_core.console.api.problems import HungUp, LeaseLost, NoSuchLease
-from coord_core.errors import LockLost, LostError, OutcomeUnknown, RetryableError, SessionClosed, Unavailable
+from coord_core.errors import LockLost, LostError, NotHolder, OutcomeUnknown, RetryableError, SessionClosed, Unavailable
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, Attempt, CloseSession, OpenDetached
-from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionState, Entered
+from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionResign, ElectionState, ElectionTransfer, Entered
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import DetachedOpened, NotGranted
 from coord_core.protocol.unions import Call, Operation, Query, Result
-from coord_core.types import AttachmentId, FencingToken, RequestNumber, SessionId
+from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SessionId
 
 ELECTION = "election"
 
@@ -66,8 +71,9 @@ _RENEW_S_MAX, _LOOK_S = 5.0, 0.5
 #: How often to begin again if the session ends meanwhile.
 _ATTEMPTS = 5
 
-#: The number of a session's only request.
-_FIRST = RequestNumber(1)
+#: The numbers of a session's requests.  Only candidates have a second one.
+_FIRST, _SECOND = RequestNumber(1), RequestNumber(2)
+_NO_CANDIDATE = CandidateId(0)
 
 #: Seconds.  This clock stands still while the machine sleeps, and nobody can set it.
 clock = time.monotonic
@@ -208,6 +214,22 @@ class Leases:
         call = Call(opened.session, opened.attachment, _FIRST, RequestNumber(0), (), claim.operation(wait_ms))
         return self._driver.start(call, timeout_ms=wait_ms + int(ANSWER_S * 1000))
 
+    async def stay(self, opened: DetachedOpened, path: str) -> None:
+        """Make sure that no request withdraws the session's candidate from now on."""
+        with suppress(NotHolder):  # No leader has the epoch 0, so this changes nothing.  `withdraw` gets this answer, too.
+            await self._submit_second(opened, ElectionTransfer(path, Epoch(0), _NO_CANDIDATE))
+
+    async def withdraw(self, opened: DetachedOpened, path: str, candidate: CandidateId) -> bool:
+        """Take a candidate out of its election; return False if `stay` came first."""
+        try:
+            await self._submit_second(opened, ElectionResign(path, candidate))
+        except NotHolder:
+            return False
+        return True
+
+    async def _submit_second(self, opened: DetachedOpened, operation: Operation) -> None:
+        await self._driver.command(Call(opened.session, opened.attachment, _SECOND, RequestNumber(0), (), operation))
+
     def give_up(self, call: CallId) -> None:
         """Nobody waits for the answer to an operation any more."""
         with suppress(SessionClosed):  # the console stops
@@ -260,6 +282,8 @@ class _Taking:
         self.renewed_s = opened_s
         #: Whether the refusal is the cluster's answer.  If not, another request with the same key may still wait.
         self.is_answered = False
+        # A candidate that had to wait, and that other requests with the same key may also wait for.
+        self._candidate = _NO_CANDIDATE
 
     async def run(self) -> FencingToken | NotGranted:
         """Return the token under which it is held, or why it is not.  Raises `LostError` if the session has ended."""
@@ -272,12 +296,16 @@ class _Taking:
                 return result
             if result is not None:
                 token = FencingToken(result.epoch if isinstance(result, Entered) else result.token)
+                if isinstance(result, Entered) and claim.key and not token:
+                    self._candidate = result.candidate
                 # The answer to an earlier request can be old: an operator may have taken the lock away since.
                 if token and not opened.resumed and clock() - self.renewed_s < opened.ttl_ms / 10_000:
                     return token
             try:
-                place = (opened.session, opened.attachment, claim.kind, claim.path)
-                self.renewed_s, held = await self._leases.keep_alive(*place, min(opened.ttl_ms / 1000, ANSWER_S))
+                held = await self._keep_alive()
+                if held and claim.kind == ELECTION and claim.key and not token:
+                    await self._leases.stay(opened, claim.path)
+                    held = await self._keep_alive()
             except RetryableError as error:
                 if self._is_over():
                     raise OutcomeUnknown(error.message) from None
@@ -294,7 +322,16 @@ class _Taking:
                 self._leases.end(opened.session, opened.attachment)  # It holds nothing.
                 raise LockLost(f"an operator has taken the {claim.kind} away")
             elif self._is_over():
+                if self._candidate:
+                    self.is_answered = await self._leases.withdraw(opened, claim.path, self._candidate)
                 return NotGranted("timeout")
+
+    async def _keep_alive(self) -> FencingToken | None:
+        """Renew the session, and return what it holds: see `Leases.keep_alive`."""
+        opened, claim = self._opened, self._claim
+        place = (opened.session, opened.attachment, claim.kind, claim.path)
+        self.renewed_s, held = await self._leases.keep_alive(*place, min(opened.ttl_ms / 1000, ANSWER_S))
+        return held
 
     async def _next_answer(self) -> Any:
         """Wait for the cluster's answer, but not longer than the session lives without a keep-alive.  None: there is none yet."""

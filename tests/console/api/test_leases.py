@@ -244,3 +244,16 @@ def test_console_that_stops_ends_waiting_requests(shared_cluster: Dev, consoles:
         answer = waiting.result()
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
     until(lambda: not consoles[0].ask("GET", f"locks/{name}")["waiting"], 10, what="an empty queue")
+
+
+@pytest.mark.quick(2)
+@pytest.mark.parametrize("kind", KINDS)
+def test_refused_request_with_a_key_leaves_no_waiter(consoles: Consoles, name: str, kind: str):
+    path, options = f"{kind}/{name}", {**KINDS[kind], "ttl": 600}
+    held = consoles[0].ask("POST", path, **options)
+    assert consoles[1].ask("POST", path, headers={"Idempotency-Key": name}, wait=0.1, **options).status == 423
+    assert consoles[0].ask("GET", path)["waiting"] == 0
+    waiting = in_thread(consoles[0].ask, "POST", path, headers={"Idempotency-Key": name}, wait=50, **options)
+    until(lambda: consoles[0].ask("GET", path)["waiting"], what="a waiter")
+    consoles[0].ask("DELETE", path, lease=held["lease"])
+    assert consoles[1].ask("PUT", path, lease=waiting.result()["lease"]).status == 200
