@@ -80,6 +80,12 @@ class Clients:
         if client.is_over() and not self._is_closed:
             self._entries.pop(token, None)
             return await self.of(token)
+        # The token may be revoked.  A client would keep trying, and pages would show its last answers.
+        if client.driver().session.trouble.by_token and (refusal := refusal_in(await client.status(CHECK_S))) is not None:
+            if self._entries.get(token) is entry:
+                del self._entries[token]
+                await _close(entry)
+            raise AuthenticationFailed(_for_visitor(refusal)) from refusal
         return client
 
     async def is_open(self) -> bool | None:
@@ -106,7 +112,7 @@ class Clients:
         try:
             async with AsyncClient(self.url, label="console") as client:
                 report = await client.status(CHECK_S)
-            if report.answered or _refusal(report) is not None:
+            if report.answered or refusal_in(report) is not None:
                 self._is_open, self._asked_s = bool(report.answered), time.monotonic()
         finally:
             self._asking = None
@@ -122,7 +128,7 @@ class Clients:
         await self._check_access(token)
         client = AsyncClient(replace(self.url, token=token), label="console")
         try:
-            if (refusal := _refusal(await client.status(CHECK_S))) is not None:
+            if (refusal := refusal_in(await client.status(CHECK_S))) is not None:
                 raise AuthenticationFailed(_for_visitor(refusal)) from refusal
         except BaseException:
             await client.close(_CLOSE_S)
@@ -152,7 +158,7 @@ class Clients:
                     await _close(entry)
 
 
-def _refusal(report: ClusterReport) -> AuthenticationFailed | None:
+def refusal_in(report: ClusterReport) -> AuthenticationFailed | None:
     """Return why the nodes refuse the token; None if one accepts it, or if no node has answered."""
     if report.answered:
         return None

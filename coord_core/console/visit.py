@@ -20,7 +20,7 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from coord_core.access import Role, covering
 from coord_core.client.client import AsyncClient
 from coord_core.console.answers import FRESH_S, PATIENCE_FIRST_S, Answers, Outdated
-from coord_core.console.clients import Clients
+from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import COOKIE, Seal
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
@@ -128,6 +128,8 @@ class Visit:
 
 async def _health(client: AsyncClient) -> Health:
     report = await client.status(STATUS_S)
+    if (refusal := refusal_in(report)) is not None:
+        raise refusal
     if not report.answered:
         reasons = [f"{each.address}: {each.error.message}" for each in report.nodes if each.error is not None]
         raise Unavailable(f"no node answers ({'; '.join(reasons)})")

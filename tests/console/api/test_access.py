@@ -1,5 +1,6 @@
 """The cluster decides what a token may do over HTTP, and whose lease it is."""
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 
 from coord_core.config.access import hash_of
 from tests.console.browser import Browser
-from tests.server.support import Nodes
+from tests.server.support import PATIENCE_S, Nodes, install
 
 TOKENS = {"worker": "use", "other": "use", "watcher": "read"}
 
@@ -66,3 +67,16 @@ async def test_other_websites_cannot_use_a_cluster_without_tokens(nodes: Nodes, 
     program = open_console()
     assert (await ask(program, "POST", "/locks/a"))[0] == 200
     assert (await program._send("POST", "/api/v1/locks/b", b"", {"origin": "https://evil.example"})).status == 403
+
+
+async def test_revoked_token_is_refused(program: Browser, tmp_path: Path):
+    await program.post("/login", {"token": "worker"})
+    assert (await ask(program, "POST", "/locks/a", "worker"))[0] == 200
+    assert (await program.get("/locks")).status == 200
+    install(tmp_path / "tokens.toml", "# end\n")
+    async with asyncio.timeout(PATIENCE_S):
+        while (await program.get("/locks")).status != 303:  # noqa: ASYNC110 - the node reads the file every few seconds
+            await asyncio.sleep(0.1)
+        while (await ask(program, "GET", "/locks/a", "worker"))[0] != 401:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    assert (await program.post("/login", {"token": "worker"})).status == 403
