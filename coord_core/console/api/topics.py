@@ -116,6 +116,8 @@ async def read(call: Call[Reading]) -> Messages:
                 break
             if fetched.topic:
                 start = fetched.next
+            elif start == LATEST:
+                start = EARLIEST  # All messages of a new topic are newer than this request.
             await asyncio.wait({hang_up}, timeout=min(_LOOK_S, max(0, until_s - clock())))
     if not fetched.topic:
         raise _no_topic(call.name)
