@@ -21,6 +21,8 @@ log = logging.getLogger("coord.console")
 
 #: Records on the page.
 RECORDS_MAX = 200
+#: The `node` of the records that a console writes.
+CONSOLE = "console"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +92,12 @@ def _moment(text: str) -> datetime | None:
 async def record(visit: "Visit", request: str, about: str, reason: str) -> None:
     """Write to the audit topic, and to this console's log, that a visitor is about to act.
 
-    Without an audit topic, the record is only in the log.  Nodes record by themselves that the cluster was changed.
+    The first record makes the topic.  Nodes record by themselves that the cluster was changed.
     """
     health = await visit.health()
     fields: dict[str, Any] = {
         "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        "node": "console",
+        "node": CONSOLE,
         "event": "operator acts",
         "token": health.rights.name,
         "address": visit.request.client.host if visit.request.client is not None else "",
@@ -109,7 +111,6 @@ async def record(visit: "Visit", request: str, about: str, reason: str) -> None:
     log.info("%s", text)
     topic = visit.client.topic(visit.request.app.state.audit_topic, label="console")
     try:
-        if await topic.info() is not None:
-            await topic.publish(text.encode())
+        await topic.publish(text.encode())
     except CoordError as error:
         log.warning("the audit topic does not have this record: %s", error)

@@ -71,3 +71,14 @@ async def test_end_of_a_lease_over_http_does_not_promise_to_wait_for_its_program
     asked = await browser.get(f"/sessions/end?session={holder.session}")
     assert "Permits, read-write locks and leaderships are free at once" in asked.text
     assert "have stopped" not in asked.text
+
+
+async def test_first_action_makes_the_audit_topic(browser: Browser, nodes: Nodes):
+    """Nodes with an `audit_topic` make it only with their first record."""
+    async with coord_core.connect_async(nodes.url()) as client:
+        await client.topic("/orders").publish(b"4711")
+        await client.topic("/orders").seek("billing", "earliest")
+    await browser.post("/topics/seek?name=/orders&group=billing", {"reason": "test orders", "to": "latest"})
+    events = await browser.get("/events")
+    assert "test orders" in events.text
+    assert 'audit_topic = "/audit"' in events.text

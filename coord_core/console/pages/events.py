@@ -3,7 +3,7 @@
 from starlette.routing import Route
 
 from coord_core.client.client import AsyncClient
-from coord_core.console.audit import RECORDS_MAX, Record, newest
+from coord_core.console.audit import CONSOLE, RECORDS_MAX, Record, newest
 from coord_core.console.curves import HOURS, Change, changes, merged, without_samples
 from coord_core.console.visit import STATUS_S, Page, Visit, page
 from coord_core.errors import CoordError
@@ -38,6 +38,7 @@ async def events(visit: Visit) -> Page:
     facts = {
         "happened": [(each, isinstance(each, Record)) for each in happened[:RECORDS_MAX]],
         "has_topic": records is not None,
+        "nodes_publish": any(each.node != CONSOLE for each in records or ()),
         "topic": topic,
         "trouble": trouble,
         "only": only,
