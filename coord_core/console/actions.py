@@ -187,16 +187,19 @@ async def seek(visit: Visit) -> Proposal:
     topic = visit.client.topic(name)
     state = await topic.info()
     found = None if state is None else next((each for each in state.groups if each.name == group), None)
-    if found is None:
+    if state is None or found is None:
         raise NotFound(f"The topic {name} has no group {group}")
     consumer = (
         "Nobody reads as this group at the moment, so the position can be set."
         if found.owner is None
         else f"{owner_in_sentence(found.owner)} reads as this group: stop it first. While it runs, this is refused."
     )
+    stuck = state.end - found.lag
+    skip_one = {str(stuck + 1): f"Message {stuck + 1} (skips only message {stuck})"} if found.lag else {}
 
     async def act(choices: Mapping[str, str], _reason: str) -> None:
-        await topic.seek(group, _AGES.get(choices["to"], choices["to"]))
+        to = choices["to"]
+        await topic.seek(group, int(to) if to in skip_one else _AGES.get(to, to))
 
     return Proposal(
         f"Set the position of {group}?",
@@ -206,7 +209,7 @@ async def seek(visit: Visit) -> Proposal:
             consumer,
         ),
         "Set the position",
-        f"coord topic seek {shlex.quote(name)} {shlex.quote(group)} latest",
+        f"coord topic seek {shlex.quote(name)} {shlex.quote(group)} {next(iter(skip_one), 'latest')}",
         visit.link("/topics/show", name=name),
         act,
         "TopicCommit",
@@ -216,6 +219,7 @@ async def seek(visit: Visit) -> Proposal:
                 "to",
                 "Continue with",
                 {
+                    **skip_one,
                     "latest": f"The next new message (skips {found.lag})",
                     "10m": "Messages from 10 minutes ago",
                     "1h": "Messages from an hour ago",

@@ -82,3 +82,17 @@ async def test_first_action_makes_the_audit_topic(browser: Browser, nodes: Nodes
     events = await browser.get("/events")
     assert "test orders" in events.text
     assert 'audit_topic = "/audit"' in events.text
+
+
+async def test_group_skips_only_the_message_at_which_it_fails(browser: Browser, nodes: Nodes):
+    async with coord_core.connect_async(nodes.url()) as client:
+        topic, url = client.topic("/orders"), "/topics/seek?name=/orders&group=billing"
+        for number in range(5):
+            await topic.publish(b"%d" % number)
+        await topic.seek("billing", 1)
+        asked = await browser.get(url)
+        assert "Continue with Message 2 (skips only message 1)" in asked.text
+        assert "coord topic seek /orders billing 2" in asked.text
+        for _ in range(2):  # A form that is sent twice skips no second message.
+            await browser.post(url, {"reason": "it is no JSON", "to": "2"})
+            assert await topic.committed("billing") == 2
