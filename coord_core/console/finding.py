@@ -8,12 +8,17 @@ import asyncio
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from coord_core.client.client import AsyncClient
-from coord_core.console.parked import parked_keys, with_parked
+from coord_core.console.parked import ParkedKey, parked_keys, task_id, with_parked
+from coord_core.console.work import work_at
 from coord_core.errors import CoordError
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
+from coord_core.protocol.locks import ListCursor, ListedLock
+
+if TYPE_CHECKING:
+    from coord_core.health.explain import AnyLockState, AnyParty
 
 #: Rows of a page.
 ROWS = 100
@@ -34,15 +39,26 @@ class WaitingFor:
     """A waiter that a search has found."""
 
     path: str
-    party: LockParty
+    party: "AnyParty"
     #: 0: it is next.
     position: int
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedFor:
+    """Parked work that a search has found."""
+
+    path: str
+    #: Of the piece, or of its Celery task.
+    id: str
+    since_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
     rows: Sequence[ListedLock]
     waiters: Sequence[WaitingFor] = ()
+    parked: Sequence[ParkedFor] = ()
     #: Where the list of names continues.  None: it is complete.
     next: ListCursor | None = None
     #: How many rows a search has looked at.
@@ -70,13 +86,16 @@ async def longest_queues(client: AsyncClient, most: int = QUEUES) -> Found:
 
 
 async def search(client: AsyncClient, text: str) -> Found:
-    """Return the locks, and the waiters, whose name, label or host contains the text.
+    """Return the locks, and the waiters, whose name, label or host contains the text, and parked work whose id does.
 
     `session:4711` finds what a session holds and waits for.
     """
     wanted = _Wanted(text)
-    (rows, scanned, is_cut), waiters = await asyncio.gather(_scan(client, wanted), _waiters(client, wanted))
-    return Found(rows, waiters, scanned=scanned, is_cut=is_cut)
+    keys = await parked_keys(client)
+    (rows, scanned, is_cut), waiters, parked = await asyncio.gather(
+        _scan(client, wanted), _waiters(client, wanted), _parked(client, wanted, keys)
+    )
+    return Found(with_parked(rows, keys), waiters, parked, scanned=scanned, is_cut=is_cut)
 
 
 class _Wanted:
@@ -91,8 +110,11 @@ class _Wanted:
         owner = row.holder.owner if row.holder is not None else row.closed.owner if row.closed is not None else None
         return self._text in row.path.casefold() or (owner is not None and self._is_in(owner))
 
-    def waits(self, party: LockParty) -> bool:
+    def waits(self, party: "AnyParty") -> bool:
         return party.session == self._session if self._session is not None else self._is_in(party.owner)
+
+    def names(self, name: str) -> bool:
+        return self._session is None and self._text in name.casefold()
 
     def _is_in(self, owner: Owner) -> bool:
         return self._text in owner.host.casefold() or self._text in owner.label.casefold() or self._text == str(owner.pid)
@@ -111,18 +133,38 @@ async def _scan(client: AsyncClient, wanted: _Wanted) -> tuple[list[ListedLock],
 
 
 async def _waiters(client: AsyncClient, wanted: _Wanted) -> list[WaitingFor]:
-    """Return the waiters in the longest queues of locks."""
-    queues = await client.list_locks("/", limit=QUEUES_MAX, kinds=("lock",), contended=True)
+    """Return the waiters in the longest queues."""
+    queues = await client.list_locks("/", limit=QUEUES_MAX, kinds=("lock", "semaphore", "read-write lock"), contended=True)
     longest = sorted(queues.rows, key=lambda row: -row.waiters_total)[:SEARCHED_QUEUES_MAX]
     namespace = client.url.namespace
 
     async def look(row: ListedLock) -> Iterator[WaitingFor]:
         path = row.path.removeprefix(namespace)
         try:
-            waiters = (await client.lock_state(path, SEARCHED_WAITERS_MAX)).waiters
+            waiters: Sequence[AnyParty] = (await _state(client, path, row.kind)).waiters
         except CoordError:  # it has just become something else
             waiters = ()
         return (WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.waits(party))
 
     found = [waiter for waiters in await asyncio.gather(*map(look, longest)) for waiter in waiters]
     return found[:ROWS]
+
+
+async def _state(client: AsyncClient, path: str, kind: str) -> "AnyLockState":
+    if kind == "semaphore":
+        return await client.semaphore(path, 1).state(SEARCHED_WAITERS_MAX, SEARCHED_WAITERS_MAX)
+    if kind == "read-write lock":
+        return await client.read_write_lock(path).state(SEARCHED_WAITERS_MAX, SEARCHED_WAITERS_MAX)
+    return await client.lock_state(path, SEARCHED_WAITERS_MAX)
+
+
+async def _parked(client: AsyncClient, wanted: _Wanted, keys: Sequence[ParkedKey]) -> list[ParkedFor]:
+    """Return the pieces whose id matches, and the first one for each lock whose name does: a free lock is in no list."""
+
+    async def look(key: ParkedKey) -> list[ParkedFor]:
+        path = key.lock.removeprefix(client.url.namespace)
+        pieces = await client.parking(key.lot).waiting(key.key, SEARCHED_WAITERS_MAX)
+        found = [ParkedFor(path, task_id(piece.id) if work_at(path) else piece.id, piece.since) for piece in pieces]
+        return [each for number, each in enumerate(found) if wanted.names(each.id) or (not number and wanted.names(path))]
+
+    return [each for part in await asyncio.gather(*map(look, keys[:SEARCHED_QUEUES_MAX])) for each in part][:ROWS]

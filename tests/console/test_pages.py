@@ -119,3 +119,28 @@ async def test_without_a_leader_a_page_shows_what_was_known(browser: Browser, cl
                 page = await browser.get("/locks")
         assert "/jobs/nightly" in page.text
         assert "The cluster does not answer" in (await browser.get("/groups")).text
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "read-write lock"])
+async def test_search_finds_a_job_that_waits(browser: Browser, client: AsyncClient, nodes: Nodes, kind: str):
+    def handle(of: AsyncClient):
+        return of.semaphore("/pool", 1) if kind == "semaphore" else of.read_write_lock("/pool").write()
+
+    async with coord_core.connect_async(nodes.url(), label="thumbnails") as other, handle(client):
+        task = asyncio.ensure_future(handle(other).acquire())
+        async with asyncio.timeout(PATIENCE_S):
+            while not (await client.list_locks(contended=True)).rows:  # noqa: ASYNC110 - only the cluster knows it
+                await asyncio.sleep(0.01)
+        assert "/pool" in (await browser.get("/locks?q=thumbnails")).text
+        task.cancel()
+
+
+async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient):
+    name = "/celery/singleton/shop.report/7/lock"
+    async with client.lock(name):
+        for task in ("task-a", "task-b"):
+            await client.parking("/celery/apps/shop/waiting").park(name, task, b"", lock=name)
+        found = await browser.get("/locks?q=task-b")
+        assert f"task-b {name}" in found.text
+        assert "task-a" not in found.text
+        assert 'data-label="waiting"><b>2</b>' in (await browser.get("/locks?q=shop.report")).html
