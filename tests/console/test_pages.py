@@ -144,3 +144,14 @@ async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient)
         assert f"task-b {name}" in found.text
         assert "task-a" not in found.text
         assert 'data-label="waiting"><b>2</b>' in (await browser.get("/locks?q=shop.report")).html
+
+
+async def test_stuck_group_is_found_among_many_topics(browser: Browser, client: AsyncClient):
+    await asyncio.gather(*(client.topic(f"/orders/{number:03}").publish(b"4711") for number in range(102)))
+    await client.topic("/orders/099").seek("billing", "earliest")
+    page = await browser.get("/topics")
+    assert 'data-label="behind"><b>1</b>' in page.html
+    assert 'name="prefix"' in page.html
+    for prefix in ("/orders/10", "orders/10"):
+        assert "/orders/101" in (await browser.get(f"/topics?prefix={prefix}")).text
+    assert "No topic starts with “/mail”" in (await browser.get("/topics?prefix=/mail")).text

@@ -1,5 +1,6 @@
 """Topics: how far each consumer group has read, and a look at the messages."""
 
+import asyncio
 import shlex
 from datetime import datetime
 from typing import Any
@@ -15,18 +16,17 @@ from coord_core.errors import NotFound
 
 #: Messages on a page, and characters of each.
 MESSAGES, SHOWN_MAX = 20, 2_000
-#: Topics whose groups the list also shows.
-_DETAILED = 50
 
 
 @page
 async def topics(visit: Visit) -> Page:
-    prefix = visit.given("prefix")
+    prefix = visit.given("prefix").strip()
 
     async def ask(client: AsyncClient) -> Any:
-        found = await client.topics(prefix or "/", ROWS + 1)
-        states = {each.path: await client.topic(each.path).info() for each in found[:_DETAILED] if each.groups}
-        return found, states
+        found = await client.topics("/" + prefix.removeprefix("/"), ROWS + 1)
+        paths = [each.path for each in found[:ROWS] if each.groups]
+        states = await asyncio.gather(*(client.topic(path).info() for path in paths))
+        return found, dict(zip(paths, states, strict=True))
 
     found, states = await visit.ask(("topics", prefix), ask)
     lags = {path: max((group.lag for group in state.groups), default=0) for path, state in states.items() if state is not None}
