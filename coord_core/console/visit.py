@@ -9,7 +9,7 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from http import HTTPStatus
 from typing import Any, TypeVar
@@ -74,6 +74,8 @@ class Health:
     #: As in `coord status -o json`.
     document: Mapping[str, Any]
     rights: Rights
+    #: The nodes give no newer answer, so the verdict may be wrong by now.
+    is_outdated: bool = False
 
 
 @dataclass(slots=True)
@@ -110,13 +112,18 @@ class Visit:
         answer, outdated = await self._answers.get(
             (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, usable_s=usable_s, first_s=first_s
         )
-        if outdated is not None and (self.outdated is None or outdated.age_s > self.outdated.age_s):
-            self.outdated = outdated
+        self._note(outdated)
         return answer
 
     async def health(self) -> Health:
         """Raises `Unavailable` if no node has ever answered."""
-        return await self.ask("health", _health, usable_s=HEALTH_USABLE_S)
+        health, outdated = await self._answers.get((self._token, "health"), lambda: _health(self.client), usable_s=HEALTH_USABLE_S)
+        self._note(outdated)
+        return replace(health, is_outdated=outdated is not None)
+
+    def _note(self, outdated: Outdated | None) -> None:
+        if outdated is not None and (self.outdated is None or outdated.age_s > self.outdated.age_s):
+            self.outdated = outdated
 
     def given(self, name: str, default: str = "") -> str:
         """Return a field of the URL's query."""

@@ -155,3 +155,13 @@ async def test_stuck_group_is_found_among_many_topics(browser: Browser, client: 
     for prefix in ("/orders/10", "orders/10"):
         assert "/orders/101" in (await browser.get(f"/topics?prefix={prefix}")).text
     assert "No topic starts with “/mail”" in (await browser.get("/topics?prefix=/mail")).text
+
+
+async def test_cluster_that_does_not_answer_is_not_called_healthy(browser: Browser, nodes: Nodes):
+    assert "The cluster works" in (await browser.get("/")).text
+    await nodes.stop("n1")
+    async with asyncio.timeout(PATIENCE_S):
+        while "cluster is not known" not in (page := await browser.get("/")).text:  # noqa: ASYNC110 - answers are kept
+            await asyncio.sleep(0.1)
+    assert "The cluster works" not in page.text
+    assert "Healthy" not in page.text
