@@ -86,7 +86,8 @@ class Answers:
         if age_s < usable_s and kept.error is None:
             return cast(T, kept.value), None
         await asyncio.wait([asking], timeout=first_s if kept.asked_s is None else kept.patience_s())
-        error = kept.error if asking.done() or kept.error else Unavailable("the cluster has not answered in time")
+        has_ended = asking.done() and not asking.cancelled()  # `_drop` cancels it
+        error = kept.error if has_ended or kept.error else Unavailable("the cluster has not answered in time")
         if error is None:
             return cast(T, kept.value), None
         if kept.asked_s is None or not isinstance(error, RetryableError):

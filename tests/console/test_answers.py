@@ -1,0 +1,18 @@
+"""`Answers` keeps a limited number of answers."""
+
+import asyncio
+
+import pytest
+
+from coord_core.console import answers
+from coord_core.errors import Unavailable
+
+
+async def test_question_that_is_dropped_has_no_answer(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(answers, "KEPT_MAX", 1)
+    kept = answers.Answers()
+    first = asyncio.create_task(kept.get("first", asyncio.Event().wait))
+    await asyncio.sleep(0)
+    await kept.get("second", lambda: asyncio.sleep(0))
+    with pytest.raises(Unavailable):
+        await first
