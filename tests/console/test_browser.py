@@ -99,3 +99,16 @@ def test_pages_fit_a_phone(url: str, page):
     for path in PAGES:
         page.goto(url + path)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
+
+
+def test_phone_shows_all_pages_and_what_their_advice_names(cluster: Dev, url: str, page):
+    with coord_core.connect(cluster.url) as client, client.semaphore("/pool", 1):
+        client.topic("/mails").publish(b"4711")
+        client.topic("/mails").seek("sender", "earliest")
+        page.goto(url)
+        assert page.evaluate("[...document.querySelectorAll('nav a')].every(a => a.getBoundingClientRect().right <= innerWidth)")
+        assert "Disk free" in page.inner_text("main")
+        page.goto(f"{url}/locks/show?name=/pool")
+        assert page.is_visible("main a[href*='/sessions/show']")
+        page.goto(f"{url}/topics/show?name=/mails")
+        assert page.is_visible("main a[href*='from=0']")

@@ -131,7 +131,6 @@ pause.addEventListener("click", () => {
 });
 document.addEventListener("visibilitychange", () => { if (document.hidden || paused || !everyMs) plan(); else refresh(); });
 
-document.querySelector("nav [aria-current]")?.scrollIntoView({block: "nearest", inline: "center"});
 decorate(document);
 showPause();
 plan();
