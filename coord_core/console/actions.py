@@ -384,7 +384,7 @@ def _check(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
         raise InvalidRequest(f"The reason is too long: write at most {REASON_BYTES_MAX} characters", field="reason")
     for choice in proposal.choices:
         if choices[choice.name] not in choice.options:
-            raise InvalidRequest(f"Choose one: {choice.label}", field=choice.name)
+            raise InvalidRequest("This choice is not available any more, so nothing was done. Choose again", field=choice.name)
 
 
 async def _act(request: Request, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:

@@ -96,3 +96,5 @@ async def test_group_skips_only_the_message_at_which_it_fails(browser: Browser, 
         for _ in range(2):  # A form that is sent twice skips no second message.
             await browser.post(url, {"reason": "it is no JSON", "to": "2"})
             assert await topic.committed("billing") == 2
+        assert "This choice is not available any more" in (await browser.post(url, {"reason": "again", "to": "2"})).text
+        assert "can be further than it has committed" in (await browser.get("/topics/show?name=/orders")).text
