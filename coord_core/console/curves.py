@@ -30,6 +30,8 @@ class Curve:
     #: The paths of the line, and of the area below it.
     line: str
     area: str
+    #: The time at its left end.
+    since: datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +101,9 @@ def _curve(
     title: str, unit: str, samples: Sequence[Sample], value_of: Callable[[Sample], float | None], gap_ms: float = _GAP_MS
 ) -> Curve:
     points = [(sample.time_ms, value) for sample in samples if (value := value_of(sample)) is not None]
+    since = datetime.fromtimestamp(samples[0].time_ms / 1000, UTC)
     if not points:
-        return Curve(title, "–", unit, "–", "", "")
+        return Curve(title, "–", unit, "–", "", "", since)
     first_ms, last_ms = samples[0].time_ms, samples[-1].time_ms
     highest = max(value for _, value in points)
     line, area, start = list[str](), list[str](), 0.0
@@ -121,7 +124,7 @@ def _curve(
         if len(points) == 1:
             line.append("h1")  # Otherwise nothing is drawn.
     area.append(f"V{HEIGHT}H{start:.1f}Z")
-    return Curve(title, _shown(points[-1][1]), unit, _shown(highest), "".join(line), "".join(area))
+    return Curve(title, _shown(points[-1][1]), unit, _shown(highest), "".join(line), "".join(area), since)
 
 
 def _shown(value: float) -> str:

@@ -4,11 +4,13 @@ from collections import Counter
 
 import coord_core
 from coord_core.console.curves import changes, curves, merged, without_samples
+from coord_core.console.rendering import _environment
 from coord_core.health.report import ClusterReport
 from coord_core.protocol.messages import Sample
 from coord_core.server import samples as module
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.samples import Samples
+from tests.console.browser import Answer
 from tests.health.answers import said
 from tests.server.support import Nodes, until
 
@@ -65,3 +67,10 @@ async def test_client_gets_samples_only_if_it_asks(nodes: Nodes, monkeypatch):
     async with coord_core.connect_async(nodes.url()) as client:
         assert (await client.status(samples=60)).answered[0].samples
         assert not (await client.status()).answered[0].samples
+
+
+def test_curve_says_when_it_starts_and_how_high_it_gets():
+    samples = [sample(0, sessions=70), sample(1, sessions=35)]
+    html = _environment.get_template("parts.html").module.curves(curves(samples), 3)
+    text = Answer(200, {}, html).text
+    assert "Sessions 35 since 2027-01-15 08:00:00 UTC peak 70" in text
