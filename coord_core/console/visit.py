@@ -138,7 +138,8 @@ async def _health(client: AsyncClient) -> Health:
     if (refusal := refusal_in(report)) is not None:
         raise refusal
     if not report.answered:
-        reasons = [f"{each.address}: {each.error.message}" for each in report.nodes if each.error is not None]
+        failed = [(each.address, each.error.message) for each in report.nodes if each.error is not None]
+        reasons = [text if address in text else f"{address}: {text}" for address, text in failed]
         raise Unavailable(f"no node answers ({'; '.join(reasons)})")
     verdict = judge(report)
     return Health(report, verdict, document(report, verdict), _rights(report))

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator
 
 import pytest
@@ -165,3 +166,16 @@ async def test_cluster_that_does_not_answer_is_not_called_healthy(browser: Brows
             await asyncio.sleep(0.1)
     assert "The cluster works" not in page.text
     assert "Healthy" not in page.text
+
+
+async def test_old_findings_are_not_shown_when_no_node_answers(nodes: Nodes, open_console):
+    await nodes.cluster("n1", "n2", "n3")
+    browser, new = open_console(), open_console()
+    for stopped, expected in ((("n3",), "stops if one more"), (("n1", "n2"), "cluster is not known")):
+        for name in stopped:
+            await nodes.stop(name)
+        async with asyncio.timeout(PATIENCE_S):
+            while expected not in (page := await browser.get("/")).text:  # noqa: ASYNC110 - answers are kept
+                await asyncio.sleep(0.1)
+    assert 'class="findings"' not in page.html
+    assert not re.search(r"(127.0.0.1:\d+): \1", (await new.get("/")).text)
