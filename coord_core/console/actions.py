@@ -117,22 +117,16 @@ async def end_session(visit: Visit) -> Proposal:
     others = f" and {row.attachments - 1} more" if row.attachments > 1 else ""
     ttl = show_duration(row.ttl_ms / 1000)
     held = f"The {row.holdings} locks and other things that it holds become free." if row.holdings else "It holds nothing."
-    if row.detached is None:
-        gently = "When its programs have stopped"
-        when = f"Its programs are told to stop first. What it holds is free when they have stopped, or after {ttl}."
-    else:
-        gently = f"Now, but keep its locks closed for up to {ttl}"
-        when = (
-            f"Its program learns this only when it renews its lease, so its locks stay closed for up to {ttl}. Permits, read-write "
-            "locks and leaderships are free at once: stop the program first, or two programs may work at the same time."
-        )
 
     async def act(choices: Mapping[str, str], _reason: str) -> None:
         await visit.client.end_session(wanted, force=choices["when"] == "force")
 
     return Proposal(
         f"End session {wanted}?",
-        (f"{who}{others} uses this session. {held}", when),
+        (
+            f"{who}{others} uses this session. {held}",
+            f"Its programs are told to stop first. What it holds is free when they have stopped, or after {ttl}.",
+        ),
         "End the session",
         f"coord sessions kill {wanted}",
         visit.link("/sessions"),
@@ -143,7 +137,7 @@ async def end_session(visit: Visit) -> Proposal:
             Choice(
                 "when",
                 "When",
-                {"": gently, "force": "At once: its programs do not run any more"},
+                {"": "When its programs have stopped", "force": "At once: its programs do not run any more"},
             ),
         ),
     )

@@ -120,23 +120,23 @@ class DetachedSessions:
         what = "subscriptions, members, calls and claims of a detached session"
         return failures.over_limit(what, OF_PROCESS_MAX, count + 1) if count >= OF_PROCESS_MAX else None
 
-    def is_detached(self, session: Session) -> bool:
-        return _detached(session) is not None
+    def is_handed_off(self, session: Session) -> bool:
+        """Return whether no process has the session, so that it has no lease."""
+        detached = _detached(session)
+        return detached is not None and not detached.is_attended
 
-    def closing(self, session: Session, number: AttachmentId, *, may_work: bool = False) -> None:
+    def closing(self, session: Session, number: AttachmentId, *, gently: bool) -> None:
         """Prepare for a close by the process with this number, which has stopped.
 
-        0: an operator closes it, and vouches for all processes.  `may_work`: the present process may still trust its locks.
+        0: an operator closes it, and vouches for all processes, unless `gently`: then former ones may still trust their locks.
         """
         for attachment in session.attachments.values():
             detached = attachment.detached
             if detached is not None:
                 self._change(attachment)
-                detached.stopped(number)
-                if may_work and detached.is_attended:
-                    detached.replace(attachment.number, self._entry.index, self._entry.time_ms)
-                    detached.acts(self._entry.time_ms)
-                elif not number and not may_work:
+                if number:
+                    detached.stopped(number)
+                elif not gently:
                     detached.replaced = ()
 
     def expiring(self, session: Session) -> None:

@@ -364,11 +364,11 @@ class Machine:
 
     def _close_session(self, command: CloseSession) -> Result:
         session = self._sessions.get(command.session)
-        if session is not None and command.gently and not self._detached_sessions.is_detached(session):
+        if session is not None and command.gently and not self._detached_sessions.is_handed_off(session):
             self._entry.effects.dismissed.append(session.id)
             return _DONE
         if session is not None:
-            self._detached_sessions.closing(session, command.attachment, may_work=command.gently)
+            self._detached_sessions.closing(session, command.attachment, gently=command.gently)
         if session is not None and (not command.attachment or command.attachment in session.attachments):
             self._end_session(session, failures.session_closed(session.id))
         return _DONE

@@ -35,6 +35,7 @@ class CloseSession(CommandStruct, frozen=True, tag=2):
     #: For a detached session: close it only if this is its current attachment.  0: in any case.
     attachment: AttachmentId = AttachmentId(0)
     #: Only stop renewing its lease, so that its processes stop, and close their attachments.  What is left is free at its end.
+    #: A session that was handed off has no lease, and is closed at once.
     gently: bool = False
 
 

@@ -209,3 +209,40 @@ async def test_listener_and_watch_of_a_client_at_its_end_are_not_tried_for_ever(
     nodes.disconnect_clients()
     with pytest.raises(Superseded):
         await asyncio.wait_for(anext(watch), PATIENCE_S)
+
+
+#: Returns a handle for something that only one client can have.
+EXCLUSIVE = {
+    "lock": lambda client: client.lock("/x"),
+    "semaphore": lambda client: client.semaphore("/x", 1),
+    "read-write lock": lambda client: client.read_write_lock("/x").write(),
+}
+
+
+@pytest.mark.parametrize("kind", EXCLUSIVE)
+async def test_session_that_an_operator_ends_keeps_all_until_its_process_has_stopped(kind, shell, node):
+    holder, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)
+    grant = await shell.go(EXCLUSIVE[kind](holder).acquire)
+    ending = shell.start(operator.end_session, grant.session_id)
+    assert await shell.go(EXCLUSIVE[kind](shell.connect(node)).acquire, PATIENCE_S)
+    assert not grant.is_held_locally()
+    assert await asyncio.wait_for(ending, PATIENCE_S)
+
+
+async def test_session_without_a_process_ends_at_once_for_an_operator(shell, node):
+    holder, operator = worker(shell, node, rest="/test?ttl=600s"), shell.connect(node)
+    grant = await shell.go(holder.lock("/x").acquire)
+    await shell.go(holder.hand_off, 600)
+    assert await shell.go(operator.end_session, grant.session_id)
+    assert await shell.go(operator.lock("/x").acquire, 0)
+
+
+async def test_session_ends_for_an_operator_although_another_process_takes_it_over(shell, node):
+    first, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)
+    grant = await shell.go(first.lock("/x").acquire)
+    ending = shell.start(operator.end_session, grant.session_id)
+    await until(lambda: not grant.is_held_locally())
+    second = worker(shell, node, rest="/test?ttl=3s")
+    await shell.go(second.wait_connected, PATIENCE_S)
+    assert await asyncio.wait_for(ending, PATIENCE_S)
+    assert await shell.go(operator.lock("/x").acquire, PATIENCE_S)

@@ -5,7 +5,6 @@ import json
 import pytest
 
 import coord_core
-from tests.console.api.test_access import ask
 from tests.console.browser import Browser
 from tests.server.support import Nodes
 
@@ -62,15 +61,6 @@ async def test_other_websites_cannot_act(browser: Browser, nodes: Nodes):
         ):
             assert (await browser.post(url, {"reason": "evil"}, **headers)).status == 403
         assert await client.lock("/a").holder() is not None
-
-
-async def test_end_of_a_lease_over_http_does_not_promise_to_wait_for_its_program(browser: Browser, nodes: Nodes):
-    await ask(browser, "POST", "/semaphores/pool?limit=1&ttl=600")
-    async with coord_core.connect_async(nodes.url()) as client:
-        (holder,) = (await client.semaphore("/pool", 1).state(1, 1)).holders
-    asked = await browser.get(f"/sessions/end?session={holder.session}")
-    assert "Permits, read-write locks and leaderships are free at once" in asked.text
-    assert "have stopped" not in asked.text
 
 
 async def test_first_action_makes_the_audit_topic(browser: Browser, nodes: Nodes):

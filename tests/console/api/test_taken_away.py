@@ -83,3 +83,21 @@ def test_request_ends_soon_after_its_wait_although_no_node_answers():
             until(lambda: one.ask("GET", "locks/a")["waiting"], what="a waiter")
             nodes.kill(nodes.names[0])
             assert waiting.result(40).status == 504
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [("locks", {}), ("semaphores", {"limit": 1}), ("read-write-locks", {"mode": "write"}), ("elections", {})],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_lease_that_an_operator_ends_is_kept_until_its_program_lets_go(consoles, name, client, kind, options):
+    """The program learns of it with its next renewal."""
+    place = f"{kind}/{name}"
+    held = consoles[0].ask("POST", place, ttl=600, label=name, **options)
+    (session,) = (row.session for row in client.list_sessions(limit=10_000).rows if row.owner.label == name)
+    ending = in_thread(client.end_session, session)
+    until(lambda: consoles[0].ask("PUT", place, lease=held["lease"]).status == 410, what="a refusal")
+    assert consoles[1].ask("POST", place, **options).status == 423
+    assert consoles[0].ask("DELETE", place, lease=held["lease"]).status == 204
+    assert ending.result()
+    assert consoles[1].ask("POST", place, **options).status == 200
