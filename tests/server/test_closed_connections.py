@@ -50,7 +50,6 @@ class AgingNode:
         (token := folder / "token").write_text(TOKEN)
         options = {"data-dir": folder / "data", "listen": self.address, "http": self.http, "token-file": token}
         options |= {"name": "n1", "founders": "n1"}  # with named founders, it does not listen for others first
-        options["limits.handshake-timeout"] = "1500ms"
         if self.tls is not None:
             options |= {"tls.cert": self.tls.cert, "tls.key": self.tls.key, "tls.ca": self.tls.ca}
         words = [f"--{name}={value}" for name, value in options.items()]

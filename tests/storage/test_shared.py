@@ -108,13 +108,17 @@ def test_one_of_those_that_saw_the_same_owner_takes_over(open_shared: Open) -> N
 
 def test_an_owner_that_stops_in_a_transaction_does_not_block_the_next(open_shared: Open, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because its machine was suspended.  The database ends the transaction."""
-    monkeypatch.setattr(database, "IDLE_TRANSACTION_S", 1)
     first, second = own(open_shared()), open_shared()
     if not isinstance(first, SqlStorage):
         pytest.skip("its transactions are single requests")
     assert first._writer is not None
-    with suppress(DBAPIError), first._link.transaction() as connection:
-        first._writer.check_end(connection)
+    with suppress(DBAPIError), ExitStack() as stack:
+        # Only this transaction has the short limit: a busy machine would let it end others, too.
+        with monkeypatch.context() as patch:
+            patch.setattr(database, "IDLE_TRANSACTION_S", 1)
+            link = stack.enter_context(closing(database.DatabaseLink(first._link._database)))
+            connection = stack.enter_context(link.transaction())
+            first._writer.check_end(connection)
         while True:
             with suppress(Unavailable):
                 assert second.take(second.observe(), "n2", "")
