@@ -41,7 +41,7 @@ NOUNS = {
     "lock": "Run a command while holding a lock.",
     "locks": "Show who holds locks and who waits for them, and break a lock.",
     "members": "List the nodes of the cluster, remove a node, and transfer leadership.",
-    "parking": "Show the work that is parked until a lock is free, and skip a piece that is stuck.",
+    "parking": "Show the work that is parked until a lock is free, and skip or delete a piece.",
     "recover": "Make a new cluster from one node's data or a backup, after a majority was lost for good.",
     "server": "Run one node of a cluster.",
     "sessions": "List the sessions of the cluster, and end a session.",

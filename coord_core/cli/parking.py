@@ -1,4 +1,4 @@
-"""`coord parking`: shows work that is parked until a lock is free, and skips a piece that is stuck."""
+"""`coord parking`: shows work that is parked until a lock is free, and skips or deletes a piece."""
 
 from collections.abc import Callable
 from operator import itemgetter
@@ -31,7 +31,7 @@ Examples:
   coord parking call-next /celery/parked alice"""
 )
 def parking() -> None:
-    """Show the work that is parked until a lock is free, and skip a piece that is stuck.
+    """Show the work that is parked until a lock is free, and skip or delete a piece.
 
     A parking lot has pieces of work, such as Celery tasks.  Pieces with the same key wait for the same lock, one behind the other.
     """
@@ -141,3 +141,24 @@ def call_next(settings: Settings, lot: str, key: str) -> None:
         write_json({"name": lot, "key": key, "given_up": found.missing, "called": found.called})
     else:
         settings.note(f"skipped {found.missing}; called {found.called}")
+
+
+@parking.command(epilog="Example:  coord parking drop /mail/lot alice digest-17")
+@click.argument("lot", type=LOT)
+@click.argument("key")
+@click.argument("piece", metavar="ID")
+@output_option
+@pass_settings
+def drop(settings: Settings, lot: str, key: str, piece: str) -> None:
+    """Delete a piece of KEY, so that it never runs.  `coord parking show LOT KEY` prints the ids.
+
+    Exit code 5: there is no such piece.
+    """
+    client = client_of(settings)
+    was = run(client, client.parking(lot).unpark(key, piece))
+    if not was:
+        raise CommandFailed(Exit.NOT_FOUND, f"{lot} has no piece {piece} of {key}: it may have run already")
+    if settings.output in ("json", "jsonl"):
+        write_json({"name": lot, "key": key, "id": piece, "was": was})
+    else:
+        settings.note(f"deleted {piece}" + (": it was called already, so a consumer may still run it" if was == "called" else ""))

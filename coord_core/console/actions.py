@@ -263,7 +263,7 @@ async def drop_piece(visit: Visit) -> Proposal:
         f"Drop {piece}?",
         (f"This piece of work waits for {awaited}. It is deleted, and never runs.", "Programs that wait for its result get none."),
         "Drop it",
-        "",
+        shlex.join(["coord", "parking", "drop", name, key, piece]),
         visit.link("/work/parked", name=name, key=key),
         act,
         "Unpark",

@@ -64,7 +64,7 @@ OTHERS = {
         "members remove",
         "members transfer-leader",
     ),
-    *("parking call-next", "recover", "server", "sessions kill", "status", "tls client", "tls init", "tls node"),
+    *("parking call-next", "parking drop", "recover", "server", "sessions kill", "status", "tls client", "tls init", "tls node"),
     *("tokens add", "tokens ls", "tokens revoke"),
     *("topic create", "topic delete", "topic publish", "topic seek", "topic subscribe"),
 }

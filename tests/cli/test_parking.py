@@ -36,6 +36,9 @@ def test_parked_work_is_listed_shown_and_called(shared_cluster: Dev) -> None:
         moved = ask("call-next", "/mail/lot", "alice")
         assert (moved["given_up"], moved["called"]) == (1, 1)
         assert [piece.id for piece in lot.waiting("alice")] == ["three"]
+        assert ask("drop", "/mail/lot", "alice", "three")["was"] == "waiting"
+        assert not lot.waiting("alice")
+        ask("drop", "/mail/lot", "alice", "three", code=Exit.NOT_FOUND)
     ask("call-next", "/mail/lot", "alice", code=Exit.NOT_FOUND)
     ask("show", "/nothing/here", code=Exit.NOT_FOUND)
 

@@ -36,6 +36,15 @@ async def test_lock_is_broken_with_a_reason(browser: Browser, nodes: Nodes):
         assert "look at the lock again" in (await browser.post(url, {"reason": "again"})).text
 
 
+async def test_parked_piece_is_dropped(browser: Browser, nodes: Nodes):
+    async with coord_core.connect_async(nodes.url()) as client, client.lock("/busy"):
+        lot, url = client.parking("/lot"), "/work/drop?name=/lot&key=alice&id=one"
+        await lot.park("alice", "one", b"", lock="/busy")
+        assert "coord parking drop /lot alice one" in (await browser.get(url)).text
+        assert (await browser.post(url, {"reason": "not needed"})).status == 303
+        assert not await lot.waiting("alice")
+
+
 async def test_session_ends_and_group_goes_elsewhere(browser: Browser, nodes: Nodes):
     async with coord_core.connect_async(nodes.url(), label="backup") as client:
         for number in range(3):
