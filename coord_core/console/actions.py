@@ -3,8 +3,8 @@ token.
 
 To add an action, write a function that returns a `Proposal`, and name it in `ACTIONS`.
 
-The reason goes to the audit topic, before the cluster is changed, so that no change is without one.  The nodes also write to their
-audit log which token was used.
+The reason goes to the audit topic, before the cluster is changed, so that no change is without one.  If the action fails, a second
+record says why.  The nodes also write to their audit log which token was used.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from coord_core.console.parked import parked_for
 from coord_core.console.rendering import plural
 from coord_core.console.visit import Page, Visit, page
 from coord_core.console.work import work_at
-from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, PermissionDenied
+from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.locks import REASON_BYTES_MAX
@@ -355,8 +355,7 @@ def _endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]) -> Ca
         choices = {each.name: form.get(each.name, "") for each in proposal.choices}
         try:
             _check(proposal, choices, reason)
-            await record(visit, proposal.request, proposal.about, reason)
-            await _act(visit.request, proposal, choices, reason)
+            await _act(visit, proposal, choices, reason)
         except CoordError as error:
             return _form(proposal, error.message, choices, reason)
         visit.request.app.state.answers.expire()
@@ -381,10 +380,21 @@ def _check(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
             raise InvalidRequest("This choice is not available any more, so nothing was done. Choose again", field=choice.name)
 
 
-async def _act(request: Request, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
-    """Do it.  If that takes long, it goes on while the visitor looks at the next page."""
-    acting = asyncio.ensure_future(proposal.act(choices, reason))
-    under_way: set[asyncio.Future[object]] = request.app.state.under_way
+async def _act(visit: Visit, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
+    """Record it and do it.  If that takes long, it goes on while the visitor looks at the next page."""
+    about = ", ".join([proposal.about, *(f"{each.label}: {each.options[choices[each.name]]}" for each in proposal.choices)])
+
+    async def act() -> object:
+        try:
+            return await proposal.act(choices, reason)
+        except CoordError as error:
+            event = "action unconfirmed" if isinstance(error, OutcomeUnknown) else "action refused"
+            await record(visit, event, proposal.request, about, error.message)
+            raise
+
+    await record(visit, "operator acts", proposal.request, about, reason)
+    acting = asyncio.ensure_future(act())
+    under_way: set[asyncio.Future[object]] = visit.request.app.state.under_way
     under_way.add(acting)
     acting.add_done_callback(under_way.discard)
     acting.add_done_callback(_retrieve)

@@ -89,8 +89,8 @@ def _moment(text: str) -> datetime | None:
     return found if found.tzinfo else None
 
 
-async def record(visit: "Visit", request: str, about: str, reason: str) -> None:
-    """Write to the audit topic, and to this console's log, that a visitor is about to act.
+async def record(visit: "Visit", event: str, request: str, about: str, reason: str) -> None:
+    """Write to the audit topic, and to this console's log, that a visitor is about to act, or that the action has failed.
 
     The first record makes the topic.  Nodes record by themselves that the cluster was changed.
     """
@@ -98,7 +98,7 @@ async def record(visit: "Visit", request: str, about: str, reason: str) -> None:
     fields: dict[str, Any] = {
         "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "node": CONSOLE,
-        "event": "operator acts",
+        "event": event,
         "token": health.rights.name,
         "address": visit.request.client.host if visit.request.client is not None else "",
         "request": request,

@@ -43,6 +43,9 @@ async def test_parked_piece_is_dropped(browser: Browser, nodes: Nodes):
         assert "coord parking drop /lot alice one" in (await browser.get(url)).text
         assert (await browser.post(url, {"reason": "not needed"})).status == 303
         assert not await lot.waiting("alice")
+        assert "does not wait any more" in (await browser.post(url, {"reason": "again"})).text
+        records = [json.loads(message.payload) for message in await client.topic("/audit").read()]
+        assert [record["event"] for record in records] == ["operator acts", "operator acts", "action refused"]
 
 
 async def test_session_ends_and_group_goes_elsewhere(browser: Browser, nodes: Nodes):
@@ -52,6 +55,7 @@ async def test_session_ends_and_group_goes_elsewhere(browser: Browser, nodes: No
         await client.topic("/orders").seek("billing", "earliest")
         await browser.post("/topics/seek?name=/orders&group=billing", {"reason": "skip them", "to": "latest"})
         assert await client.topic("/orders").committed("billing") == 3
+        assert "Continue with: The next new message (skips 3)" in (await browser.get("/events")).text
         await client.lock("/a").acquire()
         session = client.session.session_id
         await browser.post(f"/sessions/end?session={session}", {"reason": "it hangs", "when": "force"})
