@@ -38,10 +38,10 @@ class ReleaseOperator(SectionEnd):
 
     def execute(self, context: "Context") -> None:
         output(self.held, "held", has=self.kind)
-        self._outlast_working_tasks(context["ti"])
+        self._outlast_working_tasks(context)
         self.end_section(context, self.held)
 
-    def _outlast_working_tasks(self, ti: Any) -> None:
+    def _outlast_working_tasks(self, context: "Context") -> None:
         """Wait while a task of the section works under the lock.
 
         Airflow may wait only for the tasks directly before this one.  In `[left, right] >> check >> unlock`, `check` ends as soon
@@ -50,10 +50,11 @@ class ReleaseOperator(SectionEnd):
         before = self.get_flat_relatives(upstream=True)
         takers = [task for task in before if issubclass(task.operator_class, HoldingSensor)]
         after = {name for taker in takers for name in taker.get_flat_relative_ids()}
-        index = None if self.get_closest_mapped_task_group() is None else ti.map_index
         section = [task for task in before if task.task_id in after]
 
         def works(task: Any) -> bool:
+            ti: Any = context["ti"]
+            index = None if self.get_closest_mapped_task_group() is None else ti.map_index
             return any(state in ("running", "deferred") for state in self._states(ti, task, index, 0).values())
 
         while (working := next(filter(works, section), None)) is not None and is_still_held(self.held):
