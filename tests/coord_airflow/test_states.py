@@ -112,6 +112,7 @@ from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperato
 
 def works(ti=None):
     hook = CoordHook()
+    hook.publish("/begun/PATH", b"")  # Airflow calls a task running before its process has read the file
     while hook.get_conn().lock("/gate/" + ti.task_id + "/PATH").holder():
         time.sleep(0.1)
     hook.publish("/noted/PATH", ti.task_id.encode())
@@ -512,7 +513,7 @@ def test_next_task_takes_a_new_lock(api: Api, client: coord_core.Client, dags: P
     file.write_text(CHANGING.replace("PATH", "new"))
     with client.lock("/gate/first/new"):
         run = api.run("new")
-        seldom(lambda: run.states()["first"] == "running", "the first task works")
+        seldom(client.topic("/begun/new").info, "the first task works")
         file.write_text((CHANGING + LOCKED).replace("PATH", "new").replace("NAME", "added"))
         lock.acquire()
     until(lock.waiters, 120, "the second task waits for the lock")
@@ -529,7 +530,7 @@ def test_run_keeps_the_lock_that_it_has(api: Api, client: coord_core.Client, dag
     with client.lock("/after"), client.lock("/gate/second/other"):
         with client.lock("/gate/first/other"):
             run = api.run("other")
-            seldom(lambda: run.states()["first"] == "running", "the first task works")
+            seldom(client.topic("/begun/other").info, "the first task works")
             file.write_text(text.replace("NAME", "after"))
         seldom(lambda: run.states()["second"] == "running", "the second task works")
         assert client.lock("/before").acquire(0) is None
