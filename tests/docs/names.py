@@ -51,6 +51,7 @@ ELSEWHERE = {
     "max_active_runs",
     "on_failure_fail_dagrun",
     "post_fork",
+    "start_from_trigger",  # of Airflow
     "synchronous_mode",  # of Patroni
     "your_metadata",
 }
