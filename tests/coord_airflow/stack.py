@@ -34,6 +34,7 @@ class Stack:
             "AIRFLOW_HOME": str(home),
             "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
             "AIRFLOW__CORE__EXECUTOR": "LocalExecutor",
+            "AIRFLOW__CORE__FERNET_KEY": "",  # with a key and a recent cryptography, Airflow 3.1 refuses the first deferral
             "AIRFLOW__CORE__PARALLELISM": str(parallelism),
             "AIRFLOW__CORE__DAGS_ARE_PAUSED_AT_CREATION": "False",
             "AIRFLOW__CORE__SIMPLE_AUTH_MANAGER_ALL_ADMINS": "True",
@@ -97,6 +98,18 @@ class Stack:
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+
+    @contextlib.contextmanager
+    def only_api(self) -> Iterator[None]:
+        """Kill all components but the api-server; then start them again."""
+        others = [name for name in _COMPONENTS if name != "api-server"]
+        for name in others:
+            self.kill(name)
+        try:
+            yield
+        finally:
+            for name in others:
+                self.start(name)
 
     def _wait_healthy(self) -> None:
         deadline_s = time.monotonic() + _HEALTHY_WITHIN_S

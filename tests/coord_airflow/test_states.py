@@ -56,6 +56,9 @@ def works(params=None, ti=None):
 
 
 def section(dag_id, retries=0, retry_delay=timedelta(seconds=1), fail_fast=False, semaphore=False, keeper=False, dag={}, **options):
+    if options.pop("may_race", False):
+        # Airflow fails a task whose trigger fires before the scheduler has heard that its first process has ended.
+        options |= {"retries": 2, "retry_delay": retry_delay}
     with DAG(dag_id, params={"lock": "/alone", "fail": [], "free": False}, fail_fast=fail_fast, **{"schedule": None, **dag}):
         if semaphore:
             lock = AcquireSemaphoreOperator(task_id="lock", semaphore="{{ params.lock }}", limit=1, **options)
@@ -73,6 +76,7 @@ def section(dag_id, retries=0, retry_delay=timedelta(seconds=1), fail_fast=False
 
 section("deferrable", deferrable=True)
 section("plain")
+section("starts", deferrable=True, may_race=True)
 section("permits", deferrable=True, semaphore=True)
 section("retried", retries=1)
 section("late", retries=1, retry_delay=timedelta(seconds=25), hold=1)
@@ -81,7 +85,8 @@ section("kept", keeper=5)
 section("fast", fail_fast=True)
 section("skips", on_busy="skip")
 section("times_out", ttl=15, dag={"dagrun_timeout": timedelta(seconds=25)})
-section("days", deferrable=True, dag={"schedule": "@daily", "start_date": datetime(2026, 1, 1), "end_date": datetime(2026, 1, 2)})
+DAYS = {"schedule": "@daily", "start_date": datetime(2026, 1, 1), "end_date": datetime(2026, 1, 2)}
+section("days", deferrable=True, may_race=True, dag=DAYS)
 
 with DAG("parallel", schedule=None, params={"lock": "/alone", "fail": [], "free": False}):
     lock = AcquireLockOperator(task_id="lock", lock="{{ params.lock }}", deferrable=True)
@@ -229,17 +234,18 @@ def test_each_row_of_the_page_is_a_test():
 
 @row("a run starts: by its schedule, an asset, a person or another DAG")
 def test_two_runs_work_one_after_the_other(api: Api, section: Section):
-    runs = [api.run(dag_id, lock=section.path) for dag_id in ("deferrable", "plain")]
+    runs = [api.run(dag_id, lock=section.path) for dag_id in ("starts", "plain")]
     for run in runs:
         run.wait()
     assert section.notes() == WORKED * 2
 
 
 @row("a backfill starts several runs")
-def test_runs_of_a_backfill_work_one_after_the_other(api: Api, section: Section):
+def test_runs_of_a_backfill_work_one_after_the_other(stack: Stack, api: Api, section: Section):
     seldom(lambda: api.knows("days"), "the DAG was read")
     body = {"dag_id": "days", "from_date": "2026-01-01T00:00:00Z", "to_date": "2026-01-02T00:00:00Z"}
-    api.call("POST", "/api/v2/backfills", {**body, "dag_run_conf": {"lock": section.path}, "reprocess_behavior": "completed"})
+    with stack.only_api():  # with SQLite, Airflow cannot create a backfill while another component writes
+        api.call("POST", "/api/v2/backfills", {**body, "dag_run_conf": {"lock": section.path}, "reprocess_behavior": "completed"})
     section.waits_for("second", "ends", times=2)
     assert section.notes() == WORKED * 2
 
