@@ -20,6 +20,9 @@ BUILDER      := build/builder
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
 ON_DATABASE := tests/client/test_cluster.py tests/client/test_topics.py tests/cli/test_lock.py tests/coord_celery/test_worker.py
 
+# What real databases do at failovers, crashes and wrong settings.  `make test` and `make test-more` run these, too.
+OF_DATABASES := tests/engines tests/fencing $(wildcard $(addprefix tests/storage/test_,engine_* etcd* database_failover.py shared.py))
+
 ENGINES ?= postgresql pgbouncer mariadb etcd
 
 SEED  ?= 1
@@ -33,7 +36,7 @@ PARALLEL := -n 4 --dist loadgroup --max-worker-restart 2
 
 .PHONY: help setup demo airflow-demo test test-more test-engines fmt check sim mutants bench bench-peers docs build blocking \
         deps deps-more lint types airflow-types compiled-tests quick-tests quick-airflow-tests \
-        longer-tests longer-airflow-tests
+        longer-tests longer-airflow-tests programs-on-engines
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 14
@@ -92,7 +95,7 @@ test-more: setup deps-more $(VENV)/.browser $(DEPLOY_TOOLS)/.installed $(AIRFLOW
 
 longer-tests:
 	$(BIN)/python -m pytest -q $(PARALLEL) -m 'more and not slow'
-	@$(MAKE) --no-print-directory test-engines ENGINES=pgbouncer
+	@$(MAKE) --no-print-directory programs-on-engines ENGINES=pgbouncer
 
 # A whole Airflow mostly waits, so its tests run beside the others.
 longer-airflow-tests:
@@ -100,7 +103,10 @@ longer-airflow-tests:
 	@$(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'more and not slow' >build/airflow-more.log 2>&1 || { cat build/airflow-more.log; exit 1; }
 	@echo "tests/coord_airflow: $$(tail -n 1 build/airflow-more.log)"
 
-test-engines: setup deps-more ## run tests of users' programs with nodes on databases: ENGINES="postgresql mariadb etcd", for example
+test-engines: programs-on-engines ## run all tests of databases, and users' programs on each of ENGINES="postgresql mariadb etcd"
+	$(BIN)/python -m pytest -q $(PARALLEL) -m 'not slow' $(OF_DATABASES)
+
+programs-on-engines: setup deps-more
 	for engine in $(ENGINES); do \
 	  TEST_ENGINE=$$engine $(BIN)/python -m pytest -q $(PARALLEL) -m 'not slow' -k 'not rabbitmq' $(ON_DATABASE) || exit 1; \
 	done
