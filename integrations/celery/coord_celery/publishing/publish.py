@@ -12,6 +12,7 @@
 (`conflict_policy.py`): they keep their reservation.
 """
 
+import functools
 import logging
 import threading
 import time
@@ -29,7 +30,7 @@ from coord_celery.link import AppLink
 from coord_celery.messages import CONDITION_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
 from coord_celery.paths import singleton_paths
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
-from coord_celery.publishing.sent_again import Send, send_again
+from coord_celery.publishing.sent_again import send_again
 from coord_celery.tasks.call_key import name_tenant
 from coord_core import errors
 
@@ -62,14 +63,15 @@ _ask_again_s: "WeakKeyDictionary[Celery, float]" = WeakKeyDictionary()
 _OF_THREAD = ("celery.backends.rpc", "django_celery_results.")
 
 
-def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, options: dict[str, Any], send: Send) -> Any:
-    """Publish with `send`.  For a duplicate, return or raise what `on_duplicate` says."""
+def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, options: dict[str, Any]) -> Any:
+    """Publish a call.  For a duplicate, return or raise what `on_duplicate` says."""
     task_id, link = task_id or uuid(), task.coord_link
+    send = functools.partial(task.publish_unasked, args, kwargs, **options)
     headers = fresh_headers(task_id, options)
     if not options.get("retries"):  # a retry has the tenant of its run
         name_tenant(task, headers)
     if not _asks_first(task, link, options):
-        return send(task_id, headers)
+        return send(task_id=task_id, headers=headers)
     key = task.key_of_message(args, kwargs, headers)
     wanted = _queued_task(task, link, task_id, headers[NUMBER_HEADER], options)
     found = _reserve(task, link, key, wanted)
@@ -77,12 +79,12 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, 
         send_again(task, found, headers, send)
         return _answer_duplicate(task, key, task_id, found.task_id)
     if found is None:
-        return send(task_id, headers)
+        return send(task_id=task_id, headers=headers)
     headers[RESERVATION_HEADER] = found.reservation.header()
     if wanted.is_replaceable:
         headers[CONDITION_HEADER] = wanted.condition().header()
     try:
-        result = send(task_id, headers)
+        result = send(task_id=task_id, headers=headers)
     except BaseException:
         restore(link, found)
         raise

@@ -17,8 +17,9 @@ Each further message of the task has the second number, too.
 
 import logging
 import time
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from coord_celery.messages import NUMBER_HEADER, RESERVATION_HEADER, Reservation, second_number
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, restore
@@ -35,17 +36,11 @@ logger = logging.getLogger("coord.celery")
 PAUSE_S = 300
 
 
-class Send(Protocol):
-    """Publishes a call as Celery does."""
-
-    def __call__(self, task_id: str, headers: dict[str, Any], **changed: Any) -> Any:
-        """`changed`: replaces options of the call."""
-
-
-def send_again(task: "SingletonTask", taken: KeyTaken, headers: dict[str, Any], send: Send) -> None:
+def send_again(task: "SingletonTask", taken: KeyTaken, headers: dict[str, Any], send: Callable[..., Any]) -> None:
     """Send a queued task again if it is overdue and has not started: at once, whatever the ETA of the present call.
 
-    If the cluster does not answer, the next call tries it.
+    `send` publishes the present call; its keyword arguments replace the call's options.  If the cluster does not answer, the next
+    call tries it.
     """
     queued, reservation, now = taken.queued, taken.reservation, time.time()
     if queued is None or reservation is None or not queued.due or now < queued.due + PAUSE_S or queued.ttl() <= 0:
@@ -66,7 +61,7 @@ def send_again(task: "SingletonTask", taken: KeyTaken, headers: dict[str, Any], 
     written = Reservation(reservation.path, version)
     try:
         headers = headers | {NUMBER_HEADER: again.number, RESERVATION_HEADER: written.header()}
-        send(taken.task_id, headers, countdown=None, eta=None)
+        send(task_id=taken.task_id, headers=headers, countdown=None, eta=None)
     except BaseException:
         restore(task.coord_link, KeyReserved(written, replace(again, due=queued.due)))
         raise

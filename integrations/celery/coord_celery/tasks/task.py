@@ -316,11 +316,7 @@ class SingletonTask(GuardedTask):
         Takes the arguments of Celery's `apply_async`, and raises its exceptions.  Also raises `DuplicateTask` with
         `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
         """
-
-        def send(task_id: str, headers: dict[str, Any], **changed: Any) -> Any:
-            return self.publish_unasked(args, kwargs, task_id=task_id, **{**options, **changed, "headers": headers})
-
-        return publish(self, args, kwargs, task_id, options, send)
+        return publish(self, args, kwargs, task_id, options)
 
 
 class LimitedTask(GuardedTask):
