@@ -16,6 +16,7 @@ from coord_celery.redis_restart import RedisRestartStep
 from coord_celery.running import runner
 from coord_celery.running.copies import acknowledge_former
 from coord_celery.safe_redis import SafeRedisStep
+from coord_celery.tasks.call_key import key_of_message
 from coord_celery.tasks.task import GuardedTask, SingletonTask
 from coord_celery.waiting.parking import unpark_later
 
@@ -83,7 +84,7 @@ def _on_failure(sender: Any = None, task_id: str = "", args: Any = None, kwargs:
     """Main process: a signal or a time limit has ended the pool process, perhaps before it deleted its reservation."""
     if isinstance(sender, SingletonTask) and sender.coord_link.must_not_block:
         request = _of_tenants.get(task_id)
-        path = reservation_path(sender.name, sender.key_of_message(args, kwargs, request.request_dict if request else {}))
+        path = reservation_path(sender.name, key_of_message(sender, args, kwargs, request.request_dict if request else {}))
         withdraw_task_later(sender.coord_link, path, task_id)
 
 

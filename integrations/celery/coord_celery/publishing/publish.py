@@ -31,7 +31,7 @@ from coord_celery.messages import CONDITION_HEADER, NUMBER_HEADER, RESERVATION_H
 from coord_celery.paths import singleton_paths
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
-from coord_celery.tasks.call_key import name_tenant
+from coord_celery.tasks.call_key import key_of_message, name_tenant
 from coord_core import errors
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, 
         name_tenant(task, headers)
     if not _asks_first(task, link, options):
         return send(task_id=task_id, headers=headers)
-    key = task.key_of_message(args, kwargs, headers)
+    key = key_of_message(task, args, kwargs, headers)
     wanted = _queued_task(task, link, task_id, headers[NUMBER_HEADER], options)
     found = _reserve(task, link, key, wanted)
     if isinstance(found, KeyTaken):

@@ -179,7 +179,7 @@ def headers_of_run(task: "SingletonTask") -> Mapping[str, Any]:
     return headers
 
 
-def with_tenant(key: str, headers: Mapping[str, Any]) -> str:
-    """Return the key of a call with these headers."""
-    tenant = headers.get(TENANT_HEADER)
+def key_of_message(task: "SingletonTask", args: Any, kwargs: Any, headers: Mapping[str, Any]) -> str:
+    """Return the key of a call whose message has these headers: they name its tenant."""
+    key, tenant = task.coord_key(args, kwargs), headers.get(TENANT_HEADER)
     return f"{json.dumps(tenant, ensure_ascii=False)} {key}" if tenant else key

@@ -13,7 +13,7 @@ The body gets a `self` of its own for each run, so that `self.coord` is that run
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from celery import Celery, Task
@@ -24,7 +24,7 @@ from coord_celery.publishing.publish import publish
 from coord_celery.running import runner
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.running.run_state import RunState
-from coord_celery.tasks.call_key import TenantOf, call_key, headers_of_run, tenant_function, with_tenant
+from coord_celery.tasks.call_key import TenantOf, call_key, headers_of_run, key_of_message, tenant_function
 from coord_celery.tasks.declaration import complete
 from coord_celery.tasks.models import Arguments, converter_of
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
@@ -301,12 +301,8 @@ class SingletonTask(GuardedTask):
     def tenant_of(self) -> TenantOf:
         return tenant_function(self.app)
 
-    def key_of_message(self, args: Any, kwargs: Any, headers: Mapping[str, Any]) -> str:
-        """Return the key of a call whose message has these headers: they name its tenant."""
-        return with_tenant(self.coord_key(args, kwargs), headers)
-
     def key_of_run(self, args: Any, kwargs: Any) -> str:
-        return self.key_of_message(args, kwargs, headers_of_run(self))
+        return key_of_message(self, args, kwargs, headers_of_run(self))
 
     def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, **options: Any) -> Any:
         """Publish the task.  If a task with its key is already queued or running, `on_duplicate` decides.
