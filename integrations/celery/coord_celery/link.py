@@ -39,6 +39,9 @@ _GONE = ("LOST", "CLOSED")
 class ProcessConnection(Protocol):
     """A connection of this process to the cluster."""
 
+    #: The settings that it was made with.
+    settings: Settings
+
     def client(self) -> Client:
         """Return a client with a session.  Raises `CoordError` if there is none."""
 
@@ -74,7 +77,6 @@ class AppLink:
         self._choosing = RLock()
         self._connection: ProcessConnection | None = None
         self._settings: Settings | None = None
-        self._connected_with: Settings | None = None
         # The URL that the program had set when the settings were read.
         self._url_set: str | None = None
 
@@ -103,7 +105,7 @@ class AppLink:
             return self.main
         with self._choosing:
             settings = self.settings
-            if self._connection is not None and settings is not self._connected_with:
+            if self._connection is not None and settings is not self._connection.settings:
                 # In the background, because the former cluster may not answer.
                 threading.Thread(target=self._connection.close, name="coord-close", daemon=True).start()
                 self._connection = None
@@ -113,7 +115,6 @@ class AppLink:
                 self._connection = (
                     ProducerConnection(settings) if shared_state is None else PoolChildConnection(settings, shared_state)
                 )
-                self._connected_with = settings
             return self._connection
 
     def client(self) -> Client:
@@ -131,7 +132,7 @@ class ProducerConnection:
     """The connection of a process that publishes tasks: its own session."""
 
     def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+        self.settings = settings
         self._opening = RLock()
         self._client: Client | None = None
 
@@ -139,7 +140,7 @@ class ProducerConnection:
         with self._opening:
             client = former = self._client
             if client is None or client.session.state.name in _GONE:
-                client = self._client = Client(self._settings.cluster)
+                client = self._client = Client(self.settings.cluster)
         if former is not None and former is not client:
             _close(former)  # Without the lock: under gevent, a greenlet that waits for it could stop the one that has it.
         return client
@@ -168,7 +169,7 @@ class PoolChildConnection:
     """The connection of a pool child: an attachment to the worker's session.  The main process knows it from the child's slot."""
 
     def __init__(self, settings: Settings, shared_state: SharedState) -> None:
-        self._settings = settings
+        self.settings = settings
         self._shared_state = shared_state
         self._slot: Slot | None = None
         self._client: Client | None = None
@@ -211,7 +212,7 @@ class PoolChildConnection:
 
     def _attach(self, session: int) -> None:
         """Attach to the session.  Writes the attachment to the shared state before any lock can be granted to it."""
-        client = Client(self._settings.cluster, session_id=session, lease=lambda: self._lease_end(session))
+        client = Client(self.settings.cluster, session_id=session, lease=lambda: self._lease_end(session))
         try:
             client.wait_connected(timeout=ATTACH_TIMEOUT_S)
             self._close_previous(client, session)

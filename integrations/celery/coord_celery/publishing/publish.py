@@ -26,9 +26,10 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.uuid import uuid
 
 from coord_celery.errors import CoordUnavailable, DuplicateTask
-from coord_celery.link import AppLink
+from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import CONDITION_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
 from coord_celery.paths import singleton_paths
+from coord_celery.project import Project
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
 from coord_celery.tasks.call_key import key_of_message, name_tenant
@@ -73,8 +74,9 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, 
     if not _asks_first(task, link, options):
         return send(task_id=task_id, headers=headers)
     key = key_of_message(task, args, kwargs, headers)
-    wanted = _queued_task(task, link, task_id, headers[NUMBER_HEADER], options)
-    found = _reserve(task, link, key, wanted)
+    connection = link.connection()
+    wanted = _queued_task(task, connection.settings.project, task_id, headers[NUMBER_HEADER], options)
+    found = _reserve(task, connection, key, wanted)
     if isinstance(found, KeyTaken):
         send_again(task, found, headers, send)
         return _answer_duplicate(task, key, task_id, found.task_id)
@@ -105,7 +107,7 @@ def _asks_first(task: "SingletonTask", link: AppLink, options: dict[str, Any]) -
     return all(options.get(name) is None for name in _CANVAS_OPTIONS)
 
 
-def _queued_task(task: "SingletonTask", link: AppLink, task_id: str, number: str, options: dict[str, Any]) -> QueuedTask:
+def _queued_task(task: "SingletonTask", project: Project, task_id: str, number: str, options: dict[str, Any]) -> QueuedTask:
     """Return what to store.  The reservation ends `queued_ttl` after the ETA, but not later than the task expires."""
     singleton, now = task.singleton, time.time()
     eta, expires = options.get("eta"), options.get("expires", task.expires)
@@ -113,8 +115,7 @@ def _queued_task(task: "SingletonTask", link: AppLink, task_id: str, number: str
     ttl = due_s + singleton.queued_ttl
     if expires is not None:
         ttl = min(ttl, max(1.0, _seconds_until(task, expires)))
-    project, is_replaceable = link.settings.project, singleton.is_replaceable
-    is_retry = bool(options.get("retries"))
+    is_replaceable, is_retry = singleton.is_replaceable, bool(options.get("retries"))
     return QueuedTask(
         task_id, project, now, now + due_s, now + ttl, number=number, is_replaceable=is_replaceable, is_retry=is_retry
     )
@@ -128,18 +129,23 @@ def _seconds_until(task: "SingletonTask", when: Any) -> float:
     return (moment - datetime.now(UTC)).total_seconds()
 
 
-def _reserve(task: "SingletonTask", link: AppLink, key: str, wanted: QueuedTask) -> KeyReserved | KeyTaken | None:
-    """Return the reservation, or None to publish without one."""
+def _reserve(
+    task: "SingletonTask", connection: ProcessConnection, key: str, wanted: QueuedTask, *, is_repeated: bool = False
+) -> KeyReserved | KeyTaken | None:
+    """Reserve the key, unless a task is queued or running.  Return None to publish without a reservation."""
     lock, path = singleton_paths(task.name, key)
     running = None if task.singleton.is_free_while_running else lock
+    deadline_s = time.monotonic() + RELEASE_S
     try:
-        try:
-            found = _try_reserve(task, link, path, wanted, running)
-        except errors.SessionExpired:  # not applied: the process was asleep for long, and opens a new session
-            found = _try_reserve(task, link, path, wanted, running)
+        found = reserve(connection.client(), path, wanted, lock=running)
+        if isinstance(found, KeyTaken):
+            found = _reserve_after_release(task, found, path, wanted, running, deadline_s)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+        if isinstance(error, errors.SessionExpired) and not is_repeated:
+            # Not applied: the process was asleep for long, and opens a new session.
+            return _reserve(task, task.coord_link.connection(), key, wanted, is_repeated=True)
         if not isinstance(error, errors.RetryableError):
-            withdraw_task_later(link, path, wanted.task_id)
+            withdraw_task_later(task.coord_link, path, wanted.task_id)
         if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
             return None
         raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
@@ -149,24 +155,23 @@ def _reserve(task: "SingletonTask", link: AppLink, key: str, wanted: QueuedTask)
     return found
 
 
-def _try_reserve(
-    task: "SingletonTask", link: AppLink, path: str, wanted: QueuedTask, running: str | None
+def _reserve_after_release(
+    task: "SingletonTask", found: KeyReserved | KeyTaken, path: str, wanted: QueuedTask, running: str | None, deadline_s: float
 ) -> KeyReserved | KeyTaken:
-    """Reserve, unless a task is queued or has the lock `running`.
+    """Reserve again and again while a task that has ended still has the lock `running`.  Return the last result.
 
     A worker stores the result of a task, and then releases its lock.  A caller that has waited for the result may make the next
     call in between.  That call is no duplicate: it waits until the lock is released.
     """
-    deadline_s, pause_s, ended = time.monotonic() + RELEASE_S, _PAUSE_S, ""
-    while True:
-        found = reserve(link.client(), path, wanted, lock=running)
-        if isinstance(found, KeyReserved) or found.queued is not None or time.monotonic() >= deadline_s:
-            return found
+    pause_s, ended = _PAUSE_S, ""
+    while isinstance(found, KeyTaken) and found.queued is None and time.monotonic() < deadline_s:
         if found.task_id != ended and not _has_ended(task, found.task_id):
-            return found
+            break
         ended = found.task_id
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        found = reserve(task.coord_link.client(), path, wanted, lock=running)
+    return found
 
 
 def _has_ended(task: "SingletonTask", task_id: str) -> bool:

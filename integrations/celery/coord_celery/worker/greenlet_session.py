@@ -116,7 +116,7 @@ class GreenletSession(WorkerSession):
 
     def _check_lease(self) -> None:
         _, end_ns = self.lease()
-        if end_ns / 1e9 - self._settings.lease_margin_s <= clock():
+        if end_ns / 1e9 - self.settings.lease_margin_s <= clock():
             self._raise_lost()
 
     def _raise_lost(self) -> None:

@@ -32,7 +32,7 @@ class WorkerSession:
     _tick_s: float | None = None
 
     def __init__(self, settings: Settings, shared_state: SharedState | None, hub: Any = None) -> None:
-        self._settings = settings
+        self.settings = settings
         self._shared_state = shared_state
         #: The worker's event loop, where it has one.
         self._hub = hub
@@ -122,7 +122,7 @@ class WorkerSession:
             self._close(client)
 
     def _open(self) -> Client | None:
-        client = Client(self._settings.cluster)
+        client = Client(self.settings.cluster)
         try:
             client.wait_connected(timeout=_OPEN_TIMEOUT_S)
         except errors.CoordError as error:
