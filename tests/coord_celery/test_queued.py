@@ -7,16 +7,19 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from celery import states
 from click.testing import CliRunner
-from coord_celery import DuplicateTask, SingletonOptions, singleton_task
+from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions, singleton_task
 from coord_celery.commands.queue import queue
 from coord_celery.paths import reservation_path
+from coord_celery.publishing.reservation import reserve
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.waiting.parking import decode_message, parking_path
 
+from coord_core import errors
 from tests.coord_celery.queued import run, run_next, take
 from tests.coord_celery.waiting import until
 
@@ -126,6 +129,16 @@ def test_result_backend_that_hangs_delays_only_one_call(app, declare, monkeypatc
     assert [sync.delay(7).id for _ in range(3)] == ["first"] * 3
     assert questions == ["first"]
     over.set()
+
+
+def test_call_tries_once_more_if_its_session_has_expired(declare, monkeypatch):
+    """A process that was asleep for long learns it only from the answer to its next request."""
+    sync, expired = declare(), errors.SessionExpired("asleep")
+    attempts = Mock(wraps=reserve, side_effect=[expired, DEFAULT, DEFAULT, expired, expired])
+    monkeypatch.setattr("coord_celery.publishing.publish.reserve", attempts)
+    assert sync.delay(7).id == sync.delay(7).id
+    with pytest.raises(CoordUnavailable, match="sync was not sent: asleep"):
+        sync.delay(8)
 
 
 # --- lost messages ---------------------------------------------------------------------------------------------------------------
