@@ -8,6 +8,7 @@
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 """
 
+import functools
 import hashlib
 from collections.abc import Iterator
 from urllib.parse import unquote
@@ -36,18 +37,18 @@ def lock_path(task_name: str, key: str) -> str:
 
 def singleton_paths(task_name: str, key: str) -> tuple[str, str]:
     """Return the paths of the lock and of the reservation of one key of one task."""
-    base = _base(task_name, key)
+    base = _task_prefix(ROOT, task_name) + _segment(key, KEY_BYTES_MAX)
     return f"{base}/lock", f"{base}/queued"
 
 
 def permits_path(task_name: str, key: str) -> str:
     """Return the path of the semaphore of one key of a limited task."""
-    return f"{_base(task_name, key, LIMITED_ROOT)}/permits"
+    return f"{_limited_base(task_name, key)}/permits"
 
 
 def rate_path(task_name: str, key: str) -> str:
     """Return the path of the rate limiter of one key of a limited task."""
-    return f"{_base(task_name, key, LIMITED_ROOT)}/rate"
+    return f"{_limited_base(task_name, key)}/rate"
 
 
 def reservation_path(task_name: str, key: str) -> str:
@@ -62,7 +63,7 @@ def project_path(path: str, project: str) -> str:
 
 def reservations_prefix(task_name: str | None) -> str:
     """Return how the paths of all reservations start, or those of one task."""
-    return f"{ROOT}/" if task_name is None else f"{ROOT}/{_segment(task_name, NAME_BYTES_MAX)}/"
+    return f"{ROOT}/" if task_name is None else _task_prefix(ROOT, task_name)
 
 
 def reserved_call(path: str) -> tuple[str, str] | None:
@@ -96,8 +97,14 @@ def listed_paths(client: Client, namespace: str, prefix: str, kind: str) -> Iter
         after, is_first = listing.next, False
 
 
-def _base(task_name: str, key: str, root: str = ROOT) -> str:
-    return f"{root}/{_segment(task_name, NAME_BYTES_MAX)}/{_segment(key, KEY_BYTES_MAX)}"
+def _limited_base(task_name: str, key: str) -> str:
+    return _task_prefix(LIMITED_ROOT, task_name) + _segment(key, KEY_BYTES_MAX)
+
+
+@functools.lru_cache(maxsize=1024)
+def _task_prefix(root: str, task_name: str) -> str:
+    """Return how all paths of a task start."""
+    return f"{root}/{_segment(task_name, NAME_BYTES_MAX)}/"
 
 
 def _segment(text: str, bytes_max: int) -> str:
