@@ -14,7 +14,7 @@ Other processes see the project of a lock's holder as part of its host, such as 
 import logging
 import socket
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from typing import Any
 from urllib.parse import parse_qs, quote
 
@@ -32,7 +32,7 @@ _PART_MAX = 60
 _PREFIXES = ("global_keyprefix", "queue_name_prefix")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Project:
     """A project.  Each part is "" if it is not known.
 
@@ -46,6 +46,11 @@ class Project:
     database: str = ""
 
     def __str__(self) -> str:
+        return self.text
+
+    @cached_property
+    def text(self) -> str:
+        """The project as the cluster stores it; `parse` reads it."""
         return f"{self.app}@{self.broker}/{self.database}"
 
     @classmethod

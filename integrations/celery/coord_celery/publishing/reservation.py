@@ -57,7 +57,7 @@ class QueuedTask:
         return self.until - time.time() + (CLOCKS_S if self.is_replaceable else 0)
 
     def encode(self) -> bytes:
-        facts = {"state": _QUEUED, "task_id": self.task_id, "project": str(self.project), "number": self.number}
+        facts = {"state": _QUEUED, "task_id": self.task_id, "project": self.project.text, "number": self.number}
         times = {"since": self.since, "due": self.due, "until": self.until}
         replacing = {"replaceable": True, "instead_of": self.instead_of} if self.is_replaceable else {}
         return json.dumps({**facts, **times, **replacing, **({"retry": True} if self.is_retry else {})}).encode()

@@ -2,12 +2,15 @@
 
 Rule: a misspelt option or an invalid value fails at import, with a hint.  It is never passed on to Celery, which would set it as an
 attribute that nothing reads.
+
+Options are immutable, so the properties that each publish reads are calculated only once.
 """
 
 import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, TypeAlias, TypeGuard
 
 from celery.utils.time import rate
@@ -44,7 +47,7 @@ _PERIODS_S = {"m": 60, "h": 3600}
 _DELAY_S = 0.05
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class GuardOptions:
     """The options that singleton and limited tasks have in common.  Immutable; raises one `ValueError` that lists all faults."""
 
@@ -72,7 +75,7 @@ class GuardOptions:
         if faults:
             raise ValueError("; ".join(faults))
 
-    @property
+    @cached_property
     def key_names(self) -> tuple[str, ...] | None:
         """The names of the arguments that make the key; None: all arguments."""
         if self.unique_on is None:
@@ -146,7 +149,7 @@ class GuardOptions:
             yield f"max_waiting must be a number from 1 to {WAITING_MAX}, or None, not {self.max_waiting!r}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class SingletonOptions(GuardOptions):
     """The options of a singleton task.
 
@@ -178,7 +181,7 @@ class SingletonOptions(GuardOptions):
     def conflict(self) -> str:
         return self.on_conflict
 
-    @property
+    @cached_property
     def reserves(self) -> bool:
         """Whether the key is reserved at publish."""
         return self.scope != "running"
@@ -196,12 +199,12 @@ class SingletonOptions(GuardOptions):
     def parked_s(self) -> float | None:
         return REPLACED_S if self.wait_timeout is None and self.is_replaceable else self.wait_timeout
 
-    @property
+    @cached_property
     def is_replaceable(self) -> bool:
         """Whether a newer call takes the place of a queued task."""
         return self.on_duplicate == "replace"
 
-    @property
+    @cached_property
     def is_free_while_running(self) -> bool:
         """Whether a task can be queued while another one with its key runs."""
         return self.scope != "both" or self.rerun_if_dirty or self.is_replaceable
@@ -235,7 +238,7 @@ class SingletonOptions(GuardOptions):
             yield 'rerun_if_dirty needs scope="both" and on_conflict="wait": the second run is a task that waits'
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class LimitedOptions(GuardOptions):
     """The options of a limited task.
 
