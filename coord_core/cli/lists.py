@@ -106,7 +106,7 @@ def command_to_continue(after: object) -> str:
         value, name = context.params.get(str(parameter.name)), parameter.opts[0]
         if isinstance(parameter, click.Argument):
             words.append(str(value))
-        elif value and name not in ("--after", "--limit"):
+        elif value is not None and value is not False and name not in ("--after", "--limit"):
             for each in value if isinstance(value, tuple) else (value,):  # a tuple: of an option that can be repeated
                 words += [name] if each is True else [name, str(each)]
     return shlex.join([*words, "--after", str(after)])

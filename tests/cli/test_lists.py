@@ -113,6 +113,17 @@ def test_command_to_continue_repeats_an_option_that_was_given_twice() -> None:
     assert printed == "ls --kind lock --kind value --all --after /a\n"
 
 
+def test_command_to_continue_keeps_an_option_whose_value_is_0() -> None:
+    @click.command("ls")
+    @click.option("--waiters", type=int)
+    @click.option("--holders", type=int)
+    @click.option("--all", is_flag=True)
+    def ls(**_: object) -> None:
+        click.echo(lists.command_to_continue("/a"))
+
+    assert CliRunner().invoke(ls, ["--waiters", "0"]).output == "ls --waiters 0 --after /a\n"
+
+
 def test_what_somebody_waits_for_is_listed_alone(ask: Callable[..., tuple[str, str]]) -> None:
     for namespace in ("", "/app"):
         out, _ = ask("locks", "ls", "/jobs/", "--contended", "-o", "plain", namespace=namespace)
