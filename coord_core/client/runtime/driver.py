@@ -50,6 +50,8 @@ Lease = Callable[[], float | None]
 #: Returns the operation that gives back what was claimed; None if it must stay claimed.
 ReleaseOf: TypeAlias = Callable[[Claimed], Operation | None]
 
+#: While calls and answers come, the timer fires within this time.  So a timeout that they start can end so much too late.
+BUSY_TICK_MS = 10
 #: After this time, the log says that a task or thread waits for a lock of its own.
 DEADLOCK_MS = 3_000
 #: How often, at most, a client looks whether it waits for a lock of its own: it looks at all calls that wait.
@@ -271,9 +273,9 @@ class Driver:
             self._announce(effects)
         elif self.session.refusal is not None:
             self._stir()
-        if effects.resolved or effects.deliveries:
-            # The tasks that continue now come first.  Mostly they make the next call, and its flush sets the timer.
-            self.loop.call_soon(self._arm)
+        if effects.send or effects.resolved or effects.deliveries:
+            # Thousands of such turns can come in a second.  The next tick finds out, once for all of them, what is due when.
+            self._tick_by(self.session.now_ms + BUSY_TICK_MS)
         else:
             self._arm()
 
@@ -337,14 +339,16 @@ class Driver:
         return deadline_ms is not None and clock_ms() < deadline_ms
 
     def _arm(self) -> None:
-        """Set the timer, unless the next flush does."""
-        if self._flush_is_due or self._ended:
-            return
+        """Set the timer to the time at which the session has something to do."""
         wakeup_ms = self.session.next_wakeup_ms()
         if self._lease is not None and self.session.over is None:
             look_ms = clock_ms() + LEASE_LOOK_MS
             wakeup_ms = look_ms if wakeup_ms is None else min(wakeup_ms, look_ms)
-        if wakeup_ms is None or (self._timer is not None and self._timer_ms <= wakeup_ms):
+        if wakeup_ms is not None:
+            self._tick_by(wakeup_ms)
+
+    def _tick_by(self, wakeup_ms: int) -> None:
+        if self._ended or (self._timer is not None and self._timer_ms <= wakeup_ms):
             return  # A timer that fires early costs one look; moving it costs more.
         if self._timer is not None:
             self._timer.cancel()
@@ -359,6 +363,7 @@ class Driver:
         if self._deadlock_check.is_due(now_ms):
             self._deadlock_check.look(self.session.waits_for_itself(), now_ms)
         self.flush()
+        self._arm()  # The end of a lease is never noticed late.
 
     # --- the end -----------------------------------------------------------------------------------------------------------------
 

@@ -158,14 +158,15 @@ class ClientSession:
         # The cluster is busy: sends pause until then.
         self._paused_until_ms = 0
         self._refused_in_a_row = 0
-        self._now_ms = now_ms
+        #: The time of the last event.
+        self.now_ms = now_ms
 
     # --- calls of the application ------------------------------------------------------------------------------------------------
 
     def open(self, now_ms: int) -> None:
         """Open the session (or attachment) now, not with the first call."""
         self.check_usable()
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self._begin()
         self._wanted = self.session_id is None
         self.refusal = None
@@ -202,7 +203,7 @@ class ClientSession:
         call = self._calls.new_id()
         self._calls.add(Request(call, CALL, operation, can_wait, order, caller), timeout_ms)
         if now_ms is not None:
-            self._now_ms = now_ms
+            self.now_ms = now_ms
         return call
 
     def ask(self, query: Query, now_ms: int | None, *, timeout_ms: int | None = None, order: Hashable | None = None) -> CallId:
@@ -233,7 +234,7 @@ class ClientSession:
         if self.state is SessionState.CLOSED:
             self.check_usable()
         if now_ms is not None:
-            self._now_ms = now_ms
+            self.now_ms = now_ms
         call = self._calls.new_id()
         self._calls.add(Request(call, kind, body, order=order), timeout_ms)
         return call
@@ -244,7 +245,7 @@ class ClientSession:
         The outcome of an acquire is `NotGranted`, at once. The cancellation is sent until the cluster answers, and a grant made
         meanwhile is released. The outcome of another call is `Unavailable` (not sent) or `OutcomeUnknown`.
         """
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self._calls.cancel(call)
 
     def follow(self, subscription: SubscriptionId, after: LogIndex, now_ms: int, *, only_own: bool = False) -> None:
@@ -252,7 +253,7 @@ class ClientSession:
 
         `only_own`: see `Follow`.
         """
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self._subscriptions.add(subscription, after, only_own=only_own)
         if self.session_id is None:  # Lost in the turn in which it was subscribed: there is nothing else that is followed.
             self._subscriptions.session_lost(SubscriptionLost("the session of this subscription has ended"))
@@ -267,7 +268,7 @@ class ClientSession:
 
     def end_waiting(self, now_ms: int) -> None:
         """Before `close`: fail the calls that wait for other clients. The cluster answers the others soon."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         self._calls.end_waiting(_closed_here())
 
     def close(self, now_ms: int, *, remotely: bool = True) -> None:
@@ -278,7 +279,7 @@ class ClientSession:
         """
         if self.state is SessionState.CLOSED:
             return
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         error = _closed_here()
         self._end_session(error, SessionState.CLOSED, remotely=remotely, reads_too=True)
         self._over = error
@@ -292,7 +293,7 @@ class ClientSession:
 
         `is_named`: whether the deadline certainly belongs to this session. If not, the cluster is asked regularly, too.
         """
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self.state is SessionState.LOST or self.state is SessionState.CLOSED:
             return
         if deadline_ms is not None:
@@ -335,7 +336,7 @@ class ClientSession:
 
     def let_go(self, path: str, token: FencingToken) -> None:
         """The application has stopped the work that needed a grant of an earlier session."""
-        self._old_sessions.let_go(path, token, self.ttl_ms, self._now_ms)
+        self._old_sessions.let_go(path, token, self.ttl_ms, self.now_ms)
 
     def check_usable(self) -> None:
         """Raise the reason if this client takes no more calls."""
@@ -375,20 +376,20 @@ class ClientSession:
 
     def securing(self, now_ms: int) -> None:
         """The TLS handshake begins on the connection that was requested."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self._link.phase is Phase.DIALING:
             self._link.securing(now_ms)
 
     def connected(self, address: str, now_ms: int) -> None:
         """The connection that was requested is open."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self._link.phase is Phase.DIALING:
             self._seq = 0
             self._effects.send.append(self._link.hello())
 
     def connection_failed(self, address: str, now_ms: int, reason: str = "", *, by_certificate: bool = False) -> None:
         """The requested connection could not be opened. `by_certificate`: because the node's certificate is not valid."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self._link.phase is Phase.DIALING:
             if not by_certificate:
                 self._link.unanswered()
@@ -397,14 +398,14 @@ class ClientSession:
 
     def repeat_connection(self, now_ms: int) -> None:
         """The connection ended before the node answered, and the driver can open it in another way. Request it again at once."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self._link.phase in (Phase.DIALING, Phase.GREETING):
             self._link_lost()
             self._link.dial(now_ms)
 
     def disconnected(self, now_ms: int, reason: str = "") -> None:
         """The connection ended by itself."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         if self._link.is_open:
             self._link.lost(reason or "the connection was closed", now_ms)
             self._link_lost()
@@ -412,7 +413,7 @@ class ClientSession:
 
     def received(self, message: ServerMessage, now_ms: int) -> None:
         """A message came on the present connection."""
-        self._now_ms = self._keep_alives.heard_ms = now_ms
+        self.now_ms = self._keep_alives.heard_ms = now_ms
         self._keep_alives.unheard_since_ms = None
         # The owner of an attached client's session may have renewed the lease: the next `tick` knows it.
         if self.lease_deadline_ms is not None and now_ms >= self.lease_deadline_ms and not self.config.attached:
@@ -455,7 +456,7 @@ class ClientSession:
 
     def tick(self, now_ms: int) -> None:
         """Time has passed."""
-        self._now_ms = now_ms
+        self.now_ms = now_ms
         lost_at_ms = self._lost_at_ms  # another thread may change it
         if lost_at_ms is not None and now_ms >= lost_at_ms:
             self._lease_over()
@@ -536,7 +537,7 @@ class ClientSession:
 
     def _pause(self, request: Request) -> None:
         """The cluster is busy: wait, then send the request again."""
-        self._paused_until_ms = self._now_ms + 1 + self._link.route.backoff_ms(self._refused_in_a_row)
+        self._paused_until_ms = self.now_ms + 1 + self._link.route.backoff_ms(self._refused_in_a_row)
         self._refused_in_a_row += 1
         if request.kind is Kind.OPEN:
             self._opening = None
@@ -566,7 +567,7 @@ class ClientSession:
             else:
                 self._generation = result.generation
             deadline_ms = request.sent_ms + result.ttl_ms - self.config.margin_ms(result.ttl_ms)
-            is_detached, is_late = self.config.detached is not None, self._now_ms >= deadline_ms
+            is_detached, is_late = self.config.detached is not None, self.now_ms >= deadline_ms
             if self.state is SessionState.CLOSED or (is_late and not is_detached):
                 # Closed meanwhile, or so late that there is no lease left in it.
                 self._close_remotely(CloseSession(session, attachment if is_detached else AttachmentId(0)))
@@ -624,7 +625,7 @@ class ClientSession:
             else:
                 stopped = CloseAttachment(self.session_id, self.attachment_id)
                 held = None if self._subscriptions.followed else self._held
-            self._old_sessions.taken_away(stopped, held, self.ttl_ms, self._now_ms)
+            self._old_sessions.taken_away(stopped, held, self.ttl_ms, self.now_ms)
         self._end_session(error, SessionState.LOST)
 
     def _end_session(self, error: LostError, state: SessionState, *, remotely: bool = False, reads_too: bool = False) -> None:
@@ -653,7 +654,7 @@ class ClientSession:
         self.session_id = self.attachment_id = None
 
     def _close_remotely(self, command: CloseSession | CloseAttachment) -> None:
-        self._old_sessions.close(command, self.ttl_ms, self._now_ms)
+        self._old_sessions.close(command, self.ttl_ms, self.now_ms)
 
     # --- the node ----------------------------------------------------------------------------------------------------------------
 
@@ -678,11 +679,11 @@ class ClientSession:
 
     def _try_next(self) -> None:
         if self._wants_link():
-            self._link.try_next(self._now_ms)
+            self._link.try_next(self.now_ms)
 
     def _link_overdue(self) -> None:
         if self._link.phase is Phase.RESTING:
-            self._link.dial(self._now_ms)
+            self._link.dial(self.now_ms)
         else:
             is_connected = self._link.phase is Phase.GREETING
             self._link.unanswered()
@@ -690,7 +691,7 @@ class ClientSession:
 
     def _leave(self, reason: str) -> None:
         """Leave this node and try another."""
-        self._link.blame(reason, self._now_ms)
+        self._link.blame(reason, self.now_ms)
         self._link.leave()
         self._link_lost()
         self._try_next()
@@ -699,12 +700,12 @@ class ClientSession:
         """This node is not the leader: connect to the leader that it names, or to the next node."""
         if self._link.is_open:
             self._link_lost()
-            self._link.follow(leader, self._now_ms)
+            self._link.follow(leader, self.now_ms)
 
     def _refused(self, refused: Refused) -> None:
         if self._link.is_open:
             had_leader = self._link.phase is Phase.READY
-            is_final, by_token = self._link.refused(refused, self._now_ms), self._link.trouble.by_token
+            is_final, by_token = self._link.refused(refused, self.now_ms), self._link.trouble.by_token
             # The token's file may have a new one.  While the session lives, it may also get it later.
             if is_final and not (by_token and (had_leader or self.session_id is not None)):
                 advice = "; check the addresses in the client's URL" if refused.code == "WrongCluster" else ""
@@ -732,7 +733,7 @@ class ClientSession:
 
     def _pump(self) -> None:
         """Send whatever may be sent now."""
-        paused = self._now_ms < self._paused_until_ms
+        paused = self.now_ms < self._paused_until_ms
         if self._old_sessions.closes and not paused:
             self._send((request, request.body) for request in self._old_sessions.to_send())
         if self.session_id is None and self._opening is None and not paused and (self._wanted or self._calls.wants_session()):
@@ -745,7 +746,7 @@ class ClientSession:
 
     def _send(self, due: Iterable[Due]) -> bool:
         """Send requests on the present connection. Return False if one has failed instead, because a node would misread it."""
-        messages, keep_alives, now_ms, are_sent = self._effects.send, self._keep_alives, self._now_ms, True
+        messages, keep_alives, now_ms, are_sent = self._effects.send, self._keep_alives, self.now_ms, True
         may_not_know = self._link.known.may_not_know
         for request, content in due:
             body = content
@@ -779,7 +780,7 @@ class ClientSession:
         assert self.session_id is not None
         query = SessionInfo(self.session_id) if self.config.attached else None
         request = Request(self._calls.new_id(), Kind.KEEP_ALIVE, query)
-        self._keep_alives.sent(request, self.ttl_ms, self._now_ms)
+        self._keep_alives.sent(request, self.ttl_ms, self.now_ms)
         self._send([(request, query)])
 
     # --- effects -----------------------------------------------------------------------------------------------------------------
@@ -787,10 +788,10 @@ class ClientSession:
     def take(self, now_ms: int | None = None) -> ClientEffects:
         """Return the effects that were added since the last `take`. `now_ms`: None if no time has passed since the last event."""
         if now_ms is not None:
-            self._now_ms = now_ms
+            self.now_ms = now_ms
         deadlines = self._calls.deadlines
         if deadlines.new:
-            deadlines.start(self._now_ms)
+            deadlines.start(self.now_ms)
         link, effects = self._link, self._effects
         if link.phase is READY:
             self._pump()
@@ -813,7 +814,7 @@ class ClientSession:
         if self._link.phase is READY:
             waits = bool(self._in_flight or self._subscriptions.followed)
             times.append(self._keep_alives.next_ms(self.session_id, self._paused_until_ms, waits=waits))
-            if self._paused_until_ms > self._now_ms:
+            if self._paused_until_ms > self.now_ms:
                 times.append(self._paused_until_ms)
         elif self._link.is_limited:
             times.append(self._link.until_ms)
