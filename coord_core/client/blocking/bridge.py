@@ -206,12 +206,8 @@ class _Engine:
         self._closed = False
         self._is_closing = False
 
-    @property
-    def _thread(self) -> LoopThread | None:
-        return self._threads.get("loop")
-
     def thread(self) -> LoopThread:
-        thread = self._thread
+        thread = self._threads.get("loop")
         if thread is None and not self._closed:
             started = LoopThread()
             thread = self._threads.setdefault("loop", started)

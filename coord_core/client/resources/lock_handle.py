@@ -173,42 +173,32 @@ class HeldGrant(msgspec.Struct, eq=False):
     is_in_statement: bool = False
 
 
-class HeldGrants:
-    """What one handle holds, the latest last. It finds each grant at once, however many there are."""
+class HeldGrants(dict[Hashable, HeldGrant]):
+    """What one handle holds, by holder, the latest last.  Change it only with `add` and `remove`.
 
-    __slots__ = ("_by_caller", "_by_holder", "_by_token")
+    It finds each grant at once, however many there are.
+    """
+
+    __slots__ = ("_by_caller", "_by_token")
 
     def __init__(self) -> None:
         # A holder has one grant. A caller can have several, through tasks that only run a call: here by those holders.
-        self._by_holder: dict[Hashable, HeldGrant] = {}
         self._by_caller: dict[Hashable, dict[Hashable, HeldGrant]] = {}
         self._by_token: dict[FencingToken, HeldGrant] = {}
 
-    def __len__(self) -> int:
-        return len(self._by_holder)
-
-    def __iter__(self) -> Iterator[HeldGrant]:
-        return iter(self._by_holder.values())
-
-    def __reversed__(self) -> Iterator[HeldGrant]:
-        return reversed(self._by_holder.values())
-
     def add(self, held: HeldGrant) -> None:
-        self._by_holder[held.holder] = self._by_token[held.grant.token] = held
+        self[held.holder] = self._by_token[held.grant.token] = held
         self._by_caller.setdefault(held.caller, {})[held.holder] = held
 
     def remove(self, held: HeldGrant) -> None:
-        del self._by_holder[held.holder], self._by_token[held.grant.token]
+        del self[held.holder], self._by_token[held.grant.token]
         of_caller = self._by_caller[held.caller]
         del of_caller[held.holder]
         if not of_caller:
             del self._by_caller[held.caller]
 
-    def of(self, holder: Hashable) -> HeldGrant | None:
-        return self._by_holder.get(holder)
-
     def latest(self) -> HeldGrant | None:
-        return _last(self._by_holder)
+        return _last(self)
 
     def latest_of_caller(self, caller: Hashable) -> HeldGrant | None:
         return _last(self._by_caller.get(caller, {}))
@@ -333,7 +323,7 @@ class AsyncLockHandle(ABC):
 
     def _held_by(self, holder: Hashable) -> HeldGrant | None:
         """Return what `holder` has acquired, or else the latest that was acquired for the same caller."""
-        held = self._held.of(holder)
+        held = self._held.get(holder)
         return held if held is not None or not self._held else self._held.latest_of_caller(callers.maker(holder))
 
     def _inherited(self) -> Iterator[HeldGrant]:
@@ -343,10 +333,10 @@ class AsyncLockHandle(ABC):
     def _to_release(self) -> HeldGrant | None:
         """Return what the present task can release; None if there is nothing."""
         if len(self._held) == 1:
-            (only,) = self._held
+            (only,) = self._held.values()
             if not only.is_in_statement:
                 return only  # The usual case, without the cost of finding out which task this is.
-        others = chain(self._inherited(), reversed(self._held))
+        others = chain(self._inherited(), reversed(self._held.values()))
         return self._held_by(self._this_holder()) or next((held for held in others if not held.is_in_statement), None)
 
     async def _acquire(self, operation: Acquiring, job: Job | None = None) -> AsyncGrant | None:
@@ -384,7 +374,7 @@ class AsyncLockHandle(ABC):
         Other tasks learn it from their release.
         """
         session = new.grant.session_id
-        for held in list(takewhile(lambda held: held.grant.session_id != session, self._held)):
+        for held in list(takewhile(lambda held: held.grant.session_id != session, self._held.values())):
             is_over = not held.is_in_statement and callers.has_ended(held.holder) and callers.has_ended(held.caller)
             if is_over or held.caller == new.caller:
                 self._held.remove(held)
@@ -571,7 +561,7 @@ class AsyncLockHandle(ABC):
         """
         if holder in self._acquiring:
             raise InvalidRequest(f"this handle already waits for {self.path} in this thread or task")
-        held = self._held.of(holder)
+        held = self._held.get(holder)
         if held is None:
             return True
         if not held.grant.is_held_locally():
