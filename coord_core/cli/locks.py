@@ -15,12 +15,12 @@ from coord_core.cli.names import LOCK
 from coord_core.cli.output import write_json, write_line
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import NotHolder
-from coord_core.health.explain import explain, is_free, kind_of, owner_in_sentence, owner_text
+from coord_core.health.explain import explain, explain_last_holder, is_free, kind_of, owner_in_sentence, owner_text
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
     from coord_core.health.explain import AnyLockState, AnyParty
-    from coord_core.protocol.locks import ListCursor, ListedLock, LockBroken, LockClosure
+    from coord_core.protocol.locks import LastHolder, ListCursor, ListedLock, LockBroken, LockClosure
 
 #: Maximum number of holders, and of waiters, that `show` lists.  The cluster names no more.
 NAMED = 1_000
@@ -125,7 +125,7 @@ def why(settings: Settings, name: str) -> None:
     """Explain in one sentence why the lock NAME is not free.
 
     The sentence names the holder, since when it holds the lock, how long its lease still lasts, and how many wait.  If the lock
-    is closed, it says why and until when.
+    is closed, it says why and until when.  A second line names the previous holder of a lock, if the cluster still knows it.
     """
     client = client_of(settings)
     state, left_ms = run(client, _look(client, name, 1))
@@ -134,6 +134,8 @@ def why(settings: Settings, name: str) -> None:
         write_json({**_shown(name, state), "lease_left_seconds": None if left_ms is None else left_ms / 1000, "why": sentence})
     else:
         write_line(sentence)
+        if (last := getattr(state, "last", None)) is not None:
+            write_line(explain_last_holder(last))
         if is_free(state):
             settings.note(_asked_where(client, name))
 
@@ -239,7 +241,7 @@ def _shown(path: str, state: "AnyLockState") -> dict[str, Any]:
     document: dict[str, Any] = {"name": path, "kind": kind_of(state)}
     if document["kind"] == "lock":
         holders = () if found.holder is None else (found.holder,)
-        document |= {"limit": 1, "taken": len(holders), "closed": _closed(found.closed)}
+        document |= {"limit": 1, "taken": len(holders), "closed": _closed(found.closed), "last": _last(found.last)}
         document |= {"holders": [_party(party) for party in holders], "holders_total": len(holders)}
     elif document["kind"] == "barrier":
         document |= {"parties": found.parties, "holders": [], "holders_total": 0}
@@ -284,6 +286,22 @@ def _closed(closed: "LockClosure | None") -> dict[str, Any] | None:
         "token": closed.token,
         "who": owner_text(closed.owner),
         "seconds_left": max(0, closed.left_ms) / 1000,
+    }
+
+
+def _last(last: "LastHolder | None") -> dict[str, Any] | None:
+    if last is None:
+        return None
+    return {
+        "who": owner_text(last.owner),
+        "host": last.owner.host,
+        "pid": last.owner.pid,
+        "label": last.owner.label,
+        "session": last.session,
+        "token": last.token,
+        "seconds": last.held_ms / 1000,
+        "seconds_ago": last.ago_ms / 1000,
+        "how": last.how,
     }
 
 

@@ -13,13 +13,24 @@ if TYPE_CHECKING:
 
     from coord_core.protocol.barriers import BarrierState
     from coord_core.protocol.base import Owner
-    from coord_core.protocol.locks import LockClosure, LockParty, LockState
+    from coord_core.protocol.locks import LastHolder, LockClosure, LockParty, LockState
     from coord_core.protocol.read_write import ReadWriteParty, ReadWriteState
     from coord_core.protocol.semaphores import SemaphoreParty, SemaphoreState
 
     #: The state of a lock of any kind, and one of its holders or waiters.
     AnyLockState: TypeAlias = LockState | SemaphoreState | ReadWriteState | BarrierState
     AnyParty: TypeAlias = LockParty | SemaphoreParty | ReadWriteParty
+
+
+#: By `LastHolder.how`.
+_ENDS = {
+    "released": "it released the lock",
+    "cancelled": "it cancelled its request just as the lock was granted",
+    "closed": "the program or an operator closed its session",
+    "expired": "its session expired: the program died or lost its connection, or an operator ended the session",
+    "broken": "an operator broke the lock",
+    "replaced": "a later attempt of the same job took the lock",
+}
 
 
 def owner_text(owner: "Owner") -> str:
@@ -95,6 +106,19 @@ def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> st
         return f"{name} is free: nobody holds it."
     holder = f"held by {_party(state.holder)}{_lease(lease_left_ms)}"
     return f"{name} is {holder}; {_waiting(state.waiters_total, state.waiters)}."
+
+
+def explain_last_holder(last: "LastHolder") -> str:
+    """Say who held a lock last, from when to when, and how that ended."""
+    holder = owner_in_sentence(last.owner, f"session {last.session}", f"token {last.token}")
+    start = _clock(-(last.ago_ms + last.held_ms) / 1000)
+    return f"The previous holder was {holder}, from {start} to {_since(last.ago_ms)}.  Then {how_it_ended(last)}."
+
+
+def how_it_ended(last: "LastHolder") -> str:
+    if last.how == "closed" and not last.owner.pid:  # Over HTTP, a release closes the session.
+        return "it gave back its lease, or an operator closed its session"
+    return _ENDS.get(last.how, f"it ended ({last.how})")
 
 
 def explain_semaphore(name: str, state: "SemaphoreState", lease_left_ms: int | None) -> str:

@@ -98,5 +98,9 @@ TIMERS_FIRED_MAX = 1_000
 #: The names that one `LockList` looks at, which takes milliseconds.
 NAMES_LISTED_MAX = 20_000
 
+#: A node knows the last holder of at least this many locks, and of fewer than twice as many.  It forgets this many at once, which
+#: takes a millisecond or two.  Not part of the replicated state, so nodes may differ in it.
+LAST_HOLDERS_KEPT = 10_000
+
 #: Keeps an answer to LockInfo below CLIENT_FRAME_BYTES_MAX.
 WAITERS_NAMED_MAX = 1_000

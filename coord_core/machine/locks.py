@@ -41,6 +41,7 @@ from coord_core.machine.claims import (
 from coord_core.machine.context import Context
 from coord_core.machine.detached_state import DetachedState
 from coord_core.machine.incremental_table import put, take
+from coord_core.machine.last_holders import LastHolders
 from coord_core.machine.names import HeldTokens
 from coord_core.machine.resources import OperationHandler, QueryHandler, StateOf
 from coord_core.machine.sessions import Attachment
@@ -52,6 +53,7 @@ from coord_core.protocol.locks import (
     CLOSED_MS_MAX,
     REASON_BYTES_MAX,
     Granted,
+    LastHolder,
     ListedLock,
     LockAcquire,
     LockBreak,
@@ -137,7 +139,7 @@ _decode = msgspec.msgpack.Decoder(list[LockRow]).decode
 
 
 class Locks(Claims[Lock]):
-    __slots__ = ("_due", "_streams")
+    __slots__ = ("_due", "_last_holders", "_streams")
 
     noun = "lock"
     named = Lock
@@ -145,6 +147,7 @@ class Locks(Claims[Lock]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._streams = context.streams
+        self._last_holders = LastHolders()
         # The locks that timers opened in the current entry.
         self._due: list[tuple[str, Closure]] = []
 
@@ -196,6 +199,7 @@ class Locks(Claims[Lock]):
         )
         if holder is not None and predecessor is not None and (operation.fences or self._is_left(holder, predecessor)):
             self._give_up(lock, places)
+            self._last_holders.add(holder, self._entry.time_ms, "replaced")
             take(self._held, holder.attachment.id, holder.request)
             lock.holder = claim
             return self._grant(claim)
@@ -234,7 +238,7 @@ class Locks(Claims[Lock]):
         fault = _check_closed_ms("quarantine_ms", operation.quarantine_ms)
         if fault is not None:
             return fault
-        self._free(lock, holder, "quarantine", operation.quarantine_ms)
+        self._free(lock, holder, "released", "quarantine", operation.quarantine_ms)
         return _DONE
 
     def _break(self, attachment: Attachment, request: RequestNumber, operation: LockBreak) -> Result:
@@ -274,11 +278,12 @@ class Locks(Claims[Lock]):
             assert released.token < self._entry.index, "an entry grants a lock once"
             self._promote(released.path, lock)
 
-    def _free(self, lock: Lock, claim: Claim, reason: str = "", closed_ms: int = 0) -> None:
-        """End the holder's claim.
+    def _free(self, lock: Lock, claim: Claim, how: str, reason: str = "", closed_ms: int = 0) -> None:
+        """End the holder's claim.  `how`: see `LastHolder.how`.
 
         Close the lock for `closed_ms`, or for as long as a replaced process may believe that it holds the lock.
         """
+        self._last_holders.add(claim, self._entry.time_ms, how)
         if claim.attachment.detached is not None and (trusted_ms := self._trusted_ms(claim)) > closed_ms:
             reason, closed_ms = "replaced", trusted_ms
         if closed_ms:
@@ -292,6 +297,7 @@ class Locks(Claims[Lock]):
 
     def _take_away(self, path: str, lock: Lock) -> None:
         if lock.holder is not None:
+            self._last_holders.add(lock.holder, self._entry.time_ms, "broken")
             self._give_back(lock, lock.holder)
         else:
             self._open(path, lock)
@@ -357,7 +363,7 @@ class Locks(Claims[Lock]):
         self._end_waits(ended, answer)
         for attachment in ended:
             for claim in in_order(self._held, attachment):
-                self._free(self._resource_of(claim), claim, "delay", claim.delay_ms)
+                self._free(self._resource_of(claim), claim, _how_ended(answer), "delay", claim.delay_ms)
 
     def _left(self, gone: Sequence[Claim]) -> None:
         """Nothing to do: waiters wait for the holder only, not for the waiters before them."""
@@ -366,7 +372,7 @@ class Locks(Claims[Lock]):
         ended = claim.attachment.ended
         assert ended is not None
         delay_ms = claim.delay_ms - (self._entry.time_ms - ended.time_ms)
-        self._free(self._resource_of(claim), claim, "delay", max(0, delay_ms))
+        self._free(self._resource_of(claim), claim, _how_ended(ended.answer), "delay", max(0, delay_ms))
 
     def actor_left(self, attachment: Attachment, answer: Failed) -> None:
         """Nothing to do: the next process gets locks and places in queues (`_take_up`)."""
@@ -379,7 +385,7 @@ class Locks(Claims[Lock]):
             return False
         # It was answered already, so only its stored answer changes.
         attachment.window.settle(request, answer)
-        self._free(self._resource_of(claim), claim)
+        self._free(self._resource_of(claim), claim, "cancelled")
         return True
 
     def state(self) -> list[Any]:
@@ -420,18 +426,18 @@ class Locks(Claims[Lock]):
         return ListedLock(path, Lock.kind, 1, int(holder is not None), holder, len(queue(lock)), self._closure(lock))
 
     def _info(self, query: LockInfo) -> LockState | Failed:
-        return self._state(query.path, query.waiters_max)
+        return self._state(query.path, query.waiters_max, self._last_holders.of(query.path, self._entry.time_ms))
 
-    def _state(self, path: str, waiters_max: int = 0) -> LockState | Failed:
+    def _state(self, path: str, waiters_max: int = 0, last: LastHolder | None = None) -> LockState | Failed:
         lock = self._names.find(path, Lock)
         if lock is None:
-            return LockState(None, (), 0)
+            return LockState(None, (), 0, None, last)
         if isinstance(lock, Failed):
             return lock
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._party(claim, order_of(lock, claim)) for claim in named)
         holder = None if lock.holder is None else self._party(lock.holder)
-        return LockState(holder, waiters, len(queue(lock)), self._closure(lock))
+        return LockState(holder, waiters, len(queue(lock)), self._closure(lock), last)
 
     def _party(self, claim: Claim, order: float | None = None) -> LockParty:
         since_ms = self._entry.time_ms - claim.since_ms
@@ -457,6 +463,11 @@ def _check_reason(reason: str) -> Failed | None:
     if length > REASON_BYTES_MAX:
         return failures.over_limit("bytes of a reason", REASON_BYTES_MAX, length)
     return None
+
+
+def _how_ended(answer: Failed) -> str:
+    """Return `LastHolder.how` for an attachment whose waiting requests get this answer."""
+    return "expired" if answer.code == errors.SessionExpired.__name__ else "closed"
 
 
 def _not_holder(path: str, token: FencingToken, lock: Lock | None) -> Failed:

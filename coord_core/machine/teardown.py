@@ -39,6 +39,8 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._topics._consumer_groups._claims,
         machine._parking._consumer_groups._claims,
         machine._parking._tables.by_path,
+        machine._locks._last_holders.newer,
+        machine._locks._last_holders.older,
         machine.logs,
         streams._of_attachment,
         streams.by_name,

@@ -47,6 +47,20 @@ class LockClosure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     left_ms: int
 
 
+class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The latest hold of a lock that has ended."""
+
+    session: SessionId
+    owner: Owner
+    token: FencingToken
+    #: Milliseconds of cluster time for which it held the lock, and since the end.
+    held_ms: int
+    ago_ms: int
+    #: "released", "cancelled" (its request, after the grant), "closed" (its session or attachment), "expired" (its session),
+    #: "broken" or "replaced" (by a later attempt of its detached session).  Later releases may add more.
+    how: str
+
+
 class LockChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     """The lock has a new holder, was closed, or is free."""
 
@@ -129,6 +143,8 @@ class LockState(AnswerStruct, frozen=True, tag=101):
     waiters_total: int
     #: Set if there is no holder and the lock is not free.
     closed: LockClosure | None = None
+    #: The holder before the present one, if any.  Only in the answer to `LockInfo`.  None: the node does not know one.
+    last: LastHolder | None = None
 
 
 #: Values of `ListCursor.shard`.  Nodes of the first release take them for shard 0, and so list everything in their own order.

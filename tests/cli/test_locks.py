@@ -203,6 +203,17 @@ def test_a_lock_that_nobody_has_is_said_to_be_free(cluster: Dev, client: coord_c
     assert coord("--url", cluster.url, "locks", "why", "/number").returncode == Exit.CONFLICT
 
 
+def test_why_says_who_held_a_free_lock_last(cluster: Dev, client: coord_core.Client) -> None:
+    with client.lock("/was-held", label="nightly backup") as grant:
+        pass
+    free, previous = coord("--url", cluster.url, "locks", "why", "/was-held").stdout.splitlines()
+    assert free == "/was-held is free: nobody holds it."
+    assert previous.startswith("The previous holder was nightly backup (pid ")
+    assert previous.endswith(" ago).  Then it released the lock.")
+    last = ask(cluster, "locks", "why", "/was-held")["last"]
+    assert (last["label"], last["token"], last["how"]) == ("nightly backup", grant.token, "released")
+
+
 def test_a_lock_that_is_closed_is_said_to_be_and_why(cluster: Dev, client: coord_core.Client) -> None:
     """Nobody holds it and nobody gets it: until when, after whom."""
     lock = client.lock("/closed", label="writer")

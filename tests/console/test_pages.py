@@ -51,6 +51,20 @@ async def test_lock_page_says_who_holds_it_who_waits_and_what_frees_it(browser: 
         task.cancel()
 
 
+async def test_lock_page_says_who_held_it_last(browser: Browser, client: AsyncClient):
+    assert "Previous holder None is known" in (await browser.get("/locks/show?name=/jobs/never")).text
+    async with client.lock("/jobs/free") as grant:
+        pass
+    page = await browser.get("/locks/show?name=/jobs/free")
+    assert "Previous holder Whobackup" in page.text
+    assert f"It released the lock. Fencing token{grant.token}" in page.text
+    grant = await client.lock("/jobs/broken").acquire()
+    await client.lock("/jobs/broken").break_(grant.token, "it hangs")
+    async with client.lock("/jobs/broken", label="report"):
+        page = await browser.get("/locks/show?name=/jobs/broken")
+    assert re.search("report has had it .* Previous holder Whobackup .*An operator broke the lock", page.text)
+
+
 async def test_cooldown_of_a_celery_task_is_called_so(browser: Browser, client: AsyncClient):
     """For the cluster, it is a lock that is closed."""
     for name, is_task in (("/celery/singleton/shop.report/7/lock", True), ("/jobs/import", False)):

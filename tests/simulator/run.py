@@ -6,6 +6,8 @@ report = run(7)     # raises `Failure` with what went wrong, the last events, an
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import msgspec
+
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError
 from coord_core.protocol.barriers import BarrierInfo, BarrierState
@@ -59,6 +61,10 @@ _FREE = (
     BarrierState(0, (), 0),
     ReadWriteState((), 0, (), 0),
 )
+
+
+def _without_history(answer: object) -> object:
+    return msgspec.structs.replace(answer, last=None) if isinstance(answer, LockState) else answer
 
 
 class Failure(AssertionError):
@@ -309,7 +315,7 @@ class _Run:
             return ["no leader is ready"]
         query = leader.replica.machine.query
         states = [
-            *((path, query(LockInfo(path))) for path in (*LOCKS, *CLOSING_LOCKS, *DETACHED_LOCKS)),
+            *((path, _without_history(query(LockInfo(path)))) for path in (*LOCKS, *CLOSING_LOCKS, *DETACHED_LOCKS)),
             *((path, query(ElectionInfo(path))) for path in ELECTIONS),
             *((path, query(GroupInfo(path))) for path in (*GROUPS, CALLED)),
             *((path, query(BarrierInfo(path))) for path, _ in BARRIERS),

@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from starlette.routing import Route
@@ -12,8 +13,8 @@ from coord_core.console.parked import parked_for, task_id
 from coord_core.console.tasks import EVENTS_TOPIC
 from coord_core.console.visit import Page, Visit, page
 from coord_core.console.work import work_at
-from coord_core.health.explain import explain, is_free, kind_of, what_frees
-from coord_core.protocol.locks import BY_NAME, ListCursor
+from coord_core.health.explain import explain, how_it_ended, is_free, kind_of, what_frees
+from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor
 
 #: Maximum number of holders, and of waiters, on the page of a lock.
 NAMED = 200
@@ -72,6 +73,7 @@ async def lock(visit: Visit) -> Page:
         "holders": holders,
         "holders_total": getattr(state, "holders_total", len(holders)),
         "session": sessions.get(holders[0].session) if holders else None,
+        "last": _last(getattr(state, "last", None), visit),
         "sentence": explain(name, state, left_ms),
         "remedy": what_frees(state, left_ms),
         "left_s": None if left_ms is None else left_ms / 1000,
@@ -80,6 +82,14 @@ async def lock(visit: Visit) -> Page:
         "command": f"coord locks show {shlex.quote(name)}",
     }
     return Page("lock", facts)
+
+
+def _last(last: LastHolder | None, visit: Visit) -> Mapping[str, Any] | None:
+    if last is None:
+        return None
+    age_s = 0.0 if visit.outdated is None else visit.outdated.age_s
+    until = datetime.now(UTC) - timedelta(seconds=age_s, milliseconds=last.ago_ms)
+    return {"holder": last, "since": until - timedelta(milliseconds=last.held_ms), "until": until, "end": how_it_ended(last)}
 
 
 routes = [Route("/locks", locks), Route("/locks/show", lock)]
