@@ -30,6 +30,8 @@ class EntryEffects(msgspec.Struct, gc=False):
     #: The sessions whose leases the leader must update (opened, taken over, handed off), and those that were closed or expired.
     leased: list[SessionId] = []
     closed: list[SessionId] = []
+    #: The session in `closed` has expired, and was not meant to.  For logs and metrics only.
+    expired: bool = False
     #: The sessions whose leases the leader must not renew any more.
     dismissed: list[SessionId] = []
     #: The kind and path of the streams that got a record, in order, and the subscriptions that ended.

@@ -60,6 +60,7 @@ from coord_core.machine.transactions import Transactions
 from coord_core.machine.values import Value, Values
 from coord_core.machine.versions import VERSION_MAX, check_known
 from coord_core.protocol.commands import (
+    KEEPS_ANSWER,
     WINDOW_FULL,
     WINDOW_REQUESTS_MAX,
     CloseAttachment,
@@ -376,6 +377,8 @@ class Machine:
     def _expire_session(self, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
         if session is not None and session.generation == command.generation:
+            detached = _view(session).detached
+            self._entry.effects.expired = detached is None or detached.attempt != KEEPS_ANSWER
             self._detached_sessions.expiring(session)
             self._end_session(session, failures.session_expired(session.id))
 

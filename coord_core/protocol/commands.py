@@ -71,6 +71,11 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True
     instance: str = ""
 
 
+#: The attempt of a detached session that only keeps the answer to one request, for a program that may repeat it.  Nobody closes
+#: such a session, so nodes count and log its expiry as a close.
+KEEPS_ANSWER = Attempt(1, "keeps an answer")
+
+
 class OpenDetached(CommandStruct, frozen=True, tag=9):
     """Take over the detached session of a name and attempt, or open it.  Answers `DetachedOpened`.
 

@@ -37,7 +37,7 @@ from coord_core.access import FULL_RIGHTS, Rights
 from coord_core.errors import LOG_DIVERGED
 from coord_core.machine import Applied, Machine
 from coord_core.protocol.administration import Administration
-from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
+from coord_core.protocol.commands import SetMachineVersion, Tick
 from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.messages import (
     Acknowledge,
@@ -797,8 +797,7 @@ class Replica:
             for session in done.closed:
                 leader_state.closed(session)
         if done.closed:
-            expired = type(command) is ExpireSession
-            effects.facts.append(SessionsEnded(index, tuple(done.closed), expired))
+            effects.facts.append(SessionsEnded(index, tuple(done.closed), done.expired))
         return done.work + done.effort
 
     def _note_leaders_command(self, index: LogIndex, command: Command, effects: Effects) -> None:

@@ -47,7 +47,7 @@ from coord_core.client.session.session import CallId
 from coord_core.console.api.problems import HungUp, LeaseLost, NoSuchLease
 from coord_core.errors import LockLost, LostError, NotHolder, OutcomeUnknown, RetryableError, SessionClosed, Unavailable
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
-from coord_core.protocol.commands import ACTOR_BYTES_MAX, Attempt, CloseSession, OpenDetached
+from coord_core.protocol.commands import ACTOR_BYTES_MAX, KEEPS_ANSWER, Attempt, CloseSession, OpenDetached
 from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionResign, ElectionState, ElectionTransfer, Entered
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import DetachedOpened, NotGranted
@@ -151,7 +151,7 @@ class Leases:
         until_s = clock() + claim.wait_ms / 1000
         for _ in range(_ATTEMPTS):
             sent_s = clock()
-            opened = await self._open(claim)
+            opened = await self._open(claim, Attempt(1))
             taking = _Taking(self, claim, opened, sent_s, until_s, hang_up)
             try:
                 result = await taking.run()
@@ -198,15 +198,15 @@ class Leases:
 
     async def once(self, claim: Claim) -> Result:
         """Apply an operation that holds nothing and does not wait.  For the TTL, the same key gets the same answer."""
-        opened = await self._open(claim)
+        opened = await self._open(claim, KEEPS_ANSWER)
         result: Result = await self.submit(opened, claim, 0)[1]
         return result
 
     # --- commands ----------------------------------------------------------------------------------------------------------------
 
-    async def _open(self, claim: Claim) -> DetachedOpened:
+    async def _open(self, claim: Claim, attempt: Attempt) -> DetachedOpened:
         name, actor = _session_of(claim)
-        opened: DetachedOpened = await self._driver.command(OpenDetached(name, Attempt(1), claim.ttl_ms, claim.owner, actor))
+        opened: DetachedOpened = await self._driver.command(OpenDetached(name, attempt, claim.ttl_ms, claim.owner, actor))
         return opened
 
     def submit(self, opened: DetachedOpened, claim: Claim, wait_ms: int) -> "tuple[CallId, asyncio.Future[Any]]":
