@@ -13,6 +13,7 @@ from coord_core.client.client import AsyncClient
 from coord_core.client.url import ClientUrl, parse_url
 from coord_core.errors import AuthenticationFailed, Busy, SessionClosed
 from coord_core.health.report import ClusterReport
+from coord_core.protocol.messages import ASKS_FOR_TOKEN
 
 #: Maximum number of tokens in use.
 CLIENTS_MAX = 1_000
@@ -110,7 +111,7 @@ class Clients:
 
     async def _ask(self) -> None:
         try:
-            async with AsyncClient(self.url, label="console") as client:
+            async with AsyncClient(replace(self.url, token=ASKS_FOR_TOKEN), label="console") as client:
                 report = await client.status(CHECK_S)
             if report.answered or refusal_in(report) is not None:
                 self._is_open, self._asked_s = bool(report.answered), time.monotonic()

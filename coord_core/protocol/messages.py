@@ -64,6 +64,11 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
         return Member(node_id, self.name, self.peer_address, self.client_address, self.incarnation, self.machine_version)
 
 
+#: In place of a token: the client only wants to know whether the cluster needs one.  If so, the node refuses it like a missing
+#: token, but does not report that: no secret was tried.
+ASKS_FOR_TOKEN = "does-this-cluster-need-a-token"
+
+
 class Hello(_Message, frozen=True, tag=1):
     version_min: int
     version_max: int

@@ -114,6 +114,9 @@ class AcceptedConnections:
 
     def note_refusal(self, who: str, error: CoordError) -> None:
         """Log the refusal.  The same refusal of one host is logged only from time to time."""
+        if error.details.get("only_asks"):
+            log.debug("%s has asked whether this cluster needs a token", who)
+            return
         level = logging.INFO if isinstance(error, Unavailable) else logging.WARNING
         if not self.refusals.should_log((host_of(who), error.code, error.message)):
             level = logging.DEBUG

@@ -20,6 +20,7 @@ from coord_core.config.certificates import shown_by
 from coord_core.config.pem import faults_of_files, load_authorities, load_pair
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig
+from coord_core.protocol.messages import ASKS_FOR_TOKEN
 
 T = TypeVar("T")
 
@@ -286,8 +287,8 @@ def _differs(present: NamedToken, found: NamedToken | None) -> bool:
 
 
 def _refusal(shown: str) -> AuthenticationFailed:
-    if not shown:
-        return AuthenticationFailed("this cluster needs a token, and none was given")
+    if shown in ("", ASKS_FOR_TOKEN):
+        return AuthenticationFailed("this cluster needs a token, and none was given", only_asks=shown == ASKS_FOR_TOKEN)
     return AuthenticationFailed("the token was refused", wrong_token=True)
 
 

@@ -6,8 +6,10 @@ import pytest
 
 from coord_core.config.access import hash_of
 from coord_core.console.login import COOKIE
+from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from tests.console.browser import Browser
 from tests.server.support import Nodes
+from tests.server.test_audit import records
 
 SECRET = "the-token-of-the-operators"
 
@@ -39,6 +41,21 @@ async def test_visitor_logs_in_with_a_token(guarded: Nodes, open_console):
     page = await browser.get("/locks")
     assert "token ops, role operate" in page.text
     await browser.post("/logout", {})
+    assert (await browser.get("/locks")).status == 303
+
+
+async def test_check_whether_a_token_is_needed_is_no_refusal(guarded: Nodes, open_console, caplog: pytest.LogCaptureFixture):
+    """A visitor's wrong token is one."""
+    browser = open_console()
+    assert (await browser.get("/")).status == 303
+    assert "refused" not in caplog.text
+    await log_in(browser, "wrong")
+    assert [each["reason"] for each in records(caplog, "connection refused")] == ["the token was refused"]
+
+
+async def test_word_of_that_check_is_no_token(guarded: Nodes, open_console):
+    browser = open_console()
+    await log_in(browser, ASKS_FOR_TOKEN)
     assert (await browser.get("/locks")).status == 303
 
 
