@@ -431,6 +431,10 @@ def _long_away(facts: _Facts) -> Iterator[Finding]:
             yield Finding(f"no node has reached it for {show_duration(ms / 1000)}", to_do, NOTICE, FindingKind.LONG_AWAY, name)
 
 
+_MORE_SPACE = "Free some space on its volume, or raise its quota (`storage.quota_bytes`, or that of its user)"
+_SMALLER_TOPICS = "To need less, let the largest topics keep less: `coord topic ls` shows their sizes"
+
+
 def _disks(facts: _Facts) -> Iterator[Finding]:
     what = facts.engine or "the volume of its data directory"
     for name, ms in facts.hung.items():
@@ -440,14 +444,15 @@ def _disks(facts: _Facts) -> Iterator[Finding]:
             f"{disk} {silent}", f"Check {what}.  The node continues when it answers", WARNING, FindingKind.DISK_HANGS, name
         )
     statuses = {status.node: status for status in facts.answered}
+    room = f"Give {facts.engine} more space" if facts.engine else _MORE_SPACE
     for name in sorted(facts.low):
         status = statuses.get(name)
         if status is None or status.disk == "low":
             space = "it has little disk space" if status is None else _free(status)
-            to_do = "Free some space.  If a majority of the disks is low, new commands are refused"
+            to_do = f"{room}.  {_SMALLER_TOPICS}.  If a majority of the disks is low, new commands are refused"
             yield Finding(space, to_do, WARNING, FindingKind.DISK_LOW, name)
         elif status.disk == "full":
-            to_do = "Free some space.  Until then, this node stores nothing and only votes"
+            to_do = f"{room}.  Until then, this node stores nothing and only votes.  {_SMALLER_TOPICS}"
             yield Finding(f"its disk is full: {_free(status)}", to_do, WARNING, FindingKind.DISK_FULL, name)
 
 

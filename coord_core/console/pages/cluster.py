@@ -1,8 +1,13 @@
 """The first page: is the cluster well, and what is waited for?"""
 
+import heapq
+from contextlib import suppress
+
 from starlette.routing import Route
 
 from coord_core.access import Role
+from coord_core.client.client import AsyncClient
+from coord_core.client.resources.topic_data import TopicListed
 from coord_core.console.answers import PATIENCE_S
 from coord_core.console.curves import HOURS, curves, merged, without_samples
 from coord_core.console.finding import longest_queues
@@ -10,9 +15,12 @@ from coord_core.console.pages.events import samples_of
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import CoordError
 from coord_core.health.report import entries_behind
+from coord_core.health.verdict import FindingKind
 
 #: Queues on the first page.
 _QUEUES = 5
+#: The largest topics that it shows if a disk fills up, and among how many they are found.
+_TOPICS, _TOPICS_MAX = 5, 10_000
 
 
 @page
@@ -24,6 +32,10 @@ async def overview(visit: Visit) -> Page:
             queues = await visit.ask("queues", longest_queues, first_s=PATIENCE_S)
         except CoordError:
             queues = None  # The headline says why.
+    topics: list[TopicListed] = []
+    if health.rights.may(Role.READ) and health.verdict.of_kind(FindingKind.DISK_LOW, FindingKind.DISK_FULL):
+        with suppress(CoordError):
+            topics = await visit.ask("largest topics", _largest_topics, fresh_s=10.0, first_s=PATIENCE_S)
     leader = health.report.leader
     behind = {} if leader is None else {each.name: entries_behind(leader, each) for each in health.report.members}
     nodes = health.document["nodes"]
@@ -35,9 +47,14 @@ async def overview(visit: Visit) -> Page:
         "curves": curves(merged(samples)),
         "hours": HOURS,
         "silent": without_samples(samples),
+        "topics": topics,
         "queues": None if queues is None else queues.rows[:_QUEUES],
     }
     return Page("cluster", facts)
+
+
+async def _largest_topics(client: AsyncClient) -> list[TopicListed]:
+    return heapq.nlargest(_TOPICS, await client.topics("/", _TOPICS_MAX), key=lambda topic: topic.bytes)
 
 
 routes = [Route("/", overview)]
