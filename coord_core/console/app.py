@@ -16,6 +16,7 @@ from coord_core.console import actions, api, login, pages
 from coord_core.console.answers import Answers
 from coord_core.console.beats import NextDue
 from coord_core.console.clients import Clients
+from coord_core.console.finding import Searches
 from coord_core.console.login import Seal
 from coord_core.console.protection import Protection
 from coord_core.console.rendering import ASSETS, ASSETS_VERSION
@@ -70,6 +71,7 @@ def create_app(
     app.state.clients = clients
     app.state.answers = answers
     app.state.recent = RecentPages()
+    app.state.searches = Searches()
     app.state.seal = Seal.read(secret_file)
     app.state.audit_topic = audit_topic
     app.state.next_due = next_due

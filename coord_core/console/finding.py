@@ -1,7 +1,8 @@
 """Finds locks by name, holder, waiter, host or session, also among 100,000.
 
 The cluster can list names that begin with a text.  For everything else, the console reads the list and looks at each row.  It stops
-when it has enough rows, and an answer is used for ten seconds, because a whole list costs the leader some time.
+when it has enough rows, and an answer is used for ten seconds, because a whole list costs the leader some time.  Only a
+few searches run at a time (`Searches`): they share the console's processor, and the connection, with all other pages.
 """
 
 import asyncio
@@ -10,12 +11,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from coord_core.client.client import AsyncClient
 from coord_core.console.parked import ParkedKey, parked_keys, task_id, with_parked
 from coord_core.console.work import work_at
-from coord_core.errors import CoordError
+from coord_core.errors import Busy, CoordError, WrongType
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import ListCursor, ListedLock
+from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
 
 if TYPE_CHECKING:
     from coord_core.health.explain import AnyLockState, AnyParty
@@ -28,8 +31,12 @@ QUEUES, QUEUES_MAX = 10, 2_000
 SCANNED_MAX, _SCANNED_AT_ONCE = 200_000, 5_000
 #: The queues in which a search looks for waiters, and how many waiters of each.
 SEARCHED_QUEUES_MAX, SEARCHED_WAITERS_MAX = 500, 100
+#: The semaphores and read-write locks in which a search looks at more holders than the first, and at how many of each.
+SEARCHED_SHARED_MAX, SEARCHED_HOLDERS_MAX = 500, 200
 #: How long a result is used.
 SEARCH_FRESH_S = 10.0
+#: Searches that run at a time in one console, and how long another one waits for its turn.
+SEARCHES_MAX, SEARCH_QUEUED_S = 2, 1.0
 
 _SESSION = re.compile(r"session:(\d{1,18})")
 
@@ -42,6 +49,10 @@ class WaitingFor:
     party: "AnyParty"
     #: 0: it is next.
     position: int
+
+    @property
+    def since_s(self) -> float:
+        return self.party.since_ms / 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +96,29 @@ async def longest_queues(client: AsyncClient, most: int = QUEUES) -> Found:
     return Found(longest[:most], is_cut=len(longest) > most or listing.next is not None)
 
 
+class TooManySearches(Busy):
+    """The search has not started."""
+
+
+class Searches:
+    """Limits how many searches run at a time."""
+
+    def __init__(self) -> None:
+        self._turns = asyncio.Semaphore(SEARCHES_MAX)
+
+    async def run(self, client: AsyncClient, text: str) -> Found:
+        """See `search`.  Raises `TooManySearches`."""
+        try:
+            async with asyncio.timeout(SEARCH_QUEUED_S):
+                await self._turns.acquire()
+        except TimeoutError:
+            raise TooManySearches(f"the console runs {SEARCHES_MAX} other searches, which is its limit", limit="searches") from None
+        try:
+            return await search(client, text)
+        finally:
+            self._turns.release()
+
+
 async def search(client: AsyncClient, text: str) -> Found:
     """Return the locks, and the waiters, whose name, label or host contains the text, and parked work whose id does.
 
@@ -110,7 +144,7 @@ class _Wanted:
         owner = row.holder.owner if row.holder is not None else row.closed.owner if row.closed is not None else None
         return self._text in row.path.casefold() or (owner is not None and self._is_in(owner))
 
-    def waits(self, party: "AnyParty") -> bool:
+    def matches(self, party: "AnyParty") -> bool:
         return party.session == self._session if self._session is not None else self._is_in(party.owner)
 
     def names(self, name: str) -> bool:
@@ -122,14 +156,31 @@ class _Wanted:
 
 async def _scan(client: AsyncClient, wanted: _Wanted) -> tuple[list[ListedLock], int, bool]:
     rows, scanned, after = list[ListedLock](), 0, None
+    shared = list[ListedLock]()
     while scanned < SCANNED_MAX:
         listing = await client.list_locks("/", limit=_SCANNED_AT_ONCE, after=after)
         scanned += len(listing.rows)
         rows += filter(wanted.holds, listing.rows)
+        shared += (row for row in listing.rows if row.taken > 1 and row.holder is not None and not wanted.holds(row))
         after = listing.next
         if len(rows) > ROWS or after is None:
             break
+    others = await asyncio.gather(*(_with_wanted_holder(client, wanted, row) for row in shared[:SEARCHED_SHARED_MAX]))
+    rows = sorted([*rows, *filter(None, others)], key=lambda row: row.path)
     return rows[:ROWS], scanned, len(rows) > ROWS or after is not None
+
+
+async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedLock) -> ListedLock | None:
+    """Return the row with a holder that matches, if there is one.  The list names only the first holder."""
+    try:
+        state = await _state(client, row.path.removeprefix(client.url.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
+    except WrongType:  # it has just become something else
+        return None
+    for each in getattr(state, "holders", ()):
+        if wanted.matches(each):
+            holder = LockParty(each.session, each.attachment, each.owner, each.since_ms, each.token)
+            return msgspec.structs.replace(row, holder=holder)
+    return None
 
 
 async def _waiters(client: AsyncClient, wanted: _Wanted) -> list[WaitingFor]:
@@ -141,21 +192,21 @@ async def _waiters(client: AsyncClient, wanted: _Wanted) -> list[WaitingFor]:
     async def look(row: ListedLock) -> Iterator[WaitingFor]:
         path = row.path.removeprefix(namespace)
         try:
-            waiters: Sequence[AnyParty] = (await _state(client, path, row.kind)).waiters
+            waiters: Sequence[AnyParty] = (await _state(client, path, row.kind, 0, SEARCHED_WAITERS_MAX)).waiters
         except CoordError:  # it has just become something else
             waiters = ()
-        return (WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.waits(party))
+        return (WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.matches(party))
 
     found = [waiter for waiters in await asyncio.gather(*map(look, longest)) for waiter in waiters]
     return found[:ROWS]
 
 
-async def _state(client: AsyncClient, path: str, kind: str) -> "AnyLockState":
+async def _state(client: AsyncClient, path: str, kind: str, holders: int, waiters: int) -> "AnyLockState":
     if kind == "semaphore":
-        return await client.semaphore(path, 1).state(SEARCHED_WAITERS_MAX, SEARCHED_WAITERS_MAX)
+        return await client.semaphore(path, 1).state(holders, waiters)
     if kind == "read-write lock":
-        return await client.read_write_lock(path).state(SEARCHED_WAITERS_MAX, SEARCHED_WAITERS_MAX)
-    return await client.lock_state(path, SEARCHED_WAITERS_MAX)
+        return await client.read_write_lock(path).state(holders, waiters)
+    return await client.lock_state(path, waiters)
 
 
 async def _parked(client: AsyncClient, wanted: _Wanted, keys: Sequence[ParkedKey]) -> list[ParkedFor]:

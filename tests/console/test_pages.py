@@ -4,14 +4,18 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 import coord_core
 from coord_core import AsyncClient
+from coord_core.config.model import StorageConfig
+from coord_core.console import finding
 from tests.console.browser import Browser
 from tests.server.support import PATIENCE_S, Nodes, until
 
+MIB = 1024 * 1024
 ALL = ("/", "/locks", "/elections", "/groups", "/topics", "/work", "/sessions", "/events")
 EVIL = "/jobs/<script>alert(1)</script>\N{RIGHT-TO-LEFT OVERRIDE}"
 
@@ -148,6 +152,54 @@ async def test_search_finds_a_job_that_waits(browser: Browser, client: AsyncClie
                 await asyncio.sleep(0.01)
         assert "/pool" in (await browser.get("/locks?q=thumbnails")).text
         task.cancel()
+
+
+@pytest.mark.parametrize("kind", ["semaphore", "read-write lock"])
+async def test_search_finds_every_holder(browser: Browser, client: AsyncClient, nodes: Nodes, kind: str):
+    def handle(of: AsyncClient):
+        return of.semaphore("/pool", 2) if kind == "semaphore" else of.read_write_lock("/pool").read()
+
+    async with coord_core.connect_async(nodes.url(), label="thumbnails") as other, handle(client), handle(other):
+        for text in ("thumbnails", f"session:{other.session.session_id}"):
+            assert re.search("/pool .* thumbnails pid .* and 1 more", (await browser.get(f"/locks?q={text}")).text)
+        assert "Nothing found" in (await browser.get("/locks?q=nobody")).text
+
+
+async def test_too_many_searches_are_refused_and_other_pages_go_on(browser: Browser, monkeypatch: pytest.MonkeyPatch):
+    running, done = [], asyncio.Event()
+
+    async def slow_search(client: AsyncClient, text: str) -> finding.Found:
+        running.append(text)
+        await done.wait()
+        return finding.Found(())
+
+    monkeypatch.setattr(finding, "search", slow_search)
+    monkeypatch.setattr(finding, "SEARCH_QUEUED_S", 0.01)
+    first = [asyncio.ensure_future(browser.get(f"/locks?q=job-{number}")) for number in range(finding.SEARCHES_MAX)]
+    await until(lambda: len(running) == finding.SEARCHES_MAX, "the searches")
+    refused = await browser.get("/locks?q=more")
+    assert refused.status == 503
+    assert "This search has not started yet" in refused.text
+    assert 'value="more"' in refused.html
+    assert (await browser.get("/locks?q=/jobs/")).status == 200
+    done.set()
+    assert {page.status for page in await asyncio.gather(*first)} == {200}
+    browser.app.state.recent.clear()
+    assert "Nothing found" in (await browser.get("/locks?q=more")).text
+
+
+async def test_full_disk_shows_what_to_do_and_the_largest_topics(nodes: Nodes, open_console, tmp_path: Path):
+    await nodes.cluster("n1", open_storage=None, storage=StorageConfig(reserve_bytes=MIB, low_bytes=2 * MIB, quota_bytes=64 * MIB))
+    async with coord_core.connect_async(nodes.url()) as client:
+        for name, size in (("/a-small", 10), ("/b-large", 10_000)):
+            await client.topic(name).publish(bytes(size))
+    assert "Largest topics" not in (await open_console().get("/")).text
+    with (tmp_path / "n1" / "ballast").open("wb") as ballast:
+        ballast.truncate(64 * MIB)
+    await until(lambda: nodes.running["n1"].status().disk in ("low", "full"), "too little space")
+    page = await open_console().get("/")
+    assert "storage.quota_bytes" in page.text
+    assert re.search("Largest topics .*/b-large .*/a-small", page.text)
 
 
 async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient):

@@ -3,12 +3,13 @@
 import shlex
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from http import HTTPStatus
 from typing import Any
 
 from starlette.routing import Route
 
 from coord_core.client.any_lock import look_at_lock
-from coord_core.console.finding import SEARCH_FRESH_S, Found, by_name, longest_queues, search
+from coord_core.console.finding import SEARCH_FRESH_S, Found, Searches, TooManySearches, by_name, longest_queues
 from coord_core.console.parked import parked_for, task_id
 from coord_core.console.tasks import EVENTS_TOPIC
 from coord_core.console.visit import Page, Visit, page
@@ -28,7 +29,13 @@ async def locks(visit: Visit) -> Page:
     text, after = visit.given("q").strip(), visit.given("after")
     facts: dict[str, Any] = {"q": text, "after": after, "queues": None}
     if text and not text.startswith("/"):
-        found = await visit.ask(("search", text), lambda client: search(client, text), fresh_s=SEARCH_FRESH_S, first_s=_SEARCH_S)
+        searches: Searches = visit.request.app.state.searches
+        try:
+            found = await visit.ask(
+                ("search", text), lambda client: searches.run(client, text), fresh_s=SEARCH_FRESH_S, first_s=_SEARCH_S
+            )
+        except TooManySearches as error:
+            return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)
         return Page("locks", {**facts, **_shown(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
     cursor = ListCursor(BY_NAME, visit.client.url.namespace + after) if after else None
     found = await visit.ask(("locks", text, after), lambda client: by_name(client, text, cursor))
