@@ -2,9 +2,8 @@
 
 - Browsers run only the console's own script, and load nothing from other hosts.
 - A request that changes something is refused if another website has caused it.
-- If the cluster needs no token, the console answers only to names of this machine.  Otherwise a website could give its own host
-name
-  the address of this machine, and then read what the console shows.
+- If the cluster needs no token, the console answers only to names of this machine.  Otherwise a website could give its own
+  host name the address of this machine, and then read what the console shows.
 """
 
 from collections.abc import Awaitable, Callable
@@ -27,6 +26,7 @@ _ALWAYS = {
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
 }
+_FOREIGN = "this request comes from another website"
 _SAFE = ("GET", "HEAD", "OPTIONS")
 
 
@@ -74,8 +74,11 @@ class Protection:
         if method in _SAFE:
             return ""
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
-        is_foreign = site not in ("same-origin", "none") if site else bool(origin) and urlsplit(origin or "").netloc != host
-        return "this request comes from another website" if is_foreign else ""
+        if site:
+            return "" if site in ("same-origin", "none") else _FOREIGN
+        if origin and urlsplit(origin).netloc != host:
+            return f"{_FOREIGN}.  If the console is behind a proxy, let it pass on the header Host with its port"
+        return ""
 
 
 def _is_local(host: str) -> bool:

@@ -110,3 +110,12 @@ async def test_proxy_may_remove_the_path_or_not(nodes: Nodes, open_console, path
     assert page.status == 200
     assert 'href="/coord/sessions"' in page.html
     assert 'href="/sessions"' not in page.html
+
+
+async def test_proxy_that_drops_the_port_is_named_as_a_cause(nodes: Nodes, open_console):
+    """Without TLS, browsers send only `Origin` to another machine."""
+    await nodes.cluster("n1")
+    browser = open_console(origin="http://localhost:8080")
+    assert (await browser.post("/logout", {}, **{"sec-fetch-site": ""})).status == 303
+    refused = await browser.post("/logout", {}, host="localhost", **{"sec-fetch-site": ""})
+    assert (refused.status, "Host with its port" in refused.text) == (403, True)
