@@ -60,8 +60,8 @@ async def test_lock_page_says_who_held_it_last(browser: Browser, client: AsyncCl
     async with client.lock("/jobs/free") as grant:
         pass
     page = await browser.get("/locks/show?name=/jobs/free")
-    assert "Previous holder Whobackup" in page.text
-    assert f"It released the lock. Fencing token{grant.token}" in page.text
+    assert re.search(f"Previous holder Whobackup .* Fencing token{grant.token} .*It released the lock", page.text)
+    assert "coord locks why /jobs/free" in page.text
     grant = await client.lock("/jobs/broken").acquire()
     await client.lock("/jobs/broken").break_(grant.token, "it hangs")
     async with client.lock("/jobs/broken", label="report"):

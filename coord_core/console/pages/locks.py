@@ -86,7 +86,7 @@ async def lock(visit: Visit) -> Page:
         "left_s": None if left_ms is None else left_ms / 1000,
         "work": work,
         "history": history,
-        "command": f"coord locks show {shlex.quote(name)}",
+        "command": f"coord locks {'why' if is_free(state) else 'show'} {shlex.quote(name)}",
     }
     return Page("lock", facts)
 
