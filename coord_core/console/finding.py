@@ -36,7 +36,7 @@ SEARCHED_SHARED_MAX, SEARCHED_HOLDERS_MAX = 500, 200
 #: How long a result is used.
 SEARCH_FRESH_S = 10.0
 #: Searches that run at a time in one console, and how long another one waits for its turn.
-SEARCHES_MAX, SEARCH_QUEUED_S = 2, 1.0
+SEARCHES_MAX, SEARCH_QUEUED_S = 2, 5.0
 
 _SESSION = re.compile(r"session:(\d{1,18})")
 
