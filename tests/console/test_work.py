@@ -1,6 +1,7 @@
 """The page Work finds what the plugins for Celery and Airflow keep in the cluster."""
 
 import json
+import re
 import time
 
 import pytest
@@ -52,3 +53,19 @@ async def test_work_of_celery(nodes: Nodes, open_console, namespace: str):
         assert "shop.mail (4711,)" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
         parked = await browser.get(f"/work/parked?name={namespace}{lot.path}&key={lock_path('shop.report', '7')}")
         assert "task-2" in parked.text
+
+
+async def test_work_of_airflow(nodes: Nodes, open_console):
+    """Between the tasks of a section, no process has its session, so it has no lease."""
+    await nodes.cluster("n1")
+    browser = open_console()
+    section = coord_core.AsyncClient(nodes.url(), label="north: orders.lock", detached=coord_core.Detached("/airflow/4711"))
+    await section.lock("/warehouse/orders").acquire()
+    session = section.session.session_id
+    await section.hand_off(7_200)
+    async with coord_core.connect_async(nodes.url(), label="north") as agent:
+        await agent.election("/airflow/leader").enter()
+        page = await browser.get("/work")
+    assert re.search(r"north pid .* runs the DAGs; no other deployment .* north: orders.lock 1 kept for \d h", page.text)
+    assert f'href="/locks?q=session%3A{session}"' in page.html
+    assert re.search(r"No process has it now.* \d h", (await browser.get("/locks/show?name=/warehouse/orders")).text)
