@@ -15,7 +15,8 @@ USUAL_MS = 100
 @pytest.mark.parametrize("seed", range(5))
 def test_calls_time_out_as_if_all_were_sorted(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "_SPARE", 3)
-    waiting: dict[CallId, tuple[int, Request]] = {}
+    waiting: dict[CallId, Request] = {}
+    deadlines_ms: dict[CallId, int] = {}
     draw, kept, now_ms = random.Random(seed), Deadlines(USUAL_MS, waiting), 0
     new_id = itertools.count().__next__
     for _ in range(500):
@@ -23,16 +24,16 @@ def test_calls_time_out_as_if_all_were_sorted(seed: int, monkeypatch: pytest.Mon
         for _ in range(draw.randrange(5)):
             request = Request(CallId(new_id()), CALL, None)
             timeout_ms = draw.choice((USUAL_MS, USUAL_MS, 0, 50, 400))
-            waiting[request.call] = now_ms + timeout_ms, request
-            kept.new.append((request, timeout_ms))
+            waiting[request.call], deadlines_ms[request.call] = request, now_ms + timeout_ms
+            kept.new[request.call] = timeout_ms
         kept.start(now_ms)
         for call in [call for call in waiting if draw.random() < 0.1]:
-            waiting.pop(call)[1].done = True
+            del waiting[call], deadlines_ms[call]
         first = kept.first()
-        assert (first and first[0]) == min((deadline_ms for deadline_ms, _ in waiting.values()), default=None)
-        due = sorted((deadline_ms, call) for call, (deadline_ms, _) in waiting.items() if deadline_ms <= now_ms)
+        assert (first and first[0]) == min(deadlines_ms.values(), default=None)
+        due = sorted((deadline_ms, call) for call, deadline_ms in deadlines_ms.items() if deadline_ms <= now_ms)
         found = []
         while (late := kept.pop_due(now_ms)) is not None:
-            late.done = True
-            found.append((waiting.pop(late.call)[0], late.call))
+            assert waiting.pop(late.call) is late
+            found.append((deadlines_ms.pop(late.call), late.call))
         assert found == due

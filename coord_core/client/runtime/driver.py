@@ -51,7 +51,7 @@ Lease = Callable[[], float | None]
 ReleaseOf: TypeAlias = Callable[[Claimed], Operation | None]
 
 #: While calls and answers come, the timer fires within this time.  So a timeout that they start can end so much too late.
-BUSY_TICK_MS = 10
+BUSY_TICK_MS = 50
 #: After this time, the log says that a task or thread waits for a lock of its own.
 DEADLOCK_MS = 3_000
 #: How often, at most, a client looks whether it waits for a lock of its own: it looks at all calls that wait.

@@ -13,8 +13,8 @@
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sized
-from itertools import count, takewhile
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import count, islice, takewhile
 from typing import Any, TypeAlias, cast, get_args
 
 from coord_core.client.session.crowd import BEHIND_MAX, WAITING_MAX, Crowd, waits
@@ -56,7 +56,7 @@ _SPAN_WITHOUT_RANGES = WINDOW_REQUESTS_MAX // 2
 _ANSWERED_MAX = 1_024
 
 #: When a call times out. Sorted by time, then by call.
-_Deadline: TypeAlias = tuple[int, int, Request]
+_Deadline: TypeAlias = tuple[int, CallId]
 
 
 class Calls:
@@ -100,7 +100,7 @@ class Calls:
         if timeout_ms is None:
             timeout_ms = self._timeout_ms(request.body)
         if timeout_ms is not None:
-            self.deadlines.new.append((request, timeout_ms))
+            self.deadlines.new[request.call] = timeout_ms
         order = request.order
         if order is not None:
             if order in self._chains:
@@ -441,16 +441,14 @@ class Ledger:
 
     def enter(self, queue: Queue, entered: list[Request], window: int) -> None:
         """Move requests from `queue` to `entered` while fewer than `window` are unanswered, and give them their numbers."""
-        number, unanswered = self._number_last, self.unanswered
-        room = window - len(unanswered)
-        while queue and room > 0:
-            room -= 1
-            _, request = queue.popitem(last=False)
-            number += 1
+        unanswered = self.unanswered
+        first = list(islice(queue.values(), max(0, window - len(unanswered))))
+        for number, request in enumerate(first, self._number_last + 1):
+            del queue[request.call]
             request.number = number  # type: ignore[assignment]
             unanswered[number] = request
-            entered.append(request)
-        self._number_last = number
+        self._number_last += len(first)
+        entered += first
 
     def settle(self, request: Request) -> None:
         """Count the request as answered."""
@@ -516,19 +514,19 @@ class Deadlines:
 
     A timeout runs from the end of the turn in which the call was made. Almost all calls have the same timeout, so those of one turn
     share a deadline, and these deadlines rise. The calls with other timeouts are in a heap. Most calls are answered long before.
-    They are dropped when they come first, or when there are many of them.
+    Their ids are dropped when they come first, or when there are many of them. Only ids are kept, so an answer frees its request.
     """
 
     __slots__ = ("_count", "_now_ms", "_open", "_others", "_usual", "_usual_ms", "new")
 
-    def __init__(self, usual_ms: int, open_calls: Sized) -> None:
+    def __init__(self, usual_ms: int, open_calls: dict[CallId, Request]) -> None:
         """`usual_ms`: the timeout of most calls. `open_calls`: those that are not done."""
         self._open = open_calls
         self._usual_ms = usual_ms
         #: The calls of this turn, with their timeouts in milliseconds.
-        self.new: list[tuple[Request, int]] = []
+        self.new: dict[CallId, int] = {}
         # The calls of former turns with their deadline, the first call of each turn last.
-        self._usual: deque[tuple[int, list[Request]]] = deque()
+        self._usual: deque[tuple[int, list[CallId]]] = deque()
         self._others: list[_Deadline] = []
         # The calls that were added since those that were done were looked for.
         self._count = 0
@@ -539,11 +537,11 @@ class Deadlines:
         """End the turn: the timeouts of its calls run from now."""
         self._now_ms = now_ms
         usual = []
-        for request, timeout_ms in self.new:
+        for call, timeout_ms in self.new.items():
             if timeout_ms == self._usual_ms:
-                usual.append(request)
+                usual.append(call)
             else:
-                heapq.heappush(self._others, (now_ms + timeout_ms, request.call, request))
+                heapq.heappush(self._others, (now_ms + timeout_ms, call))
         if usual:
             usual.reverse()
             self._usual.append((now_ms + self._usual_ms, usual))
@@ -554,8 +552,7 @@ class Deadlines:
 
     def shorten(self, request: Request, timeout_ms: int) -> None:
         """Let a call of this turn time out after `timeout_ms`, which is less than it had."""
-        # With this second number, no entry is equal to the call's other one.
-        heapq.heappush(self._others, (self._now_ms + timeout_ms, -request.call, request))
+        heapq.heappush(self._others, (self._now_ms + timeout_ms, request.call))
 
     def pop_due(self, now_ms: int) -> Request | None:
         """Remove and return the first call whose time has come. None: there is none."""
@@ -566,26 +563,26 @@ class Deadlines:
             heapq.heappop(self._others)
         else:
             self._usual[0][1].pop()
-        return first[2]
+        return self._open[first[1]]
 
     def first(self) -> _Deadline | None:
         """Return the next call to time out."""
-        usual, others = self._usual, self._others
-        while others and others[0][2].done:
-            heapq.heappop(others)
-        while usual:
-            deadline_ms, requests = usual[0]
-            while requests and requests[-1].done:
-                requests.pop()
-            if requests:
-                first = deadline_ms, requests[-1].call, requests[-1]
-                return min(first, others[0]) if others else first
+        usual, others, open_calls = self._usual, self._others, self._open
+        while usual and open_calls.keys().isdisjoint(reversed(usual[0][1])):
             usual.popleft()
-        return others[0] if others else None
+        while others and others[0][1] not in open_calls:
+            heapq.heappop(others)
+        if not usual:
+            return others[0] if others else None
+        deadline_ms, calls = usual[0]
+        while calls[-1] not in open_calls:
+            calls.pop()
+        first = deadline_ms, calls[-1]
+        return min(first, others[0]) if others else first
 
     def _drop_done(self) -> None:
-        turns = ((deadline_ms, [request for request in requests if not request.done]) for deadline_ms, requests in self._usual)
+        turns = ((deadline_ms, list(filter(self._open.__contains__, calls))) for deadline_ms, calls in self._usual)
         self._usual = deque(turn for turn in turns if turn[1])
-        self._others = [entry for entry in self._others if not entry[2].done]
+        self._others = [entry for entry in self._others if entry[1] in self._open]
         heapq.heapify(self._others)
-        self._count = len(self._others) + sum(len(requests) for _, requests in self._usual)
+        self._count = len(self._others) + sum(len(calls) for _, calls in self._usual)

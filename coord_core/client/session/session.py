@@ -746,7 +746,7 @@ class ClientSession:
 
     def _send(self, due: Iterable[Due]) -> bool:
         """Send requests on the present connection. Return False if one has failed instead, because a node would misread it."""
-        messages, keep_alives, now_ms, are_sent = self._effects.send, self._keep_alives, self.now_ms, True
+        messages, now_ms, seq_before, are_sent = self._effects.send, self.now_ms, self._seq, True
         may_not_know = self._link.known.may_not_know
         for request, content in due:
             body = content
@@ -762,8 +762,6 @@ class ClientSession:
             self._in_flight[seq] = request
             request.sends += 1
             request.sent_ms = now_ms
-            if keep_alives.unheard_since_ms is None:
-                keep_alives.unheard_since_ms = now_ms
             if body is None:
                 assert self.session_id is not None
                 messages.append(KeepAlive(seq, self.session_id, self._generation))
@@ -773,6 +771,8 @@ class ClientSession:
                 messages.append(Ask(seq, body))
             else:
                 messages.append(Submit(seq, msgspec.Raw(encode_command(body)), request.can_wait))
+        if self._seq > seq_before and self._keep_alives.unheard_since_ms is None:
+            self._keep_alives.unheard_since_ms = now_ms
         return are_sent
 
     def _send_keep_alive(self) -> None:
