@@ -167,18 +167,20 @@ class Locks(Claims[Lock]):
 
     def _acquire(self, attachment: Attachment, request: RequestNumber, operation: LockAcquire) -> Result | None:
         owner = owner_of(attachment, operation.owner)
-        if isinstance(owner, Failed):
+        if type(owner) is Failed:
             return owner
-        fault = check_wait(operation.wait_ms, operation.order) or _check_closed_ms("delay_ms", operation.delay_ms)
+        fault = check_wait(operation.wait_ms, operation.order)
         if fault is not None:
             return fault
+        if not 0 <= operation.delay_ms <= CLOSED_MS_MAX:
+            return _invalid_closure("delay_ms")
         lock = self._names.find(operation.path, Lock)
         claim = Claim(operation.path, attachment, request, owner, self._entry.time_ms, delay_ms=operation.delay_ms)
         if lock is None:
             if operation.after_parked and claim.path in self._entry.awaited_locks.watched:
                 return NotGranted("parked")
             return self._names.bind(claim.path, Lock(claim)) or self._grant(claim)
-        if isinstance(lock, Failed):
+        if type(lock) is Failed:
             return lock
         if attachment.detached is not None:
             return self._take_up(lock, claim, attachment.detached, operation)
@@ -230,23 +232,22 @@ class Locks(Claims[Lock]):
 
     def _release(self, attachment: Attachment, request: RequestNumber, operation: LockRelease) -> Result:
         lock = self._names.find(operation.path, Lock)
-        if isinstance(lock, Failed):
+        if type(lock) is Failed:
             return lock
         holder = None if lock is None else lock.holder
         if lock is None or holder is None or holder.token != operation.token or holder.attachment is not attachment:
             return _not_holder(operation.path, operation.token, lock)
-        fault = _check_closed_ms("quarantine_ms", operation.quarantine_ms)
-        if fault is not None:
-            return fault
+        if not 0 <= operation.quarantine_ms <= CLOSED_MS_MAX:
+            return _invalid_closure("quarantine_ms")
         self._free(lock, holder, "released", "quarantine", operation.quarantine_ms)
         return _DONE
 
     def _break(self, attachment: Attachment, request: RequestNumber, operation: LockBreak) -> Result:
         owner = owner_of(attachment, operation.owner)
-        if isinstance(owner, Failed):
+        if type(owner) is Failed:
             return owner
         lock = _check_reason(operation.reason) or self._names.find(operation.path, Lock)
-        if isinstance(lock, Failed):
+        if type(lock) is Failed:
             return lock
         if lock is not None:
             last = lock.holder or lock.closed
@@ -264,7 +265,8 @@ class Locks(Claims[Lock]):
         assert claim.attachment.alive, "a waiter leaves its queue in the entry that ends its attachment"
         claim.token = FencingToken(entry.index)
         put(self._held, claim.attachment.id, claim.request, claim)
-        entry.awaited_locks.granted(claim.path)
+        if entry.awaited_locks.watched:
+            entry.awaited_locks.granted(claim.path)
         if self._streams.by_name:
             self._streams.emit((Lock.kind, claim.path), LockChanged(self._party(claim)))
         return Granted(claim.token)
@@ -348,7 +350,8 @@ class Locks(Claims[Lock]):
 
     def _drop(self, path: str) -> None:
         self._names.drop(path)
-        self._entry.awaited_locks.has_room(path)
+        if self._entry.awaited_locks.watched:
+            self._entry.awaited_locks.has_room(path)
         if self._streams.by_name:
             self._streams.emit((Lock.kind, path), LockChanged(None))
 
@@ -432,7 +435,7 @@ class Locks(Claims[Lock]):
         lock = self._names.find(path, Lock)
         if lock is None:
             return LockState(None, (), 0, None, last)
-        if isinstance(lock, Failed):
+        if type(lock) is Failed:
             return lock
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._party(claim, order_of(lock, claim)) for claim in named)
@@ -450,10 +453,8 @@ class Locks(Claims[Lock]):
         return LockClosure(closed.reason, closed.token, closed.owner, closed.timer.deadline_ms - self._entry.time_ms)
 
 
-def _check_closed_ms(field: str, duration_ms: int) -> Failed | None:
-    if not 0 <= duration_ms <= CLOSED_MS_MAX:
-        return failures.invalid(field, f"must be between 0 and {CLOSED_MS_MAX} ms")
-    return None
+def _invalid_closure(field: str) -> Failed:
+    return failures.invalid(field, f"must be between 0 and {CLOSED_MS_MAX} ms")
 
 
 def _check_reason(reason: str) -> Failed | None:

@@ -196,7 +196,8 @@ class Machine:
         if time_ms > entry.time_ms:
             entry.time_ms = time_ms
         entry.done = None
-        self._timers.fire(entry.time_ms)
+        if entry.time_ms >= self._timers.quiet_until_ms:
+            self._timers.fire(entry.time_ms)
         partial = entry.partial
         if partial and type(command) in partial:
             command = entry.known.part(command)
@@ -450,13 +451,15 @@ class Machine:
             refusal = self._detached_sessions.check(detached, kind)
             if refusal is not None:
                 return refusal
-        refusal = window.acknowledge(call.low_water, call.answered)
-        if refusal is not None:
-            return refusal
+        forgotten = window.forgotten
+        # Calls that are sent together acknowledge the same answers.
+        if call.low_water > forgotten.low_water or call.answered:
+            refusal = window.acknowledge(call.low_water, call.answered)
+            if refusal is not None:
+                return refusal
         if request in window.answers:
             return window.answers[request]
         # Mostly, the window has much room, and nothing above the low-water mark is forgotten.  Asking always takes a tenth longer.
-        forgotten = window.forgotten
         if request <= forgotten.low_water or forgotten.starts or len(window.answers) >= WINDOW_REQUESTS_MAX or window.large_bytes:
             refusal = window.admit(request, self._requests_max[kind])
             if refusal is not None:

@@ -12,6 +12,7 @@ grows, and take 25 ms to list.  The checksum is the same in every process, unlik
 """
 
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, TypeVar
 from zlib import crc32
@@ -126,6 +127,16 @@ _SHARDS = 64
 _SHARD_MASK = _SHARDS - 1
 
 
+def _place(name: str) -> tuple[int, int]:
+    """Return the shard of a name, and its length in bytes."""
+    encoded = name.encode()
+    return crc32(encoded) & _SHARD_MASK, len(encoded)
+
+
+#: For names that are about to change: a short lock asks four times.  The cache keeps the names, so their length must be bounded.
+_recent_place = lru_cache(maxsize=1_024)(_place)
+
+
 class _NamesByKind(dict[str, NameIndex | NameCount]):
     def __missing__(self, kind: str) -> NameIndex | NameCount:
         self[kind] = names = NameIndex() if kind in LISTED_KINDS else NameCount()
@@ -152,14 +163,16 @@ class Names:
 
     def find(self, path: str, kind: type[N]) -> N | Failed | None:
         """Return the resource.  None: the name is free.  `Failed`: the path is invalid, or bound to another type."""
+        if len(path) > PATH_BYTES_MAX:
+            return failures.check_path(path)
         try:
-            encoded = path.encode()
+            shard, size = _recent_place(path)
         except UnicodeEncodeError:
             return failures.check_path(path)
-        resource = self._shards[crc32(encoded) & _SHARD_MASK].get(path)
+        resource = self._shards[shard].get(path)
         if resource is None:
             # Bound paths are valid, so only free ones are checked.
-            return None if len(encoded) <= PATH_BYTES_MAX and path.startswith("/") else failures.check_path(path)
+            return None if size <= PATH_BYTES_MAX and path.startswith("/") else failures.check_path(path)
         if self.snapshot is not None:
             self.snapshot.before_change(path, resource)
         if type(resource) is not kind:
@@ -168,14 +181,14 @@ class Names:
 
     def get(self, path: str) -> Named:
         """Return the resource at a bound path, to change it."""
-        resource = self._shards[crc32(path.encode()) & _SHARD_MASK][path]
+        resource = self._shards[_recent_place(path)[0]][path]
         if self.snapshot is not None:
             self.snapshot.before_change(path, resource)
         return resource
 
     def look_up(self, name: str) -> Named | None:
         """Return the resource at a name, without preparing a change.  Also works for internal names, which are no paths."""
-        return self._shards[crc32(name.encode()) & _SHARD_MASK].get(name)
+        return self._shards[_place(name)[0]].get(name)
 
     def check(self, fence: Fence) -> Failed | None:
         """Return the failure if the fence's path is not held with its token in this entry."""
@@ -205,14 +218,13 @@ class Names:
 
     def bind(self, path: str, resource: Named) -> Failed | None:
         """Bind a path, which is free and valid.  Return the failure if a limit is reached."""
-        encoded = path.encode()
-        size = len(encoded)
+        shard, size = _recent_place(path)
         if self._count >= NAMES_MAX:
             return failures.over_limit("names in use", NAMES_MAX, self._count + 1)
         if self._bytes + size > NAMES_BYTES_MAX:
             return failures.over_limit("bytes of all names in use", NAMES_BYTES_MAX, self._bytes + size)
         resource.written = 0 if self.snapshot is None else self.snapshot.number
-        self._shards[crc32(encoded) & _SHARD_MASK][path] = resource
+        self._shards[shard][path] = resource
         self.by_kind[resource.kind].add(path)
         self._count += 1
         self._bytes += size
@@ -220,20 +232,20 @@ class Names:
 
     def drop(self, path: str) -> None:
         """Free a path."""
-        encoded = path.encode()
-        resource = self._shards[crc32(encoded) & _SHARD_MASK].pop(path)
+        shard, size = _recent_place(path)
+        resource = self._shards[shard].pop(path)
         self.by_kind[resource.kind].remove(path)
         self._count -= 1
-        self._bytes -= len(encoded)
+        self._bytes -= size
 
     def restore(self, path: str, resource: Named) -> None:
         """Bind a path from a snapshot, without checking limits."""
-        encoded = path.encode()
+        shard, size = _place(path)
         resource.written = 0
-        self._shards[crc32(encoded) & _SHARD_MASK][path] = resource
+        self._shards[shard][path] = resource
         self.by_kind[resource.kind].add(path)
         self._count += 1
-        self._bytes += len(encoded)
+        self._bytes += size
 
     # --- all names ---------------------------------------------------------------------------------------------------------------
 

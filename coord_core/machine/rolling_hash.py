@@ -31,6 +31,8 @@ UNKNOWN = 0
 _CRC_FIRST, _ADLER_FIRST = 0, 1
 
 _UNSUMMED_BYTES_MAX = 4_096
+#: An offset for `encode_into`.
+_AT_END = -1
 
 _encoder = msgspec.msgpack.Encoder()
 _encode, _encode_into = _encoder.encode, _encoder.encode_into
@@ -57,17 +59,15 @@ class RollingHash:
         """Add the entry that was just applied, with the answer to its command."""
         answer: Any = result.code if type(result) is Failed else result
         done, data = entry.done, self._unsummed
-        length = len(data)
-        if length >= _UNSUMMED_BYTES_MAX:
+        if len(data) >= _UNSUMMED_BYTES_MAX:
             self._sum()
-            length = 0
         replies: Any = ()
         closed: Sequence[SessionId] = ()
         if done is not None:
             replies, closed = done.replies and _without_messages(done.replies), done.closed
         if entry.partial:
             answer, replies = entry.known.plain((answer, replies))
-        _encode_into((entry.index, entry.time_ms, answer, replies, closed), data, length)
+        _encode_into((entry.index, entry.time_ms, answer, replies, closed), data, _AT_END)
         if done is not None:
             if done.emitted:
                 data += _encode(done.emitted)

@@ -12,7 +12,7 @@ remove a long run of cancelled ones from its top, stops the node for half a seco
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from coord_core.machine.bounds import TIMERS_FIRED_MAX
+from coord_core.machine.bounds import NUMBER_MAX, TIMERS_FIRED_MAX
 from coord_core.machine.sorted_list import SortedList
 
 #: A timer in a snapshot: deadline and number.
@@ -33,13 +33,15 @@ class Timer:
 
 
 class Timers:
-    __slots__ = ("next_id", "ordered")
+    __slots__ = ("next_id", "ordered", "quiet_until_ms")
 
     def __init__(self) -> None:
         #: All timers with their deadlines and numbers.  Read-only.
         self.ordered: SortedList[tuple[int, int, Timer]] = SortedList()
         #: The id of the next timer.
         self.next_id = 1
+        #: No timer is due before this time, so `fire` has nothing to do.  It can be earlier than the first deadline.
+        self.quiet_until_ms = 0
 
     def __len__(self) -> int:
         return len(self.ordered)
@@ -56,6 +58,7 @@ class Timers:
         """Set a timer from a snapshot, with the number that it had."""
         timer = Timer(*row, on_due)
         self.ordered.add((*row, timer))
+        self.quiet_until_ms = min(self.quiet_until_ms, timer.deadline_ms)
         return timer
 
     def cancel(self, timer: Timer) -> None:
@@ -74,6 +77,7 @@ class Timers:
             self.ordered.remove(timer.row())
             on_due()
             fired += 1
+        self.quiet_until_ms = blocks[0][0][0] if blocks else NUMBER_MAX
         return fired
 
     def state(self) -> tuple[Any, ...]:

@@ -4,7 +4,7 @@ from struct import Struct
 
 from coord_core.errors import ProtocolError, ReleaseTooOld, UnsupportedVersion
 from coord_core.protocol.unions import Command
-from coord_core.wire.codec import decode_command, decode_without_unknown_fields
+from coord_core.wire.codec import UNDECODABLE, command_decoder, decode_without_unknown_fields
 
 TIMESTAMP_BYTES = 8
 _TIMESTAMP = Struct(">Q")
@@ -24,10 +24,14 @@ def decode_entry(data: bytes) -> tuple[int, Command]:
     """
     (time_ms,), command = _TIMESTAMP.unpack_from(data), data[TIMESTAMP_BYTES:]
     try:
-        try:
-            return time_ms, decode_command(command)
-        except UnsupportedVersion:
-            return time_ms, decode_without_unknown_fields(command)
-    except (ProtocolError, UnsupportedVersion) as error:
+        return time_ms, command_decoder.decode(command)
+    except UNDECODABLE:
+        return time_ms, _decode_newer(command)
+
+
+def _decode_newer(command: bytes) -> Command:
+    try:
+        return decode_without_unknown_fields(command)
+    except (ProtocolError, UnsupportedVersion, *UNDECODABLE) as error:
         text = f"the log has a command that this release does not know; start a newer release on this node: {error}"
         raise ReleaseTooOld(text) from error

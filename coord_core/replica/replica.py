@@ -64,6 +64,7 @@ from coord_core.raft.state import RaftRole
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.disk_admission import DiskAdmission
 from coord_core.replica.effects import Effects, ReplicaStatus, with_records
+from coord_core.replica.entry_format import decode_entry
 from coord_core.replica.facts import LeaderReady, RoleChanged, SessionsEnded, Stalled, VersionRaised
 from coord_core.replica.fetches import Fetches, RecordRead
 from coord_core.replica.healing import Healing
@@ -751,7 +752,10 @@ class Replica:
             if entry.kind != COMMAND or not entry.data:
                 self._apply_own(entry, now_ms, lease_ms, effects)
                 continue
-            time_ms, command, origin = self._proposals.decode(entry)
+            if self._leader_state is None:
+                (time_ms, command), origin = decode_entry(entry.data), NOBODY
+            else:
+                time_ms, command, origin = self._proposals.decode(entry)
             applied = apply(index, time_ms, command)
             if applied.effects is not None:
                 changes += self._take_effects(index, command, applied, lease_ms, effects)

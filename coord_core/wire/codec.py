@@ -24,6 +24,9 @@ T = TypeVar("T")
 
 _encoder = msgspec.msgpack.Encoder()
 
+#: What msgspec raises for invalid bytes.  `RecursionError`: deeply nested arrays.  `ValueError`: text that is not UTF-8.
+UNDECODABLE = (msgspec.MsgspecError, ValueError, RecursionError)
+
 
 def decoder_of(decoder: "msgspec.msgpack.Decoder[T]", expected: str, newer: str | None = None) -> Callable[[bytes | memoryview], T]:
     """Return a function that decodes a payload.  For any invalid bytes, it raises a `ProtocolError` that names what was expected.
@@ -34,22 +37,26 @@ def decoder_of(decoder: "msgspec.msgpack.Decoder[T]", expected: str, newer: str 
     def decode(payload: bytes | memoryview) -> T:
         try:
             return decoder.decode(payload)
-        # `RecursionError`: deeply nested arrays.  `ValueError` (of which `UnicodeDecodeError` is one): text that is not UTF-8.
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        except UNDECODABLE as error:
             if newer is not None and _is_newer(error):
                 raise UnsupportedVersion(f"{newer} ({error})") from error
-            fault = f"expected {expected}, but {len(payload)} bytes cannot be decoded as one: {error}"
-            raise ProtocolError(fault) from error
+            raise _fault(expected, payload, error) from error
 
     return decode
 
 
-_known_client_message: Callable[[bytes], ClientMessage] = decoder_of(msgspec.msgpack.Decoder(ClientMessage), "a client's message")
+def _fault(expected: str, payload: bytes | memoryview, error: Exception) -> ProtocolError:
+    return ProtocolError(f"expected {expected}, but {len(payload)} bytes cannot be decoded as one: {error}")
+
+
+_client_decoder: "msgspec.msgpack.Decoder[ClientMessage]" = msgspec.msgpack.Decoder(ClientMessage)
+#: For commands that `decode_command` has accepted before, on this node or another one.  Raises `UNDECODABLE`.
+command_decoder: "msgspec.msgpack.Decoder[Command]" = msgspec.msgpack.Decoder(Command)
 #: Returns the message of a server.  Raises `ProtocolError`.
 decode_server: Callable[[bytes], ServerMessage] = decoder_of(msgspec.msgpack.Decoder(ServerMessage), "a server's message")
 #: Returns the command of a client.  Raises `ProtocolError`, and `UnsupportedVersion` for a command of a newer client.
 decode_command: Callable[[bytes | memoryview], Command] = decoder_of(
-    msgspec.msgpack.Decoder(Command), "a command", newer="this node's release does not know all of the command"
+    command_decoder, "a command", newer="this node's release does not know all of the command"
 )
 #: Returns the payload of one message (without its frame).
 encode: Callable[[ClientMessage | ServerMessage], bytes] = _encoder.encode
@@ -71,17 +78,15 @@ def decode_client(payload: bytes) -> ClientMessage:
     a wrong type, the request can be answered, and `details["seq"]` has its number.
     """
     try:
-        return _known_client_message(payload)
-    except ProtocolError as fault:
-        seq = _seq_of(payload) if isinstance(fault.__cause__, msgspec.ValidationError) else None
-        if seq is None:
-            raise
-        if _is_newer(fault.__cause__):
-            raise UnsupportedVersion(
-                f"this node's release does not know all of the request ({fault.__cause__})", seq=seq
-            ) from fault
-        fault.details["seq"] = seq
-        raise
+        return _client_decoder.decode(payload)
+    except UNDECODABLE as error:
+        fault = _fault("a client's message", payload, error)
+        seq = _seq_of(payload) if isinstance(error, msgspec.ValidationError) else None
+        if seq is not None:
+            if _is_newer(error):
+                raise UnsupportedVersion(f"this node's release does not know all of the request ({error})", seq=seq) from error
+            fault.details["seq"] = seq
+        raise fault from error
 
 
 class _Numbered(msgspec.Struct, array_like=True):

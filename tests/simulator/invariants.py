@@ -408,6 +408,7 @@ def _check_timers(machine: Machine) -> None:
     items = list(machine._timers.ordered.since())
     assert len(machine._timers) == len(items)
     assert items == sorted(items)
+    assert not items or machine._timers.quiet_until_ms <= items[0][0], "a timer would fire late"
     assert all(item == (*item[2].row(), item[2]) and item[2].on_due is not None for item in items)
 
 
