@@ -63,6 +63,7 @@ def test_next_deployment_leads_at_once_when_an_agent_is_asked_to_end(cluster: De
             assert first.wait(PATIENCE_S) == Exit.OK
 
 
+@pytest.mark.more
 def test_next_deployment_leads_when_an_agent_is_killed(cluster: Dev, client: Client) -> None:
     with agent(cluster, "/a/kill", "eu", *SHORT) as first:
         until(lambda: leading(client, "/a/kill") == "eu", what="the first leading")

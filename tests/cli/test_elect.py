@@ -76,6 +76,7 @@ def test_next_leads_at_once_when_the_command_ends(cluster: Dev) -> None:
             assert numbers_of(second)[0] > first
 
 
+@pytest.mark.more
 def test_killed_or_stopped_leader_takes_its_command_along_before_another_leads(cluster: Dev) -> None:
     """Also a command that ignores SIGTERM."""
     with electing(cluster, "/elect/stopped", STUBBORN, ttl="3s") as leader:

@@ -125,6 +125,7 @@ async def test_client_works_over_tls_and_trusts_only_its_authority(shell: Shell,
     await shell.go(guesser.close)
 
 
+@pytest.mark.more
 async def test_client_without_tls_is_told_what_the_port_may_want(shell: Shell, nodes: Nodes, tmp_path: Path) -> None:
     """The node has understood nothing and hangs up: its word alone would send people to look at the node."""
     server = await nodes.start("n1", init=True, tls=Authority(tmp_path / "ours").issue("n1"), token="s3cret")

@@ -237,6 +237,7 @@ async def test_session_without_a_process_ends_at_once_for_an_operator(shell, nod
     assert await shell.go(operator.lock("/x").acquire, 0)
 
 
+@pytest.mark.more
 async def test_session_ends_for_an_operator_although_another_process_takes_it_over(shell, node):
     first, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)
     grant = await shell.go(first.lock("/x").acquire)

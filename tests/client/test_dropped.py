@@ -174,6 +174,7 @@ def client_of(client: Any) -> Any:
 
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["young", "old"])
+@pytest.mark.more
 async def test_lock_of_a_generator_in_a_cycle_is_free_for_the_next_call(node: list[str], is_old: bool) -> None:
     """Python finds such a generator only when it collects garbage, which can take long: longest if it has survived collections."""
     client = SyncShell().connect(node)

@@ -152,6 +152,7 @@ async def test_join_names_who_has_not_returned_in_time(shell: Shell, node: list[
             await shell.go(slow.group("/g").join, b"", timeout)
 
 
+@pytest.mark.more
 async def test_who_is_waited_for_has_the_time_that_was_said(shell: Shell, node: list[str]) -> None:
     """Also where calls that wait for nobody have less."""
     go_on = threading.Event()

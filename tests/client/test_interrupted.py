@@ -244,6 +244,7 @@ async def test_exception_from_a_signal_handler_at_any_moment_leaves_no_session(f
         await until(lambda: fake.machine.session_count() == 0)
 
 
+@pytest.mark.more
 async def test_exception_at_any_moment_leaves_nothing_held_by_an_exit_stack(node: list[str], shell: SyncShell) -> None:
     """The stack's own frames refer to each other, until the garbage collector finds them."""
     client, other = shell.connect(node), shell.connect(node)

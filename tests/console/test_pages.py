@@ -127,6 +127,7 @@ async def test_bad_addresses_get_a_page(browser: Browser):
         assert (await browser.get(path)).status == status, path
 
 
+@pytest.mark.more
 async def test_without_a_leader_a_page_shows_what_was_known(browser: Browser, client: AsyncClient, nodes: Nodes):
     async with client.lock("/jobs/nightly"):
         assert "/jobs/nightly" in (await browser.get("/locks")).text

@@ -53,6 +53,7 @@ def assert_complete(shop):
     assert [len(ids) for ids in found.values()] == [1] * len(found)
 
 
+@pytest.mark.more
 def test_redis_that_stops_responding_gets_each_task_once(beats, before_publish, redis_client):
     """It is stopped while the first beat sends a task, which it finds when it goes on."""
     shop, first, second = beats

@@ -32,6 +32,7 @@ def test_celery_finds_the_command_and_the_scheduler():
     assert entry_points(group="celery.beat_schedulers")["coord"].load() is Scheduler
 
 
+@pytest.mark.more
 def test_beat_entries_are_added_listed_and_removed(run):
     adding = ("beat", "add", "report", "shop.report", "--crontab", "0 4 * * mon-fri", "--args", "[7]")
     assert run(*adding) == (0, "done\n")

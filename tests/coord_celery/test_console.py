@@ -29,6 +29,7 @@ def read(url, paths):
     return asyncio.run(ask())
 
 
+@pytest.mark.more
 def test_console_shows_what_tasks_do(make_shop, cluster, name):
     shop = make_shop(SHOP_SETTINGS=json.dumps({"coord_events_topic": "/celery/events"}))
     shop.start_worker("-c", "3")

@@ -223,6 +223,7 @@ def test_task_that_was_sent_back_runs_once_if_its_original_message_comes_again(a
     assert len(runs) == 1
 
 
+@pytest.mark.more
 def test_task_that_was_too_early_runs_once_if_its_original_message_comes_again(app, runs):
     @limited_task(app, name="task", shared=False, bind=True, rate_limit="30/m")
     def task(self):
@@ -241,6 +242,7 @@ def test_task_that_was_too_early_runs_once_if_its_original_message_comes_again(a
     assert len(runs) == sent
 
 
+@pytest.mark.more
 def test_earlier_message_in_redis_is_acknowledged_together_with_the_later_one(redis_socket):
     """Its worker may have died before it did that."""
     app, table = Celery("copies", broker=f"redis+socket://{redis_socket}", set_as_current=False), uuid.uuid4().hex

@@ -218,6 +218,7 @@ def has_more_or_has_resigned(shop, before):
     return any(status.role != "leader" or status.last_index > before.last_index for status in statuses)
 
 
+@pytest.mark.more
 def test_task_is_put_back_while_the_service_is_away_and_runs_when_it_is_there(make_shop, cluster):
     """It never runs without its lock, is never lost, and uses up no retry."""
     shop = make_shop(url=f"{cluster.url}?timeout=500ms")
@@ -312,8 +313,8 @@ def test_worker_that_is_killed_while_a_task_asks_for_its_lock_does_not_take_it_a
     assert waiting_at_the_broker(shop) == {asking.id}
 
 
-@pytest.mark.quick(1)
 @pytest.mark.parametrize(("task", "delivery"), [("guarded", "held"), ("guarded_and_redelivered", None)])
+@pytest.mark.more
 def test_task_that_can_be_put_nowhere_goes_back_to_the_broker(task, delivery):
     """Neither the cluster nor the broker can be reached, so only the original message is left."""
     app = make_app({"SHOP_BROKER": "redis://127.0.0.1:1"})

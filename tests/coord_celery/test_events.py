@@ -50,6 +50,7 @@ def ids(events):
     return {event["uuid"] for event in events}
 
 
+@pytest.mark.more
 def test_state_fed_from_the_topic_knows_every_task(make_recorded_shop):
     """Nobody has asked the worker for events (-E).  It runs handlers too, and tells all and acknowledges all before it is gone."""
     settings = {"coord_events_in_worker": True, "include": ["tests.coord_celery.listeners"]}

@@ -62,6 +62,7 @@ def test_task_without_a_permit_is_skipped_where_it_is_to_be(shop, name):
     assert first.get(timeout=60)
 
 
+@pytest.mark.more
 def test_runs_of_a_key_begin_no_more_often_than_its_rate(shop, name):
     """All processes share the rate.  A task that is too early is delivered again later."""
     sent = time.monotonic_ns()

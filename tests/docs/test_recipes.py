@@ -60,6 +60,7 @@ def test_another_machine_repeats_a_nightly_job_that_has_failed(start: Start, tmp
 
 
 @pytest.mark.parametrize("code", [0, 7])
+@pytest.mark.more
 def test_cron_runs_a_job_on_one_machine_and_reports_its_exit_code(start: Start, tmp_path: Path, code: int):
     (line,) = re.findall(r"^0 3 \* \* \* app (.*)$", TEXT, re.MULTILINE)
     report = tmp_path / "report"

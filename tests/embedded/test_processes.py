@@ -62,6 +62,7 @@ def test_another_process_serves_on_and_sessions_survive(url: str, short: str, di
         assert others[1].do("client.lock('/of the first').acquire(timeout=25) is None") == "False"
 
 
+@pytest.mark.more
 def test_waiter_gets_the_lock_of_a_process_that_was_killed_while_it_served(url: str, short: str, directory: Path):
     """The lock and the node die at once; the waiter's place does not."""
     with users() as found:

@@ -82,6 +82,7 @@ async def test_a_cluster_moves_into_a_database_and_back(postgresql_server: Postg
         await client.close(0)  # no node is left that could answer
 
 
+@pytest.mark.more
 async def test_nothing_is_overwritten(postgresql_server: PostgreSQL, tmp_path: Path) -> None:
     engine = new_schema(postgresql_server.url)
     with pytest.raises(InvalidRequest, match="has no cluster"):

@@ -212,6 +212,7 @@ async def test_nothing_stays_of_closed_connections(node: AgingNode) -> None:
     await node.freed(before)
 
 
+@pytest.mark.more
 async def test_nothing_stays_of_connections_with_other_nodes(node: AgingNode, nodes: Nodes) -> None:
     other = await nodes.start("n2", join=(node.address,), token=TOKEN, tls=node.tls or TlsConfig())
     await other.wait_formed()

@@ -108,6 +108,7 @@ async def test_a_node_whose_state_differs_heals_in_its_process(
     await until(lambda: are_equal(nodes), "equal states after a restart")
 
 
+@pytest.mark.more
 async def test_a_directory_that_the_first_release_condemned_heals_when_it_is_started(nodes: Nodes, tmp_path: Path) -> None:
     """Its log is sound; what an older release says in the file is enough."""
     await nodes.cluster(*NAMES, raft=PATIENT, open_storage=None)
@@ -122,6 +123,7 @@ async def test_a_directory_that_the_first_release_condemned_heals_when_it_is_sta
     assert server.status().states_replaced == 1
 
 
+@pytest.mark.more
 async def test_a_node_that_is_stopped_on_the_way_remembers(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stopped before it has another state, it does not start from the wrong one."""
     await nodes.cluster(*NAMES, raft=PATIENT, open_storage=None)

@@ -100,6 +100,7 @@ async def says_what_is_wrong(hung: Server, leader: Server) -> None:
     assert "its disk does not answer" in hung.progress().line
 
 
+@pytest.mark.more
 async def test_an_idle_cluster_notices_a_disk_that_hangs(nodes: Nodes, gates: Gates) -> None:
     """No client writes anything."""
     servers = await nodes.cluster("n1", "n2", "n3", open_storage=gates.open_storage, http=ANYWHERE)

@@ -276,6 +276,7 @@ async def test_a_node_that_is_back_where_it_was_is_dialled_there(nodes: Nodes) -
     await until(lambda: hearer._peers._links[known.node_id].member == known, "the node to be dialled where it is")
 
 
+@pytest.mark.more
 async def test_nodes_that_all_moved_find_each_other_by_the_addresses_given_to_join(nodes: Nodes) -> None:
     """Containers that get new addresses at every start: one place to turn to is enough."""
     await nodes.cluster(*NAMES)

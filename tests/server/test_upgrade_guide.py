@@ -70,6 +70,7 @@ class Cluster:
         return Program(self.url, self.folder / f"{name}.token", token)
 
 
+@pytest.mark.more
 async def test_programs_keep_their_locks_during_the_upgrade(nodes: Nodes, tmp_path: Path) -> None:
     cluster = Cluster(nodes, tmp_path)
     await cluster.start()

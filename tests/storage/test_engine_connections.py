@@ -81,6 +81,7 @@ def test_database_without_an_encoding_will_do(postgresql_server: PostgreSQL) -> 
 # --- broken and hanging connections ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.more
 def test_no_write_is_lost_or_made_twice_when_connections_break(owner: SqlStorage, postgresql_server: PostgreSQL) -> None:
     """At any moment: before, during and after a commit.  Rule 5."""
     done = Event()

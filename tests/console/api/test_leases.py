@@ -128,6 +128,7 @@ def test_renewal_is_refused_if_an_operator_has_broken_the_lock(consoles: Console
     assert consoles[1].ask("PUT", f"locks/{name}", lease=held["lease"]).status == 410
 
 
+@pytest.mark.more
 def test_renewal_is_refused_while_an_operator_replaces_the_leader(consoles: Consoles, name: str, client: coord_core.Client):
     started, key = time.monotonic(), {"Idempotency-Key": name}
     held = consoles[0].ask("POST", f"elections/{name}", ttl=3, headers=key)

@@ -37,6 +37,7 @@ def transfer(client: coord_core.Client, name: str) -> threading.Thread:
     return transferring
 
 
+@pytest.mark.more
 def test_repeated_request_does_not_get_a_leadership_that_ends(consoles: Consoles, name: str, client: coord_core.Client):
     key = {"Idempotency-Key": name}
     held = consoles[0].ask("POST", f"elections/{name}", ttl=4, headers=key)
