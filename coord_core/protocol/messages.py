@@ -13,7 +13,7 @@ import msgspec
 
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.members import Member
-from coord_core.protocol.unions import Answer, Query, Record, Result
+from coord_core.protocol.unions import Answer, Command, Query, Record, Result
 from coord_core.types import AttachmentId, LogIndex, NodeId, SessionId, SubscriptionId
 
 #: The first bytes of every connection, before the first frame.  Distinguishes the protocol from HTTP, TLS or a port scanner.
@@ -120,6 +120,12 @@ class Submit(_Message, frozen=True, tag=10):
     command: msgspec.Raw
     #: The caller does not wait for the answer, so the leader may write the command to the log together with the next one.
     can_wait: bool = False
+
+
+class SubmitCommand(Submit, frozen=True, tag=10):
+    """A `Submit` as a client makes it: the bytes are the same, but one step encodes the message with its command."""
+
+    command: Command  # type: ignore[assignment]
 
 
 class KeepAlive(_Message, frozen=True, tag=11):

@@ -24,7 +24,7 @@ from coord_core.protocol.results import SessionOpened
 from coord_core.protocol.unions import Call, Command, Result
 from coord_core.protocol.values import ValueSet
 from coord_core.types import AttachmentId, FencingToken, NodeId, SessionId
-from coord_core.wire.codec import decode_command
+from coord_core.wire.codec import decode_client, decode_command, encode
 
 OWNER = Owner("host", 1)
 A, B, C = "a:7400", "b:7400", "c:7400"
@@ -65,7 +65,7 @@ class Script:
             self.outcomes[call] = outcome
         self.states += [change.state for change in effects.states]
         self.finished = self.finished or effects.finished
-        return effects.send
+        return [decode_client(encode(message)) for message in effects.send]  # as a node gets them
 
     def sleep(self, ms: int) -> list[ClientMessage]:
         """Let time pass, ticking whenever the session wants to be woken."""

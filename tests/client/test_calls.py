@@ -1,6 +1,6 @@
 """Exactly once, order, window, cancellation and timeouts of calls, as scripts (dissertation, 6.3)."""
 
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 
@@ -9,7 +9,7 @@ from coord_core.client.session.session import SessionState
 from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE
 from coord_core.errors import Busy, NotHolder, OutcomeUnknown, Unavailable
 from coord_core.protocol.barriers import BarrierPassed, BarrierWait
-from coord_core.protocol.commands import WINDOW_FULL, WINDOW_REQUESTS_MAX, CloseAttachment, Tick
+from coord_core.protocol.commands import WINDOW_FULL, WINDOW_REQUESTS_MAX, CloseAttachment
 from coord_core.protocol.locks import Granted
 from coord_core.protocol.messages import Ask, Reply, Told
 from coord_core.protocol.operations import Cancel
@@ -46,10 +46,10 @@ def test_no_call_gets_the_answer_to_another_if_an_exception_interrupts_the_sendi
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal handler can raise at any moment on the thread of an async client."""
-    interrupted, encode = script.set(), session.encode_command
+    interrupted = script.set()
     script.set()
     with monkeypatch.context() as patch:
-        patch.setattr(session, "encode_command", Mock(side_effect=[encode(Tick()), TimeoutError]))
+        patch.setattr(session, "SubmitCommand", Mock(wraps=session.SubmitCommand, side_effect=[DEFAULT, TimeoutError]))
         with pytest.raises(TimeoutError):
             script.take()
     lock = script.acquire()

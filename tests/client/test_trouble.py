@@ -227,8 +227,8 @@ async def test_acquire_that_is_cancelled_in_the_turn_of_its_grant_and_of_the_cli
     resolve = driver._resolve
     acquiring = asyncio.create_task(client.lock("/a").acquire())
 
-    def granted_at_the_end(call: Any, outcome: Any) -> None:
-        resolve(call, outcome)
+    def granted_at_the_end(resolved: Any) -> None:
+        resolve(resolved)
         acquiring.cancel()
         driver.session.close(clock_ms())
 

@@ -14,6 +14,7 @@ from coord_core.client.session.subscriptions import Delivery, SubscriptionEnded
 from coord_core.protocol.messages import ServerMessage
 from coord_core.protocol.unions import Command, Operation, Query
 from coord_core.types import LogIndex, SubscriptionId
+from coord_core.wire import codec
 from tests.simulator.connection import Connection, Nobody
 from tests.simulator.host import Counts, Host
 from tests.simulator.network import Network
@@ -195,7 +196,7 @@ class ClientProcess(Process):
             self._dial(effects.connect_to)
         for message in effects.send:
             assert self._connection is not None, "a session sends only where it is connected"
-            self._connection.send(message)
+            self._connection.send(codec.decode_client(codec.encode(message)))
         for change in effects.states:
             self.note(f"is {change.state.value} (session {change.session_id})")
             if change.state is SessionState.LOST:

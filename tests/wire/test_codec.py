@@ -13,7 +13,7 @@ from coord_core.errors import ProtocolError, UnsupportedVersion
 from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.locks import LockAcquire
-from coord_core.protocol.messages import ClientMessage, GetStatus, KeptAlive, Redirect, ServerMessage, Submit
+from coord_core.protocol.messages import ClientMessage, GetStatus, KeptAlive, Redirect, ServerMessage, Submit, SubmitCommand
 from coord_core.protocol.topics import TopicPublish
 from coord_core.protocol.unions import Call, Command, Operation
 from coord_core.types import AttachmentId, FencingToken, RequestNumber, SessionId
@@ -165,3 +165,9 @@ def test_a_query_that_is_not_known_names_its_request(query: list[Any]) -> None:
     with pytest.raises(UnsupportedVersion) as refused:
         codec.decode_client(msgspec.msgpack.encode([12, 77, query]))
     assert refused.value.details == {"seq": 77}
+
+
+@given(records(Command), st.booleans())
+def test_command_that_is_encoded_with_its_message_has_the_same_bytes(command: Command, can_wait: bool) -> None:
+    encoded = msgspec.Raw(codec.encode_command(command))
+    assert codec.encode(SubmitCommand(7, command, can_wait)) == codec.encode(Submit(7, encoded, can_wait))

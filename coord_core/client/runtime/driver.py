@@ -265,8 +265,8 @@ class Driver:
             connector.connect(effects.connect_to)
         if effects.send and connector.connection is not None and connector.connection.transport is not None:
             connector.connection.transport.write(encode_messages(effects.send))
-        for call, outcome in effects.resolved:
-            self._resolve(call, outcome)
+        if effects.resolved:
+            self._resolve(effects.resolved)
         for subscription, delivery in effects.deliveries:
             self._deliver(subscription, delivery)
         if effects.states or effects.finished:
@@ -279,18 +279,19 @@ class Driver:
         else:
             self._arm()
 
-    def _resolve(self, call: CallId, outcome: Outcome) -> None:
-        future = self._futures.pop(call, None)
-        if future is None:
-            return
-        if future.done():
-            # Its task was cancelled and has not run since; when it does, `withdraw` gives back what it got.
-            if isinstance(outcome, Claimed) or _release_for("", outcome) is not None:
-                self._unclaimed[call] = outcome
-        elif isinstance(outcome, CoordError):
-            future.set_exception(outcome)
-        else:
-            future.set_result(outcome)
+    def _resolve(self, resolved: list[tuple[CallId, Outcome]]) -> None:
+        for call, outcome in resolved:
+            future = self._futures.pop(call, None)
+            if future is None:
+                continue
+            if future.done():
+                # Its task was cancelled and has not run since; when it does, `withdraw` gives back what it got.
+                if isinstance(outcome, Claimed) or _release_for("", outcome) is not None:
+                    self._unclaimed[call] = outcome
+            elif isinstance(outcome, CoordError):
+                future.set_exception(outcome)
+            else:
+                future.set_result(outcome)
 
     def _deliver(self, subscription: SubscriptionId, delivery: Delivery) -> None:
         ended = isinstance(delivery, SubscriptionEnded)

@@ -39,7 +39,7 @@ CALL = Kind.CALL
 
 
 class Renewal(msgspec.Struct, frozen=True):
-    """Renews the lease of a session that is not the client's own: see `ClientSession.renew`."""
+    """Renews the lease of a session: the client's own, or another one (`ClientSession.renew`)."""
 
     session: SessionId
     generation: int
@@ -50,7 +50,7 @@ class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice 
 
     call: CallId
     kind: Kind
-    body: Operation | Query | Command | Renewal | None
+    body: Operation | Query | Command | Renewal
     #: The caller does not wait for the answer.
     can_wait: bool = False
     #: Of calls with the same order, each is sent after the answer to the one before.

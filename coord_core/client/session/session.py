@@ -42,8 +42,6 @@ import random
 from collections.abc import Hashable, Iterable
 from typing import get_args
 
-import msgspec
-
 from coord_core.client.arguments import check_command, check_query
 from coord_core.client.session.calls import Calls, Outcome
 from coord_core.client.session.effects import CLOSED, ClientEffects, SessionState, StateChange
@@ -84,7 +82,7 @@ from coord_core.protocol.messages import (
     Reply,
     Resync,
     ServerMessage,
-    Submit,
+    SubmitCommand,
     Told,
     Welcome,
 )
@@ -93,7 +91,6 @@ from coord_core.protocol.queries import SessionState as SessionStateAnswer
 from coord_core.protocol.results import AttachmentOpened, DetachedOpened, Failed, SessionOpened
 from coord_core.protocol.unions import Call, Command, Holding, Operation, Query, Releasing, Result, Waiting
 from coord_core.types import AttachmentId, FencingToken, LogIndex, SessionId, SubscriptionId
-from coord_core.wire.codec import encode_command
 
 __all__ = ["CallId", "ClientEffects", "ClientSession", "Outcome", "SessionConfig", "SessionState", "StateChange"]
 
@@ -752,7 +749,7 @@ class ClientSession:
             body = content
             kind = type(request.body)
             # A command can be the call of another session (`renew`).  Only its operation may be unknown.
-            if request.body is not None and kind is not Renewal and (kind is Call or may_not_know(kind)):
+            if kind is not Renewal and (kind is Call or may_not_know(kind)):
                 body = self._link.readable(content)
                 if type(body) is Failed:
                     self._failed(request, body)
@@ -762,15 +759,12 @@ class ClientSession:
             self._in_flight[seq] = request
             request.sends += 1
             request.sent_ms = now_ms
-            if body is None:
-                assert self.session_id is not None
-                messages.append(KeepAlive(seq, self.session_id, self._generation))
-            elif kind is Renewal:
+            if kind is Renewal:
                 messages.append(KeepAlive(seq, content.session, content.generation))
-            elif type(content) in _QUERIES:
+            elif kind in _QUERIES:
                 messages.append(Ask(seq, body))
             else:
-                messages.append(Submit(seq, msgspec.Raw(encode_command(body)), request.can_wait))
+                messages.append(SubmitCommand(seq, body, request.can_wait))
         if self._seq > seq_before and self._keep_alives.unheard_since_ms is None:
             self._keep_alives.unheard_since_ms = now_ms
         return are_sent
@@ -778,10 +772,10 @@ class ClientSession:
     def _send_keep_alive(self) -> None:
         """Renew the lease.  An attached client, whose session another process keeps alive, asks whether the session lives."""
         assert self.session_id is not None
-        query = SessionInfo(self.session_id) if self.config.attached else None
-        request = Request(self._calls.new_id(), Kind.KEEP_ALIVE, query)
+        body = SessionInfo(self.session_id) if self.config.attached else Renewal(self.session_id, self._generation)
+        request = Request(self._calls.new_id(), Kind.KEEP_ALIVE, body)
         self._keep_alives.sent(request, self.ttl_ms, self.now_ms)
-        self._send([(request, query)])
+        self._send([(request, body)])
 
     # --- effects -----------------------------------------------------------------------------------------------------------------
 
