@@ -133,7 +133,8 @@ def _place(name: str) -> tuple[int, int]:
     return crc32(encoded) & _SHARD_MASK, len(encoded)
 
 
-#: For names that are about to change: a short lock asks four times.  The cache keeps the names, so their length must be bounded.
+#: For names that are about to change: an acquire and its release look one up four times.  The cache keeps the names, so
+#: their length must be bounded.
 _recent_place = lru_cache(maxsize=1_024)(_place)
 
 

@@ -50,7 +50,7 @@ Lease = Callable[[], float | None]
 #: Returns the operation that gives back what was claimed; None if it must stay claimed.
 ReleaseOf: TypeAlias = Callable[[Claimed], Operation | None]
 
-#: While calls and answers come, the timer fires within this time.  So a timeout that they start can end so much too late.
+#: While calls and answers come, the timer fires within this time.  A new timeout can fire up to this much late.
 BUSY_TICK_MS = 50
 #: After this time, the log says that a task or thread waits for a lock of its own.
 DEADLOCK_MS = 3_000
@@ -263,10 +263,11 @@ class Driver:
             connector.outage_log.stopped(effects.stopped_by)
         if effects.connect_to is not None:
             connector.connect(effects.connect_to)
-        if effects.send and connector.connection is not None and connector.connection.transport is not None:
-            connector.connection.transport.write(encode_messages(effects.send))
+        # Before the encoding, which takes longer: an exception from a signal handler there must not lose outcomes.
         if effects.resolved:
             self._resolve(effects.resolved)
+        if effects.send and connector.connection is not None and connector.connection.transport is not None:
+            connector.connection.transport.write(encode_messages(effects.send))
         for subscription, delivery in effects.deliveries:
             self._deliver(subscription, delivery)
         if effects.states or effects.finished:
@@ -364,7 +365,7 @@ class Driver:
         if self._deadlock_check.is_due(now_ms):
             self._deadlock_check.look(self.session.waits_for_itself(), now_ms)
         self.flush()
-        self._arm()  # The end of a lease is never noticed late.
+        self._arm()  # Exactly, so that a known deadline is not missed.
 
     # --- the end -----------------------------------------------------------------------------------------------------------------
 
