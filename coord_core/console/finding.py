@@ -165,9 +165,17 @@ async def _scan(client: AsyncClient, wanted: _Wanted) -> tuple[list[ListedLock],
         after = listing.next
         if len(rows) > ROWS or after is None:
             break
-    others = await asyncio.gather(*(_with_wanted_holder(client, wanted, row) for row in shared[:SEARCHED_SHARED_MAX]))
-    rows = sorted([*rows, *filter(None, others)], key=lambda row: row.path)
-    return rows[:ROWS], scanned, len(rows) > ROWS or after is not None
+    looks = (_with_wanted_holder(client, wanted, row) for row in shared[:SEARCHED_SHARED_MAX])
+    is_cut = after is not None or len(shared) > SEARCHED_SHARED_MAX
+    for other in await asyncio.gather(*looks, return_exceptions=True):
+        if isinstance(other, CoordError):
+            is_cut = True
+        elif isinstance(other, BaseException):
+            raise other
+        elif other is not None:
+            rows.append(other)
+    rows.sort(key=lambda row: row.path)
+    return rows[:ROWS], scanned, is_cut or len(rows) > ROWS
 
 
 async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedLock) -> ListedLock | None:
