@@ -32,6 +32,8 @@ class Stack:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = os.environ | {
             "AIRFLOW_HOME": str(home),
+            # The scheduler ends if it cannot write within this time.  The default of 5 s is too short for a busy machine.
+            "AIRFLOW__DATABASE__SQL_ALCHEMY_CONN": f"sqlite:///{home}/airflow.db?timeout=60",
             "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
             "AIRFLOW__CORE__EXECUTOR": "LocalExecutor",
             "AIRFLOW__CORE__FERNET_KEY": "",  # with a key and a recent cryptography, Airflow 3.1 refuses the first deferral
@@ -62,10 +64,13 @@ class Stack:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        for name in reversed(_COMPONENTS):
-            self.kill(name)
-        for port in self._ports:
-            port.close()
+        try:
+            self._check_running()
+        finally:
+            for name in reversed(_COMPONENTS):
+                self.kill(name)
+            for port in self._ports:
+                port.close()
 
     def start(self, name: str) -> None:
         """Start a component; its output goes to `home`/NAME.log."""
@@ -110,12 +115,19 @@ class Stack:
         finally:
             for name in others:
                 self.start(name)
+        self._wait_healthy()
+
+    def _check_running(self) -> None:
+        """Fail with the end of its log if a component has ended by itself."""
+        for name, process in self._running.items():
+            if process.poll() is not None:
+                log = (self._home / f"{name}.log").read_text(errors="replace")
+                raise AssertionError(f"the {name} has ended with status {process.returncode}:\n{log[-6000:]}")
 
     def _wait_healthy(self) -> None:
         deadline_s = time.monotonic() + _HEALTHY_WITHIN_S
         while not self._is_healthy():
-            ended = [name for name, process in self._running.items() if process.poll() is not None]
-            assert not ended, f"{ended[0]} has ended: see {self._home}/{ended[0]}.log"
+            self._check_running()
             assert time.monotonic() < deadline_s, f"not healthy within {_HEALTHY_WITHIN_S:g} s: see {self._home}"
             time.sleep(0.5)
         # Airflow creates its API for tasks at the first request.  That can take longer than the first task waits.

@@ -247,6 +247,7 @@ def test_runs_of_a_backfill_work_one_after_the_other(stack: Stack, api: Api, sec
     with stack.only_api():  # with SQLite, Airflow cannot create a backfill while another component writes
         api.call("POST", "/api/v2/backfills", {**body, "dag_run_conf": {"lock": section.path}, "reprocess_behavior": "completed"})
     section.waits_for("second", "ends", times=2)
+    section.is_free_within(120)
     assert section.notes() == WORKED * 2
 
 
@@ -254,11 +255,12 @@ def test_runs_of_a_backfill_work_one_after_the_other(stack: Stack, api: Api, sec
 def test_task_that_is_tested_alone_takes_the_lock(stack: Stack, api: Api, client: coord_core.Client):
     section = Section(client, "/alone")
     seldom(lambda: api.knows("plain"), "the DAG was read")
-    with section.lock:
-        testing = subprocess.Popen([sys.executable, "-m", "airflow", "tasks", "test", "plain", "first"], env=stack.environment)
-        until(section.lock.waiters, 120, "it waits for the lock")
-        assert section.notes() == []
-    assert testing.wait(120) == 0
+    with stack.only_api():  # a scheduler would start other tasks of the temporary run, which the command deletes at its end
+        with section.lock:
+            testing = subprocess.Popen([sys.executable, "-m", "airflow", "tasks", "test", "plain", "first"], env=stack.environment)
+            until(section.lock.waiters, 120, "it waits for the lock")
+            assert section.notes() == []
+        assert testing.wait(120) == 0
     assert section.notes() == WORKED[:2]
     section.is_free_within(30)
 
