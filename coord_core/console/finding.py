@@ -7,9 +7,10 @@ few searches run at a time (`Searches`): they share the console's processor, and
 
 import asyncio
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -22,6 +23,8 @@ from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
 
 if TYPE_CHECKING:
     from coord_core.health.explain import AnyLockState, AnyParty
+
+T = TypeVar("T")
 
 #: Rows of a page.
 ROWS = 100
@@ -76,6 +79,8 @@ class Found:
     scanned: int = 0
     #: There are more matches, or more rows than a search looks at.
     is_cut: bool = False
+    #: Locks whose holders or waiters a search has not read: there are too many, or the query failed.
+    skipped: int = 0
 
 
 async def by_name(client: AsyncClient, prefix: str, after: ListCursor | None) -> Found:
@@ -126,10 +131,10 @@ async def search(client: AsyncClient, text: str) -> Found:
     """
     wanted = _Wanted(text)
     keys = await parked_keys(client)
-    (rows, scanned, is_cut), waiters, parked = await asyncio.gather(
+    held, (waiters, skipped), parked = await asyncio.gather(
         _scan(client, wanted), _waiters(client, wanted), _parked(client, wanted, keys)
     )
-    return Found(with_parked(rows, keys), waiters, parked, scanned=scanned, is_cut=is_cut)
+    return replace(held, rows=with_parked(held.rows, keys), waiters=waiters, parked=parked, skipped=held.skipped + skipped)
 
 
 class _Wanted:
@@ -154,7 +159,7 @@ class _Wanted:
         return self._text in owner.host.casefold() or self._text in owner.label.casefold() or self._text == str(owner.pid)
 
 
-async def _scan(client: AsyncClient, wanted: _Wanted) -> tuple[list[ListedLock], int, bool]:
+async def _scan(client: AsyncClient, wanted: _Wanted) -> Found:
     rows, scanned, after = list[ListedLock](), 0, None
     shared = list[ListedLock]()
     while scanned < SCANNED_MAX:
@@ -165,48 +170,45 @@ async def _scan(client: AsyncClient, wanted: _Wanted) -> tuple[list[ListedLock],
         after = listing.next
         if len(rows) > ROWS or after is None:
             break
-    looks = (_with_wanted_holder(client, wanted, row) for row in shared[:SEARCHED_SHARED_MAX])
-    is_cut = after is not None or len(shared) > SEARCHED_SHARED_MAX
-    for other in await asyncio.gather(*looks, return_exceptions=True):
-        if isinstance(other, CoordError):
-            is_cut = True
-        elif isinstance(other, BaseException):
-            raise other
-        elif other is not None:
-            rows.append(other)
-    rows.sort(key=lambda row: row.path)
-    return rows[:ROWS], scanned, is_cut or len(rows) > ROWS
+    others, skipped = await _look_into(shared, SEARCHED_SHARED_MAX, partial(_with_wanted_holder, client, wanted))
+    rows = sorted(rows + others, key=lambda row: row.path)
+    return Found(rows[:ROWS], scanned=scanned, is_cut=after is not None or len(rows) > ROWS, skipped=skipped)
 
 
-async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedLock) -> ListedLock | None:
+async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedLock) -> list[ListedLock]:
     """Return the row with a holder that matches, if there is one.  The list names only the first holder."""
-    try:
-        state = await _state(client, row.path.removeprefix(client.url.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
-    except WrongType:  # it has just become something else
-        return None
+    state = await _state(client, row.path.removeprefix(client.url.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
     for each in getattr(state, "holders", ()):
         if wanted.matches(each):
             holder = LockParty(each.session, each.attachment, each.owner, each.since_ms, each.token)
-            return msgspec.structs.replace(row, holder=holder)
-    return None
+            return [msgspec.structs.replace(row, holder=holder)]
+    return []
 
 
-async def _waiters(client: AsyncClient, wanted: _Wanted) -> list[WaitingFor]:
-    """Return the waiters in the longest queues."""
+async def _waiters(client: AsyncClient, wanted: _Wanted) -> tuple[list[WaitingFor], int]:
+    """Return the waiters in the longest queues, and how many queues were skipped."""
+
+    async def look(row: ListedLock) -> list[WaitingFor]:
+        path = row.path.removeprefix(client.url.namespace)
+        waiters: Sequence[AnyParty] = (await _state(client, path, row.kind, 0, SEARCHED_WAITERS_MAX)).waiters
+        return [WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.matches(party)]
+
     queues = await client.list_locks("/", limit=QUEUES_MAX, kinds=("lock", "semaphore", "read-write lock"), contended=True)
-    longest = sorted(queues.rows, key=lambda row: -row.waiters_total)[:SEARCHED_QUEUES_MAX]
-    namespace = client.url.namespace
+    found, skipped = await _look_into(sorted(queues.rows, key=lambda row: -row.waiters_total), SEARCHED_QUEUES_MAX, look)
+    return found[:ROWS], skipped
 
-    async def look(row: ListedLock) -> Iterator[WaitingFor]:
-        path = row.path.removeprefix(namespace)
-        try:
-            waiters: Sequence[AnyParty] = (await _state(client, path, row.kind, 0, SEARCHED_WAITERS_MAX)).waiters
-        except CoordError:  # it has just become something else
-            waiters = ()
-        return (WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.matches(party))
 
-    found = [waiter for waiters in await asyncio.gather(*map(look, longest)) for waiter in waiters]
-    return found[:ROWS]
+async def _look_into(rows: list[ListedLock], most: int, look: Callable[[ListedLock], Awaitable[list[T]]]) -> tuple[list[T], int]:
+    """Return what `look` finds in the first `most` rows, and how many rows were left out or failed."""
+    found, skipped = list[T](), max(0, len(rows) - most)
+    for outcome in await asyncio.gather(*map(look, rows[:most]), return_exceptions=True):
+        if not isinstance(outcome, BaseException):
+            found += outcome
+        elif not isinstance(outcome, CoordError):
+            raise outcome
+        elif not isinstance(outcome, WrongType):  # the name has just become something else, so the lock is gone
+            skipped += 1
+    return found, skipped
 
 
 async def _state(client: AsyncClient, path: str, kind: str, holders: int, waiters: int) -> "AnyLockState":

@@ -432,7 +432,7 @@ def _long_away(facts: _Facts) -> Iterator[Finding]:
 
 
 _MORE_SPACE = "Free some space on its volume, or raise its quota (`storage.quota_bytes`, or that of its user)"
-_SMALLER_TOPICS = "To need less, let the largest topics keep less: `coord topic ls` shows their sizes"
+_SMALLER_TOPICS = "To stop the growth, lower the retention of the largest topics (`coord topic ls`)"
 
 
 def _disks(facts: _Facts) -> Iterator[Finding]:

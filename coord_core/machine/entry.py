@@ -30,7 +30,7 @@ class EntryEffects(msgspec.Struct, gc=False):
     #: The sessions whose leases the leader must update (opened, taken over, handed off), and those that were closed or expired.
     leased: list[SessionId] = []
     closed: list[SessionId] = []
-    #: The session in `closed` has expired, and was not meant to.  For logs and metrics only.
+    #: Whether to log and count the session in `closed` as expired.  False for one that only kept an answer (`KEEPS_ANSWER`).
     expired: bool = False
     #: The sessions whose leases the leader must not renew any more.
     dismissed: list[SessionId] = []

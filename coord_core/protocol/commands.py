@@ -72,7 +72,8 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True
 
 
 #: The attempt of a detached session that only keeps the answer to one request, for a program that may repeat it.  Nobody closes
-#: such a session, so nodes count and log its expiry as a close.
+#: such a session, so nodes count and log its expiry as a close.  It must never change: a console that used another one
+#: would not find the answer, and would apply a repeated request again.
 KEEPS_ANSWER = Attempt(1, "keeps an answer")
 
 

@@ -29,6 +29,8 @@ T = TypeVar("T")
 _OF_CLUSTER = Rights(CLUSTER_TOKEN, Role.ADMIN)
 _OF_CHANGING_TOKEN = Rights(CLUSTER_TOKEN, Role.ADMIN, owns_sessions=False)
 
+_NO_TOKEN = "this cluster needs a token, and none was given"
+
 
 @dataclass(frozen=True, slots=True)
 class Tokens:
@@ -233,7 +235,7 @@ class Credentials:
         """Return what a client with this token may do.  Raises `AuthenticationFailed`."""
         rights = self.rights_by_hash(hash_of(shown))
         if rights is None:
-            raise _refusal(shown)
+            raise AuthenticationFailed(_NO_TOKEN, only_asks=True) if shown == ASKS_FOR_TOKEN else _refusal(shown)
         return rights
 
     def rights_by_hash(self, shown: str) -> Rights | None:
@@ -287,9 +289,7 @@ def _differs(present: NamedToken, found: NamedToken | None) -> bool:
 
 
 def _refusal(shown: str) -> AuthenticationFailed:
-    if shown in ("", ASKS_FOR_TOKEN):
-        return AuthenticationFailed("this cluster needs a token, and none was given", only_asks=shown == ASKS_FOR_TOKEN)
-    return AuthenticationFailed("the token was refused", wrong_token=True)
+    return AuthenticationFailed("the token was refused", wrong_token=True) if shown else AuthenticationFailed(_NO_TOKEN)
 
 
 # --- TLS ------------------------------------------------------------------------------------------------------------------------

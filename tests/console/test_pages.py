@@ -166,6 +166,25 @@ async def test_search_finds_every_holder(browser: Browser, client: AsyncClient, 
         assert "Nothing found" in (await browser.get("/locks?q=nobody")).text
 
 
+@pytest.mark.parametrize("limit", [1, 2], ids=["waiter", "second holder"])
+async def test_search_says_that_it_could_not_read_a_lock(
+    browser: Browser, client: AsyncClient, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, limit: int
+):
+    """Otherwise an operator would conclude that the job is not there."""
+
+    async def refuse(*_: object) -> None:
+        raise coord_core.Busy("too many queries")
+
+    monkeypatch.setattr(finding, "_state", refuse)
+    async with coord_core.connect_async(nodes.url(), label="thumbnails") as other, client.semaphore("/pool", limit):
+        task = asyncio.ensure_future(other.semaphore("/pool", limit).acquire())
+        async with asyncio.timeout(PATIENCE_S):
+            while sum(row.taken + row.waiters_total for row in (await client.list_locks()).rows) < 2:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert "The search has skipped the holders or waiters of 1 lock" in (await browser.get("/locks?q=thumbnails")).text
+        task.cancel()
+
+
 async def test_too_many_searches_are_refused_and_other_pages_go_on(browser: Browser, monkeypatch: pytest.MonkeyPatch):
     running, done = [], asyncio.Event()
 

@@ -68,4 +68,4 @@ async def test_work_of_airflow(nodes: Nodes, open_console):
         page = await browser.get("/work")
     assert re.search(r"north pid .* runs the DAGs; no other deployment .* north: orders.lock 1 kept for \d h", page.text)
     assert f'href="/locks?q=session%3A{session}"' in page.html
-    assert re.search(r"No process has it now.* \d h", (await browser.get("/locks/show?name=/warehouse/orders")).text)
+    assert re.search(r"Between two processes.* \d h", (await browser.get("/locks/show?name=/warehouse/orders")).text)

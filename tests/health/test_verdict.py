@@ -112,7 +112,7 @@ def test_disks_that_fill_up_are_named_with_what_they_need() -> None:
     low = said("n1", disk="low", disk_free_bytes=3 * MIB, disk_needed_bytes=82 * MIB)
     found = verdict(low, said("n2", disk="full", disk_free_bytes=0), said("n3", disk=""))
     room = "Free some space on its volume, or raise its quota (`storage.quota_bytes`, or that of its user)"
-    topics = "To need less, let the largest topics keep less: `coord topic ls` shows their sizes"
+    topics = "To stop the growth, lower the retention of the largest topics (`coord topic ls`)"
     assert texts(found) == [
         f"n1: 3.0 MiB free, 82.0 MiB needed.  {room}.  {topics}.  If a majority of the disks is low, new commands are refused",
         f"n2: its disk is full: 0.0 MiB free.  {room}.  Until then, this node stores nothing and only votes.  {topics}",

@@ -11,6 +11,7 @@ from coord_core.access import FULL_RIGHTS, Rights, Role
 from coord_core.config import ServerConfig, file_faults
 from coord_core.config.access import hash_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig
+from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from coord_core.server.credentials import Credentials, NotSettled
 from tests.server.authority import Authority
 
@@ -63,6 +64,13 @@ def test_token_for_clients_is_no_nodes_token(tmp_path: Path) -> None:
     credentials.check_node("the cluster's")
     with pytest.raises(AuthenticationFailed):
         credentials.check_node("mine")
+
+
+def test_node_cannot_keep_its_refusal_out_of_the_audit_log(tmp_path: Path) -> None:
+    """Only a console asks whether the cluster needs a token, and it connects as a client."""
+    with pytest.raises(AuthenticationFailed) as refused:
+        Credentials(config_with(tmp_path, entry("mine"))).check_node(ASKS_FOR_TOKEN)
+    assert not refused.value.details.get("only_asks")
 
 
 def test_token_expires(tmp_path: Path) -> None:
