@@ -33,7 +33,7 @@ from coord_core import AsyncClient
 _HERE = Path(__file__).resolve().parent.parent
 _PAGES = ("/", "/locks", "/sessions", "/events", "/topics")
 #: How often an open page asks again.
-_REFRESH_S = 2.0
+REFRESH_S = 2.0
 _FIGURES = ("ops/s", "client us", "leader us", "follower us")
 
 #: The `_FIGURES` of one turn.
@@ -52,7 +52,7 @@ async def serve(cluster: Cluster, console: str) -> None:
             workload, handles, seconds, pages = json.loads(line)
             operations = [OPERATIONS[workload](client, number) for number in range(handles)]
             await asyncio.gather(*(operation() for operation in operations))
-            visits = [asyncio.create_task(visit(console, page, page / pages * _REFRESH_S)) for page in range(pages)]
+            visits = [asyncio.create_task(visit(console, page, page / pages * REFRESH_S)) for page in range(pages)]
             latencies: list[float] = []
             before, began = processor_seconds(pids), time.perf_counter()
             await asyncio.gather(*(keep_busy(operation, began + seconds, latencies) for operation in operations))
@@ -78,13 +78,13 @@ async def visit(console: str, page: int, after_s: float) -> None:
 
 
 @contextlib.contextmanager
-def console_of(cluster: Cluster) -> Iterator[str]:
-    """Start a console, and yield its host and port."""
+def console_of(cluster: Cluster) -> Iterator[tuple[str, int]]:
+    """Start a console, and yield its address and its process id."""
     command = [*COORD, "--url", cluster.url, "console", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             assert console.stdout is not None
-            yield console.stdout.readline().rpartition("//")[2].strip("/\n")
+            yield console.stdout.readline().rpartition("//")[2].strip("/\n"), console.pid
         finally:
             console.terminate()
 
@@ -112,7 +112,7 @@ def turn(process: "subprocess.Popen[str]", workload: str, handles: int, seconds:
 def compare(options: argparse.Namespace) -> dict[tuple[str, int], list[Figures]]:
     """Return the ratios of each pair of turns, by workload and number of handles."""
     rows = [(workload, int(handles)) for workload in options.workloads.split(",") for handles in options.sessions.split(",")]
-    seconds = _REFRESH_S if options.pages else options.seconds
+    seconds = REFRESH_S if options.pages else options.seconds
     ratios: dict[tuple[str, int], list[Figures]] = defaultdict(list)
     for _ in range(options.clusters):
         with contextlib.ExitStack() as stack:
@@ -142,12 +142,12 @@ def main() -> None:
     parser.add_argument("--workloads", default="locks,writes", help="locks, writes or both (default: %(default)s)")
     parser.add_argument("--clusters", type=int, default=8, help="how often to start with fresh clusters (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=15, help="turns of each side on one cluster (default: %(default)s)")
-    parser.add_argument("--seconds", type=float, default=0.2, help=f"of a turn; with --pages always {_REFRESH_S:g}")
+    parser.add_argument("--seconds", type=float, default=0.2, help=f"of a turn; with --pages always {REFRESH_S:g}")
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     options.pages = options.pages or 0
     if options.serve:
-        with Cluster() as cluster, console_of(cluster) if options.pages else contextlib.nullcontext("") as console:
+        with Cluster() as cluster, console_of(cluster) if options.pages else contextlib.nullcontext(("", 0)) as (console, _):
             uvloop.run(serve(cluster, console))
         return
     print(f"{'':7} {'sessions':>8}", *(f"{name:>13}" for name in _FIGURES))

@@ -10,12 +10,12 @@ import json
 import math
 import random
 import statistics
-import subprocess
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from bench.cluster import COORD, Cluster
+from bench.cluster import Cluster
+from bench.compare import console_of
 from bench.processes import cpu_seconds, resident_mb
 
 #: How many programs start at a time.
@@ -105,15 +105,12 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60.0, help="how long to measure")
     given = parser.parse_args()
     with Cluster() as cluster:
-        command = [*COORD, "--url", cluster.url, "console", "--listen", "127.0.0.1:0"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
-            assert console.stdout is not None
-            host, port = console.stdout.readline().rpartition("//")[2].strip("/\n").split(":")
+        with console_of(cluster) as (address, console):
+            host, port = address.split(":")
             leader = cluster.leader()
             followers = [node.pid for node in cluster.nodes if node != leader]
-            pids = [leader.pid, *followers, console.pid]
+            pids = [leader.pid, *followers, console]
             seen, shares = asyncio.run(run((host, int(port)), pids, given.clients, given.ttl, given.seconds))
-            console.terminate()
         times_ms = [1000 * each for each in statistics.quantiles(seen.renewals_s, n=100)]
         print(f"{len(seen.renewals_s)} renewals: median {times_ms[49]:.1f} ms, 99% in {times_ms[98]:.0f} ms")
         print(f"errors: {seen.errors}, leases lost: {seen.lost}")
