@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 _ENDS = {
     "released": "it released the lock",
     "cancelled": "it cancelled its request just as the lock was granted",
-    "closed": "the program or an operator closed its session",
-    "left": "its process left a shared session, or was removed from it",
+    "closed": "its process left a shared session, or the program or an operator closed its session",
     "expired": "its session expired: the program died or lost its connection, or an operator ended the session",
     "broken": "an operator broke the lock",
     "replaced": "a later attempt of the same job took the lock",

@@ -70,7 +70,6 @@ from coord_core.protocol.unions import Result
 from coord_core.types import FencingToken, RequestNumber
 
 _DONE = Done()
-_HOW_ENDED = {errors.SessionExpired.__name__: "expired", errors.AttachmentClosed.__name__: "left"}
 
 
 class Closure:
@@ -469,7 +468,7 @@ def _check_reason(reason: str) -> Failed | None:
 
 def _how_ended(answer: Failed) -> str:
     """Return `LastHolder.how` for an attachment whose waiting requests get this answer."""
-    return _HOW_ENDED.get(answer.code, "closed")
+    return "expired" if answer.code == errors.SessionExpired.__name__ else "closed"
 
 
 def _not_holder(path: str, token: FencingToken, lock: Lock | None) -> Failed:

@@ -56,7 +56,7 @@ class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Milliseconds of cluster time for which it held the lock, and since the end.
     held_ms: int
     ago_ms: int
-    #: "released", "cancelled" (its request, after the grant), "closed" or "expired" (its session), "left" (a shared session),
+    #: "released", "cancelled" (its request, after the grant), "closed" (its session or attachment), "expired" (its session),
     #: "broken" or "replaced" (by a later attempt of its detached session).  Later releases may add more.
     how: str
 

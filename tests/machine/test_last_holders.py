@@ -47,7 +47,7 @@ ENDS = [
     ("cancelled", lambda holder, token: holder.cancel(1)),
     ("expired", lambda holder, token: holder.log.apply(ExpireSession(holder.session, 1))),
     ("closed", lambda holder, token: holder.log.apply(CloseSession(holder.session))),
-    ("left", lambda holder, token: holder.log.apply(CloseAttachment(holder.session, holder.attachment))),
+    ("closed", lambda holder, token: holder.log.apply(CloseAttachment(holder.session, holder.attachment))),
     ("broken", lambda holder, token: holder.log.open().break_lock(token)),
 ]
 
