@@ -13,6 +13,11 @@ from tests.server.support import Nodes
 __all__ = ["nodes"]
 
 
+async def addresses_of_members(client: coord_core.AsyncClient) -> set[str]:
+    """Return the addresses that any node knows."""
+    return {member.client_address for node in (await client.status()).nodes if node.status for member in node.status.members}
+
+
 async def test_a_node_that_is_down_is_listed_once(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster knows it by its host name, and the URL has its IP address."""
     servers = await nodes.cluster("n1", "n2", "n3")
@@ -28,8 +33,8 @@ async def test_a_node_that_is_down_is_listed_once(nodes: Nodes, tmp_path: Path, 
     await nodes.start("n3", advertise=f"n3.example:{port}")
     await nodes.leader()
     async with coord_core.AsyncClient(f"coord://{servers[0].client_address},{third}") as client:
-        while all(member.client_address != f"n3.example:{port}" for member in (await client.status()).members):
-            pass
+        while await addresses_of_members(client) != {*nodes_of(servers), f"n3.example:{port}"}:
+            pass  # A follower that is behind still has the former address.
         await nodes.stop("n3")
         report = await client.status()
     assert sorted(node.address for node in report.nodes) == sorted([*nodes_of(servers), f"n3.example:{port}"])
