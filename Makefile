@@ -81,7 +81,7 @@ quick-tests: setup
 # One process runs these beside the others.  What it prints is shown at its end: all of it if a test has failed.
 quick-airflow-tests: $(AIRFLOW_STAMP)
 	@mkdir -p build
-	@$(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'not slow and not more' >build/airflow-tests.log 2>&1 || { cat build/airflow-tests.log; exit 1; }
+	@trap : INT; $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'not slow and not more' >build/airflow-tests.log 2>&1 || { cat build/airflow-tests.log; exit 1; }
 	@echo "tests/coord_airflow: $$(tail -n 1 build/airflow-tests.log)"
 
 # Only tests of the console need it, so `make setup` leaves it out.
@@ -100,7 +100,7 @@ longer-tests:
 # A whole Airflow mostly waits, so its tests run beside the others.
 longer-airflow-tests:
 	@mkdir -p build
-	@$(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'more and not slow' >build/airflow-more.log 2>&1 || { cat build/airflow-more.log; exit 1; }
+	@trap : INT; $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'more and not slow' >build/airflow-more.log 2>&1 || { cat build/airflow-more.log; exit 1; }
 	@echo "tests/coord_airflow: $$(tail -n 1 build/airflow-more.log)"
 
 test-engines: programs-on-engines ## run all tests of databases, and users' programs on each of ENGINES="postgresql mariadb etcd"

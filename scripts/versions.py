@@ -1,6 +1,7 @@
 """Runs tests with other versions: `lowest` (the oldest packages), `pythons` (each newer Python here), `airflow` (the oldest)."""
 
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -66,4 +67,5 @@ def airflow() -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, lambda *_: None)  # After Ctrl-C, pytest still stops its servers, and prints what has failed.
     {"lowest": lowest, "pythons": pythons, "airflow": airflow}[sys.argv[1]]()

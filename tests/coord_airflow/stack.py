@@ -115,7 +115,6 @@ class Stack:
         finally:
             for name in others:
                 self.start(name)
-        self._wait_healthy()
 
     def _check_running(self) -> None:
         """Fail with the end of its log if a component has ended by itself."""
