@@ -116,6 +116,14 @@ def test_wrong_request_says_what_to_change(consoles: Consoles, method: str, path
     assert detail in answer["detail"]
 
 
+@pytest.mark.parametrize("body", [b"ttl=600", b'{"ttl": 600}'])
+def test_options_in_the_body_are_refused(consoles: Consoles, name: str, body: bytes):
+    """The program would work for 600 s under a lock that lasts 30 s."""
+    answer = consoles[0].ask("POST", f"locks/{name}", body)
+    assert (answer.status, "put its options into the URL" in answer["detail"]) == (400, True)
+    assert consoles[0].ask("GET", f"locks/{name}")["holder"] is None
+
+
 def test_name_of_another_kind_is_refused(consoles: Consoles, name: str):
     consoles[0].ask("PUT", f"values/{name}", b"x")
     assert consoles[0].ask("POST", f"locks/{name}").status == 409
