@@ -79,8 +79,8 @@ class Found:
     scanned: int = 0
     #: There are more matches, or more rows than a search looks at.
     is_cut: bool = False
-    #: Locks whose holders or waiters a search has not read: there are too many, or the query failed.
-    skipped: int = 0
+    #: A search has not read all holders and waiters: there are too many, or a query failed.
+    is_partial: bool = False
 
 
 async def by_name(client: AsyncClient, prefix: str, after: ListCursor | None) -> Found:
@@ -131,10 +131,11 @@ async def search(client: AsyncClient, text: str) -> Found:
     """
     wanted = _Wanted(text)
     keys = await parked_keys(client)
-    held, (waiters, skipped), parked = await asyncio.gather(
+    held, (waiters, is_partial), parked = await asyncio.gather(
         _scan(client, wanted), _waiters(client, wanted), _parked(client, wanted, keys)
     )
-    return replace(held, rows=with_parked(held.rows, keys), waiters=waiters, parked=parked, skipped=held.skipped + skipped)
+    is_partial = is_partial or held.is_partial or len(keys) > SEARCHED_QUEUES_MAX
+    return replace(held, rows=with_parked(held.rows, keys), waiters=waiters, parked=parked, is_partial=is_partial)
 
 
 class _Wanted:
@@ -170,9 +171,10 @@ async def _scan(client: AsyncClient, wanted: _Wanted) -> Found:
         after = listing.next
         if len(rows) > ROWS or after is None:
             break
-    others, skipped = await _look_into(shared, SEARCHED_SHARED_MAX, partial(_with_wanted_holder, client, wanted))
+    others, is_partial = await _look_into(shared, SEARCHED_SHARED_MAX, partial(_with_wanted_holder, client, wanted))
+    is_partial = is_partial or any(row.taken > SEARCHED_HOLDERS_MAX for row in shared)
     rows = sorted(rows + others, key=lambda row: row.path)
-    return Found(rows[:ROWS], scanned=scanned, is_cut=after is not None or len(rows) > ROWS, skipped=skipped)
+    return Found(rows[:ROWS], scanned=scanned, is_cut=after is not None or len(rows) > ROWS, is_partial=is_partial)
 
 
 async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedLock) -> list[ListedLock]:
@@ -185,8 +187,8 @@ async def _with_wanted_holder(client: AsyncClient, wanted: _Wanted, row: ListedL
     return []
 
 
-async def _waiters(client: AsyncClient, wanted: _Wanted) -> tuple[list[WaitingFor], int]:
-    """Return the waiters in the longest queues, and how many queues were skipped."""
+async def _waiters(client: AsyncClient, wanted: _Wanted) -> tuple[list[WaitingFor], bool]:
+    """Return the waiters in the longest queues, and whether some waiters were not read."""
 
     async def look(row: ListedLock) -> list[WaitingFor]:
         path = row.path.removeprefix(client.url.namespace)
@@ -194,21 +196,21 @@ async def _waiters(client: AsyncClient, wanted: _Wanted) -> tuple[list[WaitingFo
         return [WaitingFor(path, party, number) for number, party in enumerate(waiters) if wanted.matches(party)]
 
     queues = await client.list_locks("/", limit=QUEUES_MAX, kinds=("lock", "semaphore", "read-write lock"), contended=True)
-    found, skipped = await _look_into(sorted(queues.rows, key=lambda row: -row.waiters_total), SEARCHED_QUEUES_MAX, look)
-    return found[:ROWS], skipped
+    found, is_partial = await _look_into(sorted(queues.rows, key=lambda row: -row.waiters_total), SEARCHED_QUEUES_MAX, look)
+    return found[:ROWS], is_partial or any(row.waiters_total > SEARCHED_WAITERS_MAX for row in queues.rows)
 
 
-async def _look_into(rows: list[ListedLock], most: int, look: Callable[[ListedLock], Awaitable[list[T]]]) -> tuple[list[T], int]:
-    """Return what `look` finds in the first `most` rows, and how many rows were left out or failed."""
-    found, skipped = list[T](), max(0, len(rows) - most)
+async def _look_into(rows: list[ListedLock], most: int, look: Callable[[ListedLock], Awaitable[list[T]]]) -> tuple[list[T], bool]:
+    """Return what `look` finds in the first `most` rows, and whether rows were left out or failed."""
+    found, is_partial = list[T](), len(rows) > most
     for outcome in await asyncio.gather(*map(look, rows[:most]), return_exceptions=True):
         if not isinstance(outcome, BaseException):
             found += outcome
         elif not isinstance(outcome, CoordError):
             raise outcome
         elif not isinstance(outcome, WrongType):  # the name has just become something else, so the lock is gone
-            skipped += 1
-    return found, skipped
+            is_partial = True
+    return found, is_partial
 
 
 async def _state(client: AsyncClient, path: str, kind: str, holders: int, waiters: int) -> "AnyLockState":

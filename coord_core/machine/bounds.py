@@ -99,8 +99,8 @@ TIMERS_FIRED_MAX = 1_000
 NAMES_LISTED_MAX = 20_000
 
 #: A node knows the last holder of at least this many locks, and of fewer than twice as many.  It forgets this many at once, which
-#: takes a millisecond or two.  With the longest paths and labels, they need about 40 MB.  Not part of the replicated state, so
-#: nodes may differ in it.
+#: takes a millisecond or two.  With the longest paths and labels, all records need about 40 MB.  Not part of the replicated
+#: state, so nodes may differ in it.
 LAST_HOLDERS_KEPT = 10_000
 
 #: Keeps an answer to LockInfo below CLIENT_FRAME_BYTES_MAX.

@@ -200,7 +200,7 @@ def _advice(short: list[str], silent: list[str], hung: list[str]) -> str:
         return ", or ".join(step for step, applies in steps if applies)
     where = "there" if not silent else f"on the disk of {' and '.join(short)}"
     start = f", or start {' or '.join(silent)} again" if silent else ""
-    return f"Free space {where}, on the volume of the data directory or within its quota{start}"
+    return f"Free space {where}, on the volume of the data directory (a quota counts, too){start}"
 
 
 def _mebibytes(count: int) -> str:

@@ -166,22 +166,28 @@ async def test_search_finds_every_holder(browser: Browser, client: AsyncClient, 
         assert "Nothing found" in (await browser.get("/locks?q=nobody")).text
 
 
+async def test_search_for_a_free_lock_leads_to_its_previous_holder(browser: Browser):
+    assert 'href="/locks/show?name=%2Fjobs%2Fnightly"' in (await browser.get("/locks?q=/jobs/nightly")).html
+
+
+@pytest.mark.parametrize("fails", [True, False], ids=["query fails", "too many"])
 @pytest.mark.parametrize("limit", [1, 2], ids=["waiter", "second holder"])
 async def test_search_says_that_it_could_not_read_a_lock(
-    browser: Browser, client: AsyncClient, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, limit: int
+    browser: Browser, client: AsyncClient, nodes: Nodes, monkeypatch: pytest.MonkeyPatch, limit: int, fails: bool
 ):
     """Otherwise an operator would conclude that the job is not there."""
 
     async def refuse(*_: object) -> None:
         raise coord_core.Busy("too many queries")
 
-    monkeypatch.setattr(finding, "_state", refuse)
+    for name, value in ({"_state": refuse} if fails else {"SEARCHED_WAITERS_MAX": 0, "SEARCHED_HOLDERS_MAX": 1}).items():
+        monkeypatch.setattr(finding, name, value)
     async with coord_core.connect_async(nodes.url(), label="thumbnails") as other, client.semaphore("/pool", limit):
         task = asyncio.ensure_future(other.semaphore("/pool", limit).acquire())
         async with asyncio.timeout(PATIENCE_S):
             while sum(row.taken + row.waiters_total for row in (await client.list_locks()).rows) < 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
-        assert "The search has skipped the holders or waiters of 1 lock" in (await browser.get("/locks?q=thumbnails")).text
+        assert "did not read all holders and waiters" in (await browser.get("/locks?q=thumbnails")).text
         task.cancel()
 
 

@@ -291,7 +291,7 @@ def test_a_node_that_is_down_is_no_full_disk():
     assert isinstance(refused, Failed)
     assert f"node n{one} has 3.0 MiB free" in refused.message
     assert f"node n{other} does not answer" in refused.message
-    where = f"on the disk of n{one}, on the volume of the data directory or within its quota"
+    where = f"on the disk of n{one}, on the volume of the data directory (a quota counts, too)"
     assert f"Free space {where}, or start n{other} again" in refused.message
     assert driver.replicas[leader].status().refuses == refused.message
 
