@@ -384,7 +384,7 @@ def test_paused_dag_takes_no_lock(api: Api, section: Section):
         seldom(lambda: run.states()["lock"] == "up_for_reschedule", "it gives way")
         section.is_free_within(10)
     finally:
-        api.pause("plain", False)
+        api.pause("plain", False)  # at once: the scheduler may not know yet that the task's process has ended
     run.wait()
     assert section.notes() == WORKED
 

@@ -5,7 +5,7 @@ including teardowns.
 """
 
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from airflow.sdk import BaseOperator
@@ -25,6 +25,8 @@ _TEST_HOLD_S = 1.0
 _DAG_TEST = "dag_test"
 #: Seconds between two questions to Airflow.
 _PAUSE_S = 1.0
+#: Airflow fails a task that is queued again before the scheduler has heard that its previous process has ended.
+_START_AGAIN_AFTER = timedelta(seconds=15)
 
 
 class HoldLimit(BaseOperator):
@@ -60,7 +62,7 @@ class HoldLimit(BaseOperator):
         """
         if self._scheduled is not None and self._is_paused(self._scheduled):
             self.log.info("the DAG is paused: this task releases what it has taken, and starts again when the DAG does")
-            raise AirflowRescheduleException(datetime.now(UTC))
+            raise AirflowRescheduleException(datetime.now(UTC) + _START_AGAIN_AFTER)
 
     def _is_paused(self, ti: Any) -> bool:
         if not hasattr(ti, "get_dag"):
