@@ -193,7 +193,7 @@ class Section:
 
         Airflow fails a task that continues from the triggerer before the scheduler has heard that its first process has ended.
         """
-        time.sleep(5)
+        time.sleep(10)
         self.lock.release()
 
     def is_free_within(self, seconds: float) -> None:
@@ -359,12 +359,13 @@ def test_cleared_release_succeeds(api: Api, section: Section):
 @row("a user pauses the DAG while `lock` waits in the triggerer")
 @pytest.mark.parametrize("dag_id", ["deferrable", slow("permits")])
 def test_paused_wait_gives_the_lock_back(api: Api, section: Section, dag_id: str):
-    with section.lock:
-        run = api.run(dag_id, lock=section.path)
-        until(section.is_wanted, 120, "it waits")
-        seldom(lambda: run.states()["lock"] == "deferred", "it waits in the triggerer")
-        api.pause(dag_id)
+    assert section.lock.acquire(0)
+    run = api.run(dag_id, lock=section.path)
+    until(section.is_wanted, 120, "it waits")
+    seldom(lambda: run.states()["lock"] == "deferred", "it waits in the triggerer")
+    api.pause(dag_id)
     try:
+        section.give_way()
         time.sleep(2)
         section.is_free_within(60)
     finally:
