@@ -517,12 +517,15 @@ def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
 
 
 @row("the DAG's file changes while the run works: `lock` and `unlock` are new")
-def test_next_task_takes_a_new_lock(api: Api, client: coord_core.Client, dags: Path):
+def test_next_task_takes_a_new_lock(stack: Stack, api: Api, client: coord_core.Client, dags: Path, request: pytest.FixtureRequest):
+    """Only the task reads the new file.  If Airflow adds `lock` to the run afterwards, the page's limit applies."""
     file, lock = dags / "new.py", client.lock("/added")
     file.write_text(CHANGING.replace("PATH", "new"))
     with client.lock("/gate/first/new"):
         run = api.run("new")
         seldom(client.topic("/begun/new").info, "the first task works")
+        stack.kill("dag-processor")
+        request.addfinalizer(lambda: stack.start("dag-processor"))
         file.write_text((CHANGING + LOCKED).replace("PATH", "new").replace("NAME", "added"))
         lock.acquire()
     until(lock.waiters, 120, "the second task waits for the lock")
