@@ -225,7 +225,7 @@ async def _body_of(request: Request, body: Body | None) -> bytes:
     async for part in request.stream():
         content += part
         if body is None and content:  # Otherwise `curl -d ttl=600` would get a lock with the default TTL.
-            raise BadRequest("this request has no body: put its options into the URL, after a '?'")
+            raise BadRequest("this request must not have a body: put its options into the URL, after a '?'")
         if body is not None and len(content) > body.bytes_max:
             raise TooLarge(f"the body is larger than {body.bytes_max} bytes, the maximum")
     return bytes(content)
