@@ -50,7 +50,10 @@ async def serve(cluster: Cluster, console: str) -> None:
     async with AsyncClient(cluster.url) as client:
         while line := await asyncio.to_thread(sys.stdin.readline):
             workload, handles, seconds, pages = json.loads(line)
-            operations = [OPERATIONS[workload](client, number) for number in range(handles)]
+            if workload == "handovers":  # all want the same lock
+                operations = [OPERATIONS["locks"](client, 0) for _ in range(handles)]
+            else:
+                operations = [OPERATIONS[workload](client, number) for number in range(handles)]
             await asyncio.gather(*(operation() for operation in operations))
             visits = [asyncio.create_task(visit(console, page, page / pages * REFRESH_S)) for page in range(pages)]
             latencies: list[float] = []
@@ -139,7 +142,7 @@ def main() -> None:
     other.add_argument("--checkout", type=Path, help="the folder of the other checkout")
     other.add_argument("--pages", type=int, default=None, help="open pages of a console")
     parser.add_argument("--sessions", default="1,64", help="numbers of concurrent handles (default: %(default)s)")
-    parser.add_argument("--workloads", default="locks,writes", help="locks, writes or both (default: %(default)s)")
+    parser.add_argument("--workloads", default="locks,writes", help="any of locks, writes and handovers (default: %(default)s)")
     parser.add_argument("--clusters", type=int, default=8, help="how often to start with fresh clusters (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=15, help="turns of each side on one cluster (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=0.2, help=f"of a turn; with --pages always {REFRESH_S:g}")
