@@ -26,8 +26,10 @@ class Run:
 
     def states(self) -> dict[str, str]:
         """Return the state of each task."""
-        rows = self._api.call("GET", f"{self._dag}/dagRuns/{self.run_id}/taskInstances")["task_instances"]
-        return {row["task_id"]: row["state"] for row in rows}
+        return {task["task_id"]: task["state"] for task in self.tasks()}
+
+    def tasks(self) -> list[dict[str, Any]]:
+        return self._api.call("GET", f"{self._dag}/dagRuns/{self.run_id}/taskInstances")["task_instances"]
 
     def wait(self, state: str = "success") -> None:
         run = f"{self._dag}/dagRuns/{self.run_id}"

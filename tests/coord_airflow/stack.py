@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -115,6 +116,13 @@ class Stack:
         finally:
             for name in others:
                 self.start(name)
+
+    def has_heard_of_deferral(self, task: dict[str, Any]) -> bool:
+        """Return whether the scheduler knows that the process of a deferred task has ended.  `task`: as Airflow's API lists it."""
+        marks = ["TaskInstance Finished", f"task_id={task['task_id']},", f"run_id={task['dag_run_id']},", "state=deferred,"]
+        marks.append(f"try_number={task['try_number']},")
+        lines = (self._home / "scheduler.log").read_text(errors="replace").splitlines()
+        return any(all(mark in line for mark in marks) for line in lines)
 
     def _check_running(self) -> None:
         """Fail with the end of its log if a component has ended by itself."""

@@ -285,3 +285,42 @@ def test_release_with_a_template_belongs_to_the_lock_that_it_names(client: coord
     assert run(dag).state == "success"
     assert seen == [False, True]
     assert_all_free(client, "/orders", "/returns")
+
+
+@pytest.mark.parametrize("options", [{}, {"deferrable": True}, {"on_busy": "skip"}], ids=["waits", "defers", "skips"])
+def test_lock_task_succeeds_if_a_later_task_has_taken_the_lock(client: coord_core.Client, run: Any, options: dict[str, Any]):
+    """With this trigger rule, Airflow starts `early` although `lock` has not started."""
+    tokens = []
+    with DAG("early", schedule=None) as dag:
+        lock = LockSensor(task_id="lock", lock="/orders", timeout=5, **options)
+
+        @task
+        def prepare() -> None: ...
+
+        @task
+        def work() -> None:
+            tokens.append(token(client, "/orders"))
+
+        early, late = work.override(task_id="early", trigger_rule="always")(), work.override(task_id="late")()
+        prepare() >> lock >> early >> late >> ReleaseLockOperator(task_id="unlock", held=lock.output)
+        lock >> late
+    done = run(dag)
+    assert done.instances["early"].end_date < done.instances["lock"].start_date
+    assert set(done.states.values()) == {"success"}
+    assert tokens == [done.result("lock")["token"]] * 2
+    assert_all_free(client, "/orders")
+
+
+def test_next_task_finds_the_lock_without_the_output_of_its_task(client: coord_core.Client, run: Any):
+    """Airflow deletes the output when `lock` starts again.  There is none if `lock` is new in the DAG's file."""
+    tokens = []
+    with DAG("no_output", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders", timeout=5, do_xcom_push=False, hold=30)
+
+        @task
+        def work() -> None:
+            tokens.append(token(client, "/orders"))
+
+        lock >> work() >> ReleaseLockOperator(task_id="unlock", held=lock.output)
+    assert run(dag).states["work"] == "success"
+    assert tokens != [None]

@@ -21,7 +21,7 @@ class Lock:
 
     def __init__(self, observer: coord_core.Client) -> None:
         self.observer = observer
-        self.held = None
+        self.held = self.known = None
 
     def is_held(self, _context) -> bool:
         return self.held is not None and self.observer.lock(self.held["lock"]).is_held(self.held["token"])

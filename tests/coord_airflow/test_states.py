@@ -19,7 +19,7 @@ from coord_airflow.compat import AIRFLOW
 import coord_core
 from coord_core.testing.real_cluster import RealCluster
 from tests.cli.running import until
-from tests.coord_airflow.runs import Api, seldom
+from tests.coord_airflow.runs import Api, Run, seldom
 from tests.coord_airflow.stack import Stack
 
 pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
@@ -188,12 +188,13 @@ class Section:
         """Return whether somebody waits for it."""
         return bool(self.lock.waiters())
 
-    def give_way(self) -> None:
+    def give_way(self, stack: Stack, run: Run) -> None:
         """Release the lock.
 
         Airflow fails a task that continues from the triggerer before the scheduler has heard that its first process has ended.
         """
-        time.sleep(10)
+        deferred = [task for task in run.tasks() if task["state"] == "deferred"]
+        seldom(lambda: all(map(stack.has_heard_of_deferral, deferred)), "the scheduler knows of the deferred tasks")
         self.lock.release()
 
     def is_free_within(self, seconds: float) -> None:
@@ -300,7 +301,7 @@ ROWS += CLEARS
     ("dag_id", "clear"),
     [*(("deferrable", each) for each in CLEARS), slow("plain", ONLY_FAILED), slow("permits", ONLY_FAILED)],
 )
-def test_cleared_task_takes_the_lock_again(api: Api, section: Section, dag_id: str, clear: str):
+def test_cleared_task_takes_the_lock_again(stack: Stack, api: Api, section: Section, dag_id: str, clear: str):
     """Another client has it when the task is cleared.  After the last task, the lock is free."""
     run = api.run(dag_id, lock=section.path, fail=["first"])
     run.wait("failed")
@@ -309,21 +310,22 @@ def test_cleared_task_takes_the_lock_again(api: Api, section: Section, dag_id: s
     run.clear_tasks(**CLEARS[clear])
     until(section.is_wanted, 120, "a task waits")
     assert section.notes() == []
-    section.give_way()
+    section.give_way(stack, run)
     run.wait("failed" if clear == "a user clears one task" else "success")
     assert section.notes() == (WORKED[:2] if clear == "a user clears one task" else WORKED)
     section.is_free_within(30)
 
 
-def test_cleared_tasks_of_a_run_work_at_the_same_time(api: Api, section: Section):
+def test_cleared_tasks_of_a_run_work_at_the_same_time(stack: Stack, api: Api, section: Section):
     """Only one of them waits for the lock, and the last one releases it."""
     run = api.run("parallel", lock=section.path, fail=["first", "second"])
     run.wait("failed")
     assert section.lock.acquire(timeout=60)
     run.clear_tasks(only_failed=True)
     until(section.is_wanted, 120, "a task waits")
+    seldom(lambda: {run.states()[task_id] for task_id in ("first", "second")} == {"deferred"}, "both wait")
     with section.gate("first"), section.gate("second"):
-        section.give_way()
+        section.give_way(stack, run)
         for task_id in ("first", "second"):
             section.waits_for(task_id, "begins")
     run.wait()
@@ -342,6 +344,23 @@ def test_cleared_task_ends_before_the_next_one_begins(api: Api, section: Section
     assert section.notes() == [WORKED[0], *WORKED]
 
 
+@row("a user clears `lock` while a later task has the lock, or waits for it")
+@pytest.mark.parametrize("dag_id", ["deferrable", slow("plain"), slow("permits")])
+def test_cleared_lock_does_not_wait_for_its_own_run(stack: Stack, api: Api, section: Section, dag_id: str):
+    run = api.run(dag_id, lock=section.path, fail=["first"])
+    run.wait("failed")
+    assert section.lock.acquire(timeout=60)
+    run.clear_tasks(only_failed=True)
+    until(section.is_wanted, 120, "the first task waits")
+    run.clear_tasks(task_ids=["lock"], only_failed=False)
+    waits = "running" if dag_id == "plain" else "deferred"
+    seldom(lambda: run.states()["lock"] == waits, "`lock` waits, too")
+    section.give_way(stack, run)
+    run.wait()
+    assert section.notes() == WORKED
+    section.is_free_within(30)
+
+
 @row("a user clears only `unlock`")
 def test_cleared_release_succeeds(api: Api, section: Section):
     run = api.run("plain", lock=section.path)
@@ -358,14 +377,14 @@ def test_cleared_release_succeeds(api: Api, section: Section):
 
 @row("a user pauses the DAG while `lock` waits in the triggerer")
 @pytest.mark.parametrize("dag_id", ["deferrable", slow("permits")])
-def test_paused_wait_gives_the_lock_back(api: Api, section: Section, dag_id: str):
+def test_paused_wait_gives_the_lock_back(stack: Stack, api: Api, section: Section, dag_id: str):
     assert section.lock.acquire(0)
     run = api.run(dag_id, lock=section.path)
     until(section.is_wanted, 120, "it waits")
     seldom(lambda: run.states()["lock"] == "deferred", "it waits in the triggerer")
     api.pause(dag_id)
     try:
-        section.give_way()
+        section.give_way(stack, run)
         time.sleep(2)
         section.is_free_within(60)
     finally:
@@ -517,18 +536,21 @@ def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
 
 
 @row("the DAG's file changes while the run works: `lock` and `unlock` are new")
-def test_next_task_takes_a_new_lock(stack: Stack, api: Api, client: coord_core.Client, dags: Path, request: pytest.FixtureRequest):
-    """Only the task reads the new file.  If Airflow adds `lock` to the run afterwards, the page's limit applies."""
+def test_next_task_takes_a_new_lock(stack: Stack, api: Api, client: coord_core.Client, dags: Path):
+    """The task reads the new file first.  Airflow adds `lock` to the run while that task waits."""
     file, lock = dags / "new.py", client.lock("/added")
     file.write_text(CHANGING.replace("PATH", "new"))
     with client.lock("/gate/first/new"):
         run = api.run("new")
         seldom(client.topic("/begun/new").info, "the first task works")
         stack.kill("dag-processor")
-        request.addfinalizer(lambda: stack.start("dag-processor"))
         file.write_text((CHANGING + LOCKED).replace("PATH", "new").replace("NAME", "added"))
         lock.acquire()
-    until(lock.waiters, 120, "the second task waits for the lock")
+    try:
+        until(lock.waiters, 120, "the second task waits for the lock")
+    finally:
+        stack.start("dag-processor")
+    seldom(lambda: run.states().get("lock") == "running", "Airflow has added `lock`")
     assert [message.payload for message in client.topic("/noted/new").read()] == [b"first"]
     lock.release()
     run.wait()

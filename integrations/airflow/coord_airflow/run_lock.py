@@ -19,6 +19,7 @@ from coord_airflow.section import REPORT, is_end_remembered
 from coord_airflow.sensors.base import defer_until
 from coord_airflow.sensors.holding import HoldingSensor
 from coord_airflow.session import QUARANTINE_S, TaskSession
+from coord_airflow.taking import Taking
 from coord_core.errors import LockLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log
 
@@ -57,8 +58,8 @@ class RunLock:
         #: The output of `taker` if the run has the lock.
         self.held: Mapping[str, Any] | None = None
         self._has_output = False
-        #: What this process has taken again, in the form of that output.
-        self._retaken: Mapping[str, Any] | None = None
+        #: What this process has taken again, or found in the cluster, in the form of that output.
+        self.known: Mapping[str, Any] | None = None
         #: Whether another task has taken the lock again since `taker` did.
         self.is_retaken = False
         #: Whether that was after all releases, so that none of them will release it.
@@ -71,11 +72,12 @@ class RunLock:
         self.held = None
         # Airflow 3.1 finds `taker.output` in a mapped task group only for the tasks directly after `taker`.
         pulled = self.ti.xcom_pull(task_ids=self.taker.task_id, map_indexes=self._index)
-        held = pulled or self._retaken
-        self._has_output = held is not None
-        if isinstance(held, Mapping) and is_still_held(held):
-            self._found(held, context)
-        return self.held is not None
+        self._has_output = (pulled or self.known) is not None
+        for held in (pulled, self.known):
+            if isinstance(held, Mapping) and is_still_held(held):
+                self._found(held, context)
+                return True
+        return False
 
     def is_needed(self) -> bool:
         """Return False if the DAG itself lets the task run although the run does not have the lock."""
@@ -97,7 +99,7 @@ class RunLock:
         """Tell the other tasks of the run that it has the lock again."""
         from airflow.sdk.execution_time.xcom import XCom
 
-        ti, task_id, self._retaken = self.ti, self.taker.task_id, held
+        ti, task_id, self.known = self.ti, self.taker.task_id, held
         # If `taker` is new in the DAG's file, the run does not have it.
         if self._states({task_id}):
             XCom.set("return_value", held, dag_id=ti.dag_id, run_id=ti.run_id, task_id=task_id, map_index=self._index)
@@ -254,12 +256,14 @@ class Retaking:
         from coord_airflow.triggers.lock import LockTrigger
 
         # One task waits for the lock.  The others wait for that task, and then work at the same time as it.
-        turn = client.lock(f"{self._lock.session_name()}/again")
+        taking = Taking(client, self._lock.session_name())
+        turn = taking.turn
         if self._acquire(client, turn, lambda **common: LockTrigger(lock=turn.path, **common)) is None:
             return False
         if self._lock.is_marked():
             _log.info("a user has marked %s: waiting until its process has ended", self._lock.taker.task_id)
             time.sleep(QUARANTINE_S)
+        self._lock.known = taking.held_by_another(self._session) or self._lock.known
         if self._lock.is_held(self._context):
             held = self._lock.held
             if held is not None and held["session"] == self._session.plain():
@@ -277,8 +281,9 @@ class Retaking:
         if self._may_start_anew:  # a task that was deferred would repeat what it did before
             sensor.require_unpaused_dag()
         sensor.outlast_cleared_tasks()
-        held = {"token": grant.token, "session": self._session.plain(), "coord_conn_id": sensor.coord_conn_id}
-        self._lock.retaken({**sensor.wanted(), **held}, self._context)
+        held = {**sensor.wanted(), "token": grant.token, "session": self._session.plain(), "coord_conn_id": sensor.coord_conn_id}
+        taking.record(held)
+        self._lock.retaken(held, self._context)
         turn.release()
         client.hand_off(self._lock.hold_s())
         _log.info("took %s again, with token %d", handle.path, grant.token)

@@ -116,6 +116,10 @@ class SessionSensor(Interruptible):
     def trigger(self, **common: Any) -> "SessionTrigger":
         """Return the trigger that waits for the same thing; `common` are the arguments that all these triggers have."""
 
+    def next_trigger(self, **common: Any) -> "SessionTrigger":
+        """Return the trigger that waits for what `take` did not get."""
+        return self.trigger(**common)
+
     def execute(self, context: "Context") -> Any:
         with self.interruptible():
             if not self.deferrable:
@@ -143,7 +147,7 @@ class SessionSensor(Interruptible):
             if self._had_turn:  # the triggerer may still run an earlier release, which does not know the argument
                 common["had_turn"] = True
             session = TaskSession.of(context).plain()
-            defer_until(self, deadline, self.trigger(session=session, deadline=deadline, **common))
+            defer_until(self, deadline, self.next_trigger(session=session, deadline=deadline, **common))
         return taken
 
     def _wait(self, context: "Context") -> dict[str, Any]:

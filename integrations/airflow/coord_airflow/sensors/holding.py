@@ -1,20 +1,23 @@
 """`HoldingSensor`: base class of the sensors that take a lock or permits, and keep them for the next tasks."""
 
 import logging
+import time
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, Literal
 
 from coord_airflow.compat import AirflowSkipException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
-from coord_airflow.holding import render_order
+from coord_airflow.holding import name_of, render_order
 from coord_airflow.sensors.base import SessionSensor
 from coord_airflow.session import Seconds, TaskSession, duration, one_of
+from coord_airflow.taking import Taking, can_be_overtaken
 from coord_airflow.templates import template
 from coord_core.text import escape_log, escaped
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
 
+    from coord_airflow.triggers.base import SessionTrigger
     from coord_core import Client, DistributedLock, DistributedSemaphore
 
 _log = logging.getLogger(__name__)
@@ -31,6 +34,9 @@ class HoldingSensor(HoldLimit, SessionSensor):
 
     #: The rendered `order`.
     rank: str | None = None
+    _instance: Any = None
+    #: The path of the turn (see `Taking`) while another task of the run has it.
+    _awaited_turn: str | None = None
 
     def __init__(
         self, *, on_busy: Literal["wait", "skip"] = "wait", hold: Seconds = HOLD_S, order: Any = None, **kwargs: Any
@@ -45,6 +51,7 @@ class HoldingSensor(HoldLimit, SessionSensor):
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
         self.rank = render_order(self, self.order, context)
+        self._instance = context["ti"]
 
     @abstractmethod
     def wanted(self) -> dict[str, Any]:
@@ -59,6 +66,36 @@ class HoldingSensor(HoldLimit, SessionSensor):
         """Return a text for the log that names the holder; None if the sensor can expect to get it, as for `held_by_another`."""
 
     def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+        taking, deadline_s = Taking(client, session.name), time.monotonic() + timeout
+        # The turn may be this task's own, from before it was deferred.
+        needs_turn = taking.turn.locked() or (self._instance is not None and can_be_overtaken(self._instance))
+        if needs_turn and taking.turn.acquire(timeout) is None:
+            self._awaited_turn = taking.turn.path
+            return None
+        self._awaited_turn = None
+        held = taking.held_by_another(session)
+        if held is not None and self.wanted().items() <= held.items():
+            _log.info("%s has taken it for this run already, with token %d", held["session"]["label"], held["token"])
+            self.outlast_cleared_tasks()
+            return held
+        held = self._acquire(client, session, max(0.0, deadline_s - time.monotonic()))
+        if held is not None:
+            taking.record(held)
+            if needs_turn:
+                taking.turn.release()
+            client.hand_off(self.hold_s())
+            _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
+        elif needs_turn and self.deferrable:
+            client.hand_off(self.handoff_ttl)
+        return held
+
+    def next_trigger(self, **common: Any) -> "SessionTrigger":
+        from coord_airflow.triggers.lock import LockTrigger
+
+        return self.trigger(**common) if self._awaited_turn is None else LockTrigger(lock=self._awaited_turn, **common)
+
+    def _acquire(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+        """Return the task's output, or None if the time is over."""
         handle = self.handle(client)
         busy = self.busy(handle, session.label)
         if busy is not None:
@@ -70,6 +107,4 @@ class HoldingSensor(HoldLimit, SessionSensor):
             return None
         self.require_unpaused_dag()
         self.outlast_cleared_tasks()
-        client.hand_off(self.hold_s())
-        _log.info("%s is held by this task and the next ones, with token %d", handle.path, grant.token)
         return {**self.wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
