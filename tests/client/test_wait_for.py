@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from coord_core.client.runtime import callers
 from coord_core.errors import LockLost, NotHolder
 from tests.client.fake import PATIENCE_S, FakeCluster, until
 from tests.client.shells import ASYNC_ONLY, Shell
@@ -112,14 +111,13 @@ async def test_calls_that_run_together_are_holders_of_their_own(kind: str, fake:
     assert not any(grant.is_held_locally() for grant in grants)
 
 
-async def test_calls_of_tasks_that_have_ended_are_forgotten(fake: FakeCluster, shell: Shell) -> None:
-    """Else a process would keep an entry for each call that it ever had at the same time as others."""
-    lock = shell.connect(fake.addresses).lock("/h")
+async def test_call_of_a_task_that_has_ended_counts_for_no_other_task(fake: FakeCluster, shell: Shell) -> None:
+    semaphore = shell.connect(fake.addresses).semaphore("/h", 5)
+    own = await wait_for(semaphore.acquire())
 
-    async def make() -> Coroutine[Any, Any, Any]:
-        return lock.check()
+    async def start() -> asyncio.Task[Any]:
+        return asyncio.create_task(semaphore.acquire())
 
-    calls = [await asyncio.create_task(make()) for _ in range(3 * callers.MADE_BY_MIN)]
-    assert len(callers._made_by) < 2 * callers.MADE_BY_MIN
-    for call in calls:
-        call.close()
+    others = await (await asyncio.create_task(start()))
+    await wait_for(semaphore.release())
+    assert (own.is_held_locally(), others.is_held_locally()) == (False, True)

@@ -319,12 +319,16 @@ class AsyncLockHandle(ABC):
 
     def _held_by_this_task(self) -> HeldGrant | None:
         """Return what the present task has acquired, or else what the task holds that started it."""
-        return self._held_by(self._this_holder()) or next(self._inherited(), None)
+        return self._acquired_by_this_task() or next(self._inherited(), None)
+
+    def _acquired_by_this_task(self) -> HeldGrant | None:
+        """Return what the present task has acquired, or else the latest that was acquired for the same caller."""
+        holder = self._this_holder()
+        return self._held.get(holder) or self._held.latest_of_caller(callers.maker(holder))
 
     def _held_by(self, holder: Hashable) -> HeldGrant | None:
-        """Return what `holder` has acquired, or else the latest that was acquired for the same caller."""
-        held = self._held.get(holder)
-        return held if held is not None or not self._held else self._held.latest_of_caller(callers.maker(holder))
+        """Return what `holder` has acquired, or else the latest that other tasks have acquired for it."""
+        return self._held.get(holder) or self._held.latest_of_caller(holder)
 
     def _inherited(self) -> Iterator[HeldGrant]:
         """Yield what the tasks hold that have started the present one, directly or not."""
@@ -337,7 +341,7 @@ class AsyncLockHandle(ABC):
             if not only.is_in_statement:
                 return only  # The usual case, without the cost of finding out which task this is.
         others = chain(self._inherited(), reversed(self._held.values()))
-        return self._held_by(self._this_holder()) or next((held for held in others if not held.is_in_statement), None)
+        return self._acquired_by_this_task() or next((held for held in others if not held.is_in_statement), None)
 
     async def _acquire(self, operation: Acquiring, job: Job | None = None) -> AsyncGrant | None:
         driver = self._client.driver()

@@ -19,9 +19,6 @@ F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
 #: The number of the present thread: to ask the system for it takes a microsecond.
 _local = threading.local()
 
-#: So many entries of `_made_by` are never removed.
-MADE_BY_MIN = 1_000
-
 #: A task sees what so many of the tasks hold that have started it, directly or not.
 INHERITED_MAX = 16
 
@@ -32,14 +29,8 @@ _waiting: contextvars.ContextVar[Hashable] = contextvars.ContextVar("coord_calle
 _holders: contextvars.ContextVar[tuple[Any, ...]] = contextvars.ContextVar("coord_holders", default=())
 #: The thread that has acquired something in the present context, and what stands for its job: see `job_of`.
 _job: contextvars.ContextVar[tuple[Hashable, object]] = contextvars.ContextVar("coord_job", default=(None, None))
-#: Which task has called a method that `notes_caller` decorates, by the `id` of the coroutine that the call has returned. Entries
-#: of coroutines that have ended stay until `_forget_ended`, or until another coroutine gets the same `id`.
-_made_by: dict[int, weakref.ref[Task[Any]]] = {}
-#: The code of the methods that `notes_caller` decorates, by `id`, because hashing code is slow. Only their coroutines are in
-#: `_made_by`.
+#: The code of the methods that `notes_caller` decorates, by `id`, because hashing code is slow.
 _noting: dict[int, CodeType] = {}
-#: `_forget_ended` is called when `_made_by` has this many entries.
-_noted_max = MADE_BY_MIN
 
 
 def notes_caller(method: F) -> F:
@@ -49,19 +40,13 @@ def notes_caller(method: F) -> F:
     """
 
     def call(handle: Any, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, object]:
-        coroutine = method(handle, *args, **kwargs)
         try:
             task = asyncio.current_task(handle._client.running_loop())
         except RuntimeError:  # no event loop runs yet, as in `asyncio.run(lock.acquire())`
             task = None
-        if task is None:
-            _made_by.pop(id(coroutine), None)
-            return coroutine
-        _made_by[id(coroutine)] = noted = weakref.ref(task)
-        if len(_made_by) > _noted_max:
-            _forget_ended()
-        _note_holder(noted)
-        return coroutine
+        if task is not None:
+            _note_holder(weakref.ref(task))
+        return method(handle, *args, **kwargs)
 
     _noting[id(method.__code__)] = method.__code__
 
@@ -74,21 +59,13 @@ def notes_caller(method: F) -> F:
 
 
 def maker(holder: Hashable) -> Hashable:
-    """Return the task that has made the call which is all that the task `holder` runs; otherwise `holder` itself."""
+    """Return the task that has made the call which is all that the present `caller` runs; otherwise that `holder` itself."""
     call = holder.get_coro() if isinstance(holder, Task) else None
     if type(call) is not CoroutineType or id(call.cr_code) not in _noting:
         return holder
-    made_by = _made_by.get(id(call))
-    return holder if made_by is None else made_by() or holder
-
-
-def _forget_ended() -> None:
-    """Remove the entries of tasks that have ended: without them, `maker` returns the same."""
-    global _noted_max
-    for number, noted in list(_made_by.items()):
-        if noted() is None:
-            _made_by.pop(number, None)
-    _noted_max = max(MADE_BY_MIN, 2 * len(_made_by))
+    # The task has a copy of the context in which the call was made.  It is there itself if one method has called another.
+    made_by = next((each for each in map(holder_of, reversed(_holders.get())) if each is not holder), None)
+    return made_by if isinstance(made_by, Task) else holder
 
 
 def caller(loop: asyncio.AbstractEventLoop | None = None) -> Hashable:
