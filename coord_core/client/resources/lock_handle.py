@@ -182,26 +182,30 @@ class HeldGrants(dict[Hashable, HeldGrant]):
     __slots__ = ("_by_caller", "_by_token")
 
     def __init__(self) -> None:
-        # A holder has one grant. A caller can have several, through tasks that only run a call: here by those holders.
+        # What tasks that only run a call hold: by the task that made the call, and then by those holders.
         self._by_caller: dict[Hashable, dict[Hashable, HeldGrant]] = {}
         self._by_token: dict[FencingToken, HeldGrant] = {}
 
     def add(self, held: HeldGrant) -> None:
         self[held.holder] = self._by_token[held.grant.token] = held
-        self._by_caller.setdefault(held.caller, {})[held.holder] = held
+        if held.caller is not held.holder:
+            self._by_caller.setdefault(held.caller, {})[held.holder] = held
 
     def remove(self, held: HeldGrant) -> None:
         del self[held.holder], self._by_token[held.grant.token]
-        of_caller = self._by_caller[held.caller]
-        del of_caller[held.holder]
-        if not of_caller:
-            del self._by_caller[held.caller]
+        if held.caller is not held.holder:
+            of_caller = self._by_caller[held.caller]
+            del of_caller[held.holder]
+            if not of_caller:
+                del self._by_caller[held.caller]
 
     def latest(self) -> HeldGrant | None:
         return _last(self)
 
     def latest_of_caller(self, caller: Hashable) -> HeldGrant | None:
-        return _last(self._by_caller.get(caller, {}))
+        """Return the latest that `caller` has acquired, itself or through another task."""
+        found = filter(None, (self.get(caller), _last(self._by_caller.get(caller, {}))))
+        return max(found, key=lambda held: held.grant.token, default=None)
 
     def with_grant(self, grant: AsyncGrant) -> HeldGrant | None:
         held = self._by_token.get(grant.token)
