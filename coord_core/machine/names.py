@@ -11,6 +11,7 @@ The table is in shards, chosen by a checksum of the path.  A single dict of a mi
 grows, and take 25 ms to list.  The checksum is the same in every process, unlike Python's hash of a string.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import islice
@@ -138,12 +139,6 @@ def _place(name: str) -> tuple[int, int]:
 _recent_place = lru_cache(maxsize=1_024)(_place)
 
 
-class _NamesByKind(dict[str, NameIndex | NameCount]):
-    def __missing__(self, kind: str) -> NameIndex | NameCount:
-        self[kind] = names = NameIndex() if kind in LISTED_KINDS else NameCount()
-        return names
-
-
 class Names:
     __slots__ = ("_bytes", "_count", "_shards", "by_kind", "contended", "snapshot")
 
@@ -152,8 +147,8 @@ class Names:
         # The number of bound names, and the bytes of their paths.
         self._count = 0
         self._bytes = 0
-        #: The names of each kind that was used since the start.
-        self.by_kind = _NamesByKind()
+        #: The names of each kind that can be listed, and of each other kind that was used since the start.
+        self.by_kind: dict[str, NameIndex | NameCount] = defaultdict(NameCount, {kind: NameIndex() for kind in LISTED_KINDS})
         #: The names of locks, semaphores and so on that have waiters.  `claims` adds and removes them.
         self.contended = NameIndex()
         #: The running snapshot.
