@@ -4,7 +4,8 @@
 - `--pages`: one cluster with so many open pages of a console, over the same cluster without.
 
 The speed of a shared machine changes within seconds, and clusters of the same code differ.  So the sides take many short turns, on
-several fresh clusters.  Prints the median of the ratios of neighbouring turns, and its standard error.
+several fresh clusters.  Each cluster gives the median of the ratios of neighbouring turns.  Prints the mean of these, and its
+standard error.
 """
 
 import argparse
@@ -113,11 +114,12 @@ def turn(process: "subprocess.Popen[str]", workload: str, handles: int, seconds:
 
 
 def compare(options: argparse.Namespace) -> dict[tuple[str, int], list[Figures]]:
-    """Return the ratios of each pair of turns, by workload and number of handles."""
+    """Return the median ratios of each cluster, by workload and number of handles."""
     rows = [(workload, int(handles)) for workload in options.workloads.split(",") for handles in options.sessions.split(",")]
     seconds = REFRESH_S if options.pages else options.seconds
-    ratios: dict[tuple[str, int], list[Figures]] = defaultdict(list)
+    medians: dict[tuple[str, int], list[Figures]] = defaultdict(list)
     for _ in range(options.clusters):
+        ratios: dict[tuple[str, int], list[Figures]] = defaultdict(list)
         with contextlib.ExitStack() as stack:
             this = stack.enter_context(side(_HERE, options.pages))
             other = this if options.checkout is None else stack.enter_context(side(options.checkout.resolve(), 0))
@@ -127,13 +129,15 @@ def compare(options: argparse.Namespace) -> dict[tuple[str, int], list[Figures]]
             for row in rows * options.rounds:
                 took = {number: turn(sides[number][0], *row, seconds, sides[number][1]) for number in random.sample((0, 1), 2)}
                 ratios[row].append([mine / others for mine, others in zip(took[0], took[1], strict=True)])
-    return ratios
+        for row, pairs in ratios.items():
+            medians[row].append([statistics.median(column) for column in zip(*pairs, strict=True)])
+    return medians
 
 
 def shown(ratios: list[float]) -> str:
-    """Return the median, and its standard error as estimated from the quartiles."""
-    low, median, high = statistics.quantiles(ratios)
-    return f"{median:.3f} ±{0.93 * (high - low) / math.sqrt(len(ratios)):.3f}"
+    """Return the mean and its standard error.  One cluster has none."""
+    error = statistics.stdev(ratios) / math.sqrt(len(ratios)) if len(ratios) > 1 else math.nan
+    return f"{statistics.mean(ratios):.3f} ±{error:.3f}"
 
 
 def main() -> None:
