@@ -53,12 +53,12 @@ class Taking:
         return held if not is_own and handle_of(self._client, held).is_held(held["token"]) else None
 
 
-def can_be_overtaken(ti: Any) -> bool:
-    """Return whether a later task may run at the same time as this task instance.
+def can_be_overtaken(taker: Any, ti: Any) -> bool:
+    """Return whether a later task may run at the same time as the instance `ti` of `taker`.
 
-    That happens if this task was added to the DAG during the run, or a user has cleared only this task.
+    That happens if `taker` was added to the DAG during the run, or a user has cleared only `taker`.
     """
-    later = ti.task.get_flat_relatives()
+    later = taker.get_flat_relatives()
     if any(task.trigger_rule in _EARLY_RULES for task in later):
         return True
     which = {"task_ids": [task.task_id for task in later], "map_index": None if ti.map_index < 0 else ti.map_index}

@@ -68,7 +68,7 @@ class HoldingSensor(HoldLimit, SessionSensor):
     def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         taking, deadline_s = Taking(client, session.name), time.monotonic() + timeout
         # The turn may be this task's own, from before it was deferred.
-        needs_turn = taking.turn.locked() or (self._instance is not None and can_be_overtaken(self._instance))
+        needs_turn = taking.turn.locked() or (self._instance is not None and can_be_overtaken(self, self._instance))
         if needs_turn and taking.turn.acquire(timeout) is None:
             self._awaited_turn = taking.turn.path
             return None
