@@ -68,6 +68,13 @@ class RateLimiter(Blocking[AsyncRateLimiter]):
         """
         return self._client.run(lambda: self._inner.acquire(permits, timeout))
 
+    def cancel(self) -> None:
+        """End all calls of `acquire` that wait through this handle, in whichever thread.
+
+        They return False.
+        """
+        self._client.run(self._inner.cancel)
+
     def state(self) -> LimiterState:
         """Return how many permits are there and how many callers wait.
 

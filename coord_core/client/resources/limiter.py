@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, fraction, shown, whole
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.session.session import CallId
 from coord_core.errors import InvalidRequest
 from coord_core.protocol.limiters import (
     BURST_MAX,
@@ -74,6 +75,8 @@ class AsyncRateLimiter:
         self._client = client
         self._full_path = client.url.namespace + path
         self._permits, self._per_ms, self.burst = _rate(rate, burst)
+        # The calls of `acquire` that may wait, and have no answer yet.
+        self._waiting: set[CallId] = set()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} {self._permits} a {self._per_ms} ms, burst {self.burst}>"
@@ -116,6 +119,15 @@ class AsyncRateLimiter:
         """
         return isinstance(await self._ask(permits, arguments.acquire_wait_ms(timeout)), RateGranted)
 
+    async def cancel(self) -> None:
+        """End all calls of `acquire` that wait through this handle, in whichever task.
+
+        They return False.
+        """
+        self._client.check_loop()
+        for call in self._waiting:
+            self._client.driver().cancel(call)
+
     async def state(self) -> LimiterState:
         """Return how many permits are there and how many callers wait.
 
@@ -133,11 +145,15 @@ class AsyncRateLimiter:
             raise InvalidRequest(fault, field="permits")
         operation = RateAcquire(self._full_path, wait_ms, amount, self._permits, self._per_ms, self.burst)
         call, future = driver.call(operation)
+        if wait_ms != 0:
+            self._waiting.add(call)
         try:
             return await future
         except asyncio.CancelledError:
             driver.withdraw(call, future, self._full_path)
             raise
+        finally:
+            self._waiting.discard(call)
 
 
 def _rate(rate: float | Fraction, burst: int | None) -> tuple[int, int, int]:
