@@ -136,7 +136,7 @@ def why(settings: Settings, name: str) -> None:
         write_line(sentence)
         if (last := getattr(state, "last", None)) is not None:
             write_line(explain_last_holder(last))
-        if is_free(state):
+        elif is_free(state):
             settings.note(_asked_where(client, name))
 
 

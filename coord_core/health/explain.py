@@ -31,6 +31,7 @@ _ENDS = {
     "broken": "an operator broke the lock",
     "replaced": "a later attempt of the same job took the lock",
 }
+_HANGS = "A holder that hangs keeps it: stop its process"
 
 
 def owner_text(owner: "Owner") -> str:
@@ -118,6 +119,8 @@ def explain_last_holder(last: "LastHolder") -> str:
 def how_it_ended(last: "LastHolder") -> str:
     if last.how == "closed" and not last.owner.pid:  # Over HTTP, a release closes the session.
         return "it gave back its lease, or an operator closed its session"
+    if last.broken_by is not None:
+        return f'an operator broke the lock with {owner_in_sentence(last.broken_by)}, and gave the reason "{last.reason}"'
     return _ENDS.get(last.how, f"it ended ({last.how})")
 
 
@@ -203,7 +206,8 @@ def what_frees(state: Any, lease_left_ms: int | None) -> str:
         return f"{what} when {whose}."
     left = show_duration(max(0, lease_left_ms) / 1000)
     or_else = "break the lock" if kind == "lock" else "end its session"
-    return (
-        f"{what} when {whose}.  If the holder has died, its lease ends in {left}, and the next one gets it then.  "
-        f"A holder that hangs keeps it: stop its process, or {or_else}."
-    )
+    holder = state.holder if kind == "lock" else next(iter(state.holders), None)
+    is_over_http = holder is not None and not holder.owner.pid
+    keeps = "A program that renews its lease over HTTP keeps it: stop it" if is_over_http else _HANGS
+    ends = f"If the holder has died, its lease ends in {left}, and the next one gets it then."
+    return f"{what} when {whose}.  {ends}  {keeps}, or {or_else}."

@@ -12,7 +12,7 @@ import msgspec
 from coord_core.machine.bounds import LAST_HOLDERS_KEPT
 from coord_core.machine.claims import Claim
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import LastHolder
+from coord_core.protocol.locks import LastHolder, LockBroken
 from coord_core.types import FencingToken, SessionId
 
 
@@ -24,6 +24,7 @@ class _Hold(msgspec.Struct, gc=False):
     since_ms: int
     until_ms: int
     how: str
+    broken: LockBroken | None
 
 
 class LastHolders:
@@ -36,9 +37,9 @@ class LastHolders:
         self.newer: dict[str, _Hold] = {}
         self.older: dict[str, _Hold] = {}
 
-    def add(self, claim: Claim, now_ms: int, how: str) -> None:
+    def add(self, claim: Claim, now_ms: int, how: str, broken: LockBroken | None = None) -> None:
         """Note that a hold ends now.  `how`: see `LastHolder.how`."""
-        self.newer[claim.path] = _Hold(claim.attachment.session, claim.owner, claim.token, claim.since_ms, now_ms, how)
+        self.newer[claim.path] = _Hold(claim.attachment.session, claim.owner, claim.token, claim.since_ms, now_ms, how, broken)
         if len(self.newer) >= LAST_HOLDERS_KEPT:
             self.newer, self.older = {}, self.newer
 
@@ -46,4 +47,6 @@ class LastHolders:
         hold = self.newer.get(path) or self.older.get(path)
         if hold is None:
             return None
-        return LastHolder(hold.session, hold.owner, hold.token, hold.until_ms - hold.since_ms, now_ms - hold.until_ms, hold.how)
+        held_ms, ago_ms = hold.until_ms - hold.since_ms, now_ms - hold.until_ms
+        by, reason = (None, "") if hold.broken is None else (hold.broken.by, hold.broken.reason)
+        return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, hold.how, by, reason)

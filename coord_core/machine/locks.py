@@ -299,7 +299,7 @@ class Locks(Claims[Lock]):
 
     def _take_away(self, path: str, lock: Lock) -> None:
         if lock.holder is not None:
-            self._last_holders.add(lock.holder, self._entry.time_ms, "broken")
+            self._last_holders.add(lock.holder, self._entry.time_ms, "broken", lock.broken)
             self._give_back(lock, lock.holder)
         else:
             self._open(path, lock)

@@ -59,6 +59,9 @@ class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: "released", "cancelled" (its request, after the grant), "closed" (its session or attachment), "expired" (its session),
     #: "broken" or "replaced" (by a later attempt of its detached session).  Later releases may add more.
     how: str
+    #: If it was broken: the process that did so, and its reason.
+    broken_by: Owner | None = None
+    reason: str = ""
 
 
 class LockChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):

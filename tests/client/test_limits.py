@@ -296,6 +296,35 @@ async def test_a_burst_goes_through_and_then_the_limiter_says_how_long_to_wait(s
     assert (state.level, state.burst, state.waiters_total) == (0, 2, 0)
 
 
+async def test_wait_for_a_permit_can_be_cancelled_from_another_thread(shell: Shell, addresses: Addresses) -> None:
+    limiter = shell.connect(addresses).rate_limiter("/r", Fraction(1, 1000), burst=1)
+    await shell.go(limiter.cancel)
+    assert await shell.go(limiter.acquire)
+    calls = [shell.start(limiter.acquire) for _ in range(2)]
+    async with asyncio.timeout(PATIENCE_S):
+        while (await shell.go(limiter.state)).waiters_total != 2:
+            pass
+        await shell.go(limiter.cancel)
+        assert await asyncio.gather(*calls) == [False, False]
+        while (await shell.go(limiter.state)).waiters_total:
+            pass
+
+
+@pytest.mark.parametrize("method", ["check", "release"])
+@pytest.mark.parametrize("is_taken", [False, True], ids=["free", "held by the next"])
+async def test_former_holder_learns_who_broke_its_lock(shell: Shell, addresses: Addresses, method: str, is_taken: bool) -> None:
+    client = shell.connect(addresses)
+    lock, operator = client.lock("/broken"), client.lock("/broken", label="on call")
+    grant = await shell.go(lock.acquire)
+    await shell.go(operator.break_, grant.token, "it hangs")
+    if is_taken:
+        await shell.go(operator.acquire)
+    with pytest.raises(LockLost, match=r"on call.*: it hangs") as lost:
+        await shell.go(getattr(lock, method))
+    assert lost.value.details["reason"] == "it hangs"
+    assert lost.value.details["broken_by"].endswith(" on call")
+
+
 async def test_who_waits_for_a_permit_gets_it_when_it_is_there(shell: Shell, addresses: Addresses) -> None:
     """By the cluster's clock."""
     limiter = shell.connect(addresses).rate_limiter("/r", 20, burst=1)

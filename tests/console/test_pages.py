@@ -66,7 +66,7 @@ async def test_lock_page_says_who_held_it_last(browser: Browser, client: AsyncCl
     await client.lock("/jobs/broken").break_(grant.token, "it hangs")
     async with client.lock("/jobs/broken", label="report"):
         page = await browser.get("/locks/show?name=/jobs/broken")
-    assert re.search("report has had it .* Previous holder Whobackup .*An operator broke the lock", page.text)
+    assert re.search("report has had it .* Previous holder Whobackup .*An operator broke the lock .*it hangs", page.text)
 
 
 async def test_cooldown_of_a_celery_task_is_called_so(browser: Browser, client: AsyncClient):

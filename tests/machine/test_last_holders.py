@@ -59,7 +59,8 @@ def test_it_says_how_the_hold_ended(log: Log, how: str, end, delay_ms: int):
     token = holder.hold(delay_ms=delay_ms)
     end(holder, token)
     log.wait(2_000)
-    assert log.lock("/l").last == LastHolder(holder.session, OWNER, token, 0, 2_000, how)
+    broken = (OWNER, "it hangs") if how == "broken" else ()
+    assert log.lock("/l").last == LastHolder(holder.session, OWNER, token, 0, 2_000, how, *broken)
 
 
 def test_opening_a_closed_lock_does_not_change_how_the_hold_ended(log: Log):

@@ -17,7 +17,7 @@ from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
-from coord_core.errors import LockLost, NotHolder
+from coord_core.errors import CoordError, LockLost, NotHolder
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import (
     LockAcquire,
@@ -219,7 +219,18 @@ class AsyncDistributedLock(AsyncLockHandle):
             self._depth = max(0, self._depth - 1)
             if self._depth:
                 return
-        await self._release(LockRelease, quarantine_ms, done=done, wait=wait)
+        try:
+            await self._release(LockRelease, quarantine_ms, done=done, wait=wait)
+        except LockLost as lost:
+            # The answer names a break only while another client has the lock.
+            if isinstance(lost.__cause__, NotHolder) and "broken_by" not in lost.details:
+                try:
+                    await self._ask_holder(lost.details["token"])
+                except LockLost as broken:
+                    raise broken from lost.__cause__
+                except CoordError:
+                    pass  # The lock is lost all the same.
+            raise
 
     unlock = release
 
@@ -321,7 +332,14 @@ class AsyncDistributedLock(AsyncLockHandle):
         return AsyncWatch(self._client, KIND, self._full_path, HolderView())
 
     async def _ask_holder(self, token: FencingToken) -> LockParty | None:
-        return (await self._client.lock_state(self.path, 0, within_lease=True)).holder
+        """Raises `LockLost` if the cluster knows that an operator has taken the lock from `token`."""
+        state = await self._client.lock_state(self.path, 0, within_lease=True)
+        last = state.last
+        if last is not None and last.token == token and last.broken_by is not None:
+            by = f"{last.broken_by.host}:{last.broken_by.pid} {last.broken_by.label}".rstrip()
+            message = f"{self.path} was taken from token {token} by {by}, so another process may have held it: {last.reason}"
+            raise LockLost(message, token=token, broken_by=by, reason=last.reason)
+        return state.holder
 
 
 class HolderView:
