@@ -322,5 +322,6 @@ def test_next_task_finds_the_lock_without_the_output_of_its_task(client: coord_c
             tokens.append(token(client, "/orders"))
 
         lock >> work() >> ReleaseLockOperator(task_id="unlock", held=lock.output)
-    assert run(dag).states["work"] == "success"
+    assert set(run(dag).states.values()) == {"success"}
     assert tokens != [None]
+    assert_all_free(client, "/orders")

@@ -82,7 +82,7 @@ class SectionGuard:
         self._context, self._locks = context, [lock for lock in locks if lock.held]
         if has_retaken:
             _render_again(self._ti, context)
-        self._start_renewing()
+        self._start_renewing(at_once=has_retaken)
 
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
@@ -98,7 +98,7 @@ class SectionGuard:
             except CoordError as error:  # it is free later
                 _log.warning("%s", error)
 
-    def _start_renewing(self) -> None:
+    def _start_renewing(self, *, at_once: bool) -> None:
         locks = [lock for lock in self._locks if lock.is_retaken or lock.have_ended(_keepers(lock.taker))]
         if not locks:
             return
@@ -106,7 +106,7 @@ class SectionGuard:
         # The run has taken its locks after its start, unless it was cleared.
         run = self._context["dag_run"]
         is_new = run.start_date is not None and not run.clear_number and not any(lock.is_retaken for lock in locks)
-        first_s = max(0.0, pause_s - (time.time() - run.start_date.timestamp())) if is_new else 0.0
+        first_s = max(0.0, pause_s - (time.time() - run.start_date.timestamp())) if is_new and not at_once else 0.0
         self._renewing = threading.Thread(target=self._renew, args=(locks, first_s, pause_s), name="coord-lock", daemon=True)
         self._renewing.start()
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from coord_airflow.agreement import Agreement
 from coord_airflow.compat import TaskDeferred
 from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.holding import handle_of, name_of
@@ -19,7 +20,6 @@ from coord_airflow.section import REPORT, is_end_remembered
 from coord_airflow.sensors.base import defer_until
 from coord_airflow.sensors.holding import HoldingSensor
 from coord_airflow.session import QUARANTINE_S, TaskSession
-from coord_airflow.taking import Taking
 from coord_core.errors import LockLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log
 
@@ -256,20 +256,22 @@ class Retaking:
         from coord_airflow.triggers.lock import LockTrigger
 
         # One task waits for the lock.  The others wait for that task, and then work at the same time as it.
-        taking = Taking(client, self._lock.session_name())
-        turn = taking.turn
+        agreement = Agreement(client, self._lock.session_name())
+        turn = agreement.turn
         if self._acquire(client, turn, lambda **common: LockTrigger(lock=turn.path, **common)) is None:
             return False
         if self._lock.is_marked():
             _log.info("a user has marked %s: waiting until its process has ended", self._lock.taker.task_id)
             time.sleep(QUARANTINE_S)
-        self._lock.known = taking.held_by_another(self._session) or self._lock.known
+        self._lock.known = agreement.held_by_another(self._session) or self._lock.known
         if self._lock.is_held(self._context):
             held = self._lock.held
             if held is not None and held["session"] == self._session.plain():
                 # This process has taken it, but the answer to its hand-off was lost.  Closing the client would release the lock.
                 turn.release()
                 client.hand_off(self._lock.hold_s())
+            elif held is not None and held is self._lock.known and self._lock.have_ended({self._lock.taker.task_id}):
+                self._lock.retaken(dict(held), self._context)  # The release needs that output.
             return True
         sensor = self._sensor
         handle = sensor.handle(client)
@@ -282,10 +284,10 @@ class Retaking:
             sensor.require_unpaused_dag()
         sensor.outlast_cleared_tasks()
         held = {**sensor.wanted(), "token": grant.token, "session": self._session.plain(), "coord_conn_id": sensor.coord_conn_id}
-        taking.record(held)
-        self._lock.retaken(held, self._context)
-        turn.release()
-        client.hand_off(self._lock.hold_s())
+        with agreement.sharing(held):
+            self._lock.retaken(held, self._context)
+            turn.release()
+            client.hand_off(self._lock.hold_s())
         _log.info("took %s again, with token %d", handle.path, grant.token)
         return True
 

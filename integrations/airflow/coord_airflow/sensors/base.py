@@ -92,6 +92,8 @@ class SessionSensor(Interruptible):
 
     #: Whether the trigger got what the task waits for, but no worker continued the task in time.
     _had_turn = False
+    #: Whether a trigger continues the session if `take` returns None.
+    will_defer = False
 
     def __init__(
         self,
@@ -141,6 +143,7 @@ class SessionSensor(Interruptible):
         return PokeReturnValue(taken is not None, taken)
 
     def _take_or_defer(self, context: "Context", deadline: float) -> dict[str, Any]:
+        self.will_defer = time.time() < deadline
         taken = self._take(context, 0)
         if taken is None:
             common: dict[str, Any] = {"coord_conn_id": self.coord_conn_id, "ttl": self.ttl, "handoff_ttl": self.handoff_ttl}

@@ -5,12 +5,12 @@ import time
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, Literal
 
+from coord_airflow.agreement import Agreement, can_be_overtaken
 from coord_airflow.compat import AirflowSkipException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.holding import name_of, render_order
 from coord_airflow.sensors.base import SessionSensor
 from coord_airflow.session import Seconds, TaskSession, duration, one_of
-from coord_airflow.taking import Taking, can_be_overtaken
 from coord_airflow.templates import template
 from coord_core.text import escape_log, escaped
 
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 escape_log(__name__)
+
+#: Seconds for which a task with `on_busy="skip"` waits for another task of its run that is just taking the lock.
+_TURN_S = 5.0
 
 
 class HoldingSensor(HoldLimit, SessionSensor):
@@ -35,7 +38,7 @@ class HoldingSensor(HoldLimit, SessionSensor):
     #: The rendered `order`.
     rank: str | None = None
     _instance: Any = None
-    #: The path of the turn (see `Taking`) while another task of the run has it.
+    #: The path of the turn (see `Agreement`) while another task of the run has it.
     _awaited_turn: str | None = None
 
     def __init__(
@@ -66,26 +69,25 @@ class HoldingSensor(HoldLimit, SessionSensor):
         """Return a text for the log that names the holder; None if the sensor can expect to get it, as for `held_by_another`."""
 
     def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
-        taking, deadline_s = Taking(client, session.name), time.monotonic() + timeout
+        agreement, deadline_s = Agreement(client, session.name), time.monotonic() + timeout
         # The turn may be this task's own, from before it was deferred.
-        needs_turn = taking.turn.locked() or (self._instance is not None and can_be_overtaken(self, self._instance))
-        if needs_turn and taking.turn.acquire(timeout) is None:
-            self._awaited_turn = taking.turn.path
+        needs_turn = agreement.turn.locked() or (self._instance is not None and can_be_overtaken(self, self._instance))
+        if needs_turn and agreement.turn.acquire(timeout if self.on_busy == "wait" else _TURN_S) is None:
+            self._report_holder(self.handle(client), session)
+            self._awaited_turn = agreement.turn.path
             return None
         self._awaited_turn = None
-        held = taking.held_by_another(session)
-        if held is not None and self.wanted().items() <= held.items():
-            _log.info("%s has taken it for this run already, with token %d", held["session"]["label"], held["token"])
-            self.outlast_cleared_tasks()
+        if (held := self._taken_by_another(agreement, session)) is not None:
+            _log.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
             return held
         held = self._acquire(client, session, max(0.0, deadline_s - time.monotonic()))
         if held is not None:
-            taking.record(held)
-            if needs_turn:
-                taking.turn.release()
-            client.hand_off(self.hold_s())
+            with agreement.sharing(held):
+                if needs_turn:
+                    agreement.turn.release()
+                client.hand_off(self.hold_s())
             _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
-        elif needs_turn and self.deferrable:
+        elif needs_turn and self.will_defer:
             client.hand_off(self.handoff_ttl)
         return held
 
@@ -94,14 +96,26 @@ class HoldingSensor(HoldLimit, SessionSensor):
 
         return self.trigger(**common) if self._awaited_turn is None else LockTrigger(lock=self._awaited_turn, **common)
 
-    def _acquire(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
-        """Return the task's output, or None if the time is over."""
-        handle = self.handle(client)
+    def _taken_by_another(self, agreement: Agreement, session: TaskSession) -> dict[str, Any] | None:
+        """Return the task's output if a later task has taken for the run what this one wants."""
+        if agreement.held_by_another(session) is None:
+            return None
+        self.outlast_cleared_tasks()  # The process of a cleared task may release it at its end.
+        held = agreement.held_by_another(session)
+        return held if held is not None and self.wanted().items() <= held.items() else None
+
+    def _report_holder(self, handle: Any, session: TaskSession) -> None:
+        """If other tasks have it, log that, or raise `AirflowSkipException`."""
         busy = self.busy(handle, session.label)
         if busy is not None:
             if self.on_busy == "skip":
                 raise AirflowSkipException(escaped(busy))
             _log.info("%s; waiting" if self.timeout else "%s", busy)
+
+    def _acquire(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+        """Return the task's output, or None if the time is over."""
+        handle = self.handle(client)
+        self._report_holder(handle, session)
         grant = handle.acquire(timeout if self.on_busy == "wait" else 0)
         if grant is None:
             return None

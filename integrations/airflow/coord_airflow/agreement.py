@@ -1,4 +1,4 @@
-"""`Taking`: lets the tasks of one DAG run agree which of them takes the run's lock, or its permits.
+"""`Agreement`: lets the tasks of one DAG run agree which of them takes the run's lock, or its permits.
 
 Usually only the task `lock` takes it.  But a later task takes it, too, if it finds that the run does not have it
 (`coord_airflow.run_lock`).  If both waited in the lock's queue, the second would wait for its own run.
@@ -9,7 +9,7 @@ it gives up the turn.
 
 import contextlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.holding import handle_of
@@ -22,12 +22,10 @@ if TYPE_CHECKING:
 #: Seconds for which the record is kept.
 _RECORDED_S = 24 * 3600.0
 #: Tasks with these trigger rules can start before the tasks before them have ended.
-_EARLY_RULES = ("always", "one_success", "one_done")
-#: The states of tasks that Airflow has started, or starts without another look at the tasks before them.
-_STARTED = ["scheduled", "queued", "running", "deferred"]
+_EARLY_RULES = ("always", "one_success", "one_failed", "one_done")
 
 
-class Taking:
+class Agreement:
     """`name`: of the session of the task that usually takes the lock."""
 
     def __init__(self, client: "Client", name: str) -> None:
@@ -35,10 +33,19 @@ class Taking:
         self._client = client
         self._record = client.value(f"{name}/taken")
 
-    def record(self, held: Mapping[str, Any]) -> None:
-        """Tell the other tasks that the run has the lock.  `held`: as the output of the task that usually takes it."""
-        with contextlib.suppress(LimitExceeded):  # there are too many values; usually that output is enough
-            self._record.set(json.dumps(held).encode(), ttl=_RECORDED_S)
+    @contextlib.contextmanager
+    def sharing(self, held: Mapping[str, Any]) -> Iterator[None]:
+        """Tell the other tasks that the run has the lock.  The body of the `with` statement hands the session off.
+
+        `held`: as the output of the task that usually takes the lock.
+        """
+        try:
+            with contextlib.suppress(LimitExceeded):  # there are too many values; usually that output is enough
+                self._record.set(json.dumps(held).encode(), ttl=_RECORDED_S)
+            yield
+        except BaseException:
+            self._client.abandon()  # `close` would release the lock, and another task may already work under it
+            raise
 
     def held_by_another(self, session: TaskSession) -> dict[str, Any] | None:
         """Return what another task has recorded, if the run still has it.
@@ -59,7 +66,12 @@ def can_be_overtaken(taker: Any, ti: Any) -> bool:
     That happens if `taker` was added to the DAG during the run, or a user has cleared only `taker`.
     """
     later = taker.get_flat_relatives()
+    if not later:
+        return False
     if any(task.trigger_rule in _EARLY_RULES for task in later):
         return True
-    which = {"task_ids": [task.task_id for task in later], "map_index": None if ti.map_index < 0 else ti.map_index}
-    return bool(later and ti.get_ti_count(dag_id=ti.dag_id, run_ids=[ti.run_id], states=_STARTED, **which))
+    # Airflow would put the ids of the tasks into a URL, which is too long for large DAGs.  It appends the map index to each name.
+    states = ti.get_task_states(dag_id=ti.dag_id, run_ids=[ti.run_id], map_index=None if ti.map_index < 0 else ti.map_index)
+    started = {name for name, state in states.get(ti.run_id, {}).items() if state is not None}
+    started |= {name.rpartition("_")[0] for name in started}
+    return any(task.task_id in started for task in later)

@@ -1,0 +1,83 @@
+"""The task that takes a run's lock agrees with the later tasks of its run, which can take it, too."""
+
+import time
+from typing import Any
+
+import pytest
+from airflow.sdk import DAG, BaseOperator
+from coord_airflow.agreement import Agreement, can_be_overtaken
+from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException, TaskDeferred
+from coord_airflow.sensors.lock import LockSensor
+from coord_airflow.session import TaskSession
+
+import coord_core
+from coord_core.errors import Unavailable
+from tests.coord_airflow.test_lock import instance
+
+
+def sensor_before(state: str | None = "running", rule: str = "all_success", **options: Any) -> tuple[LockSensor, Any]:
+    """Return a sensor and its context.  The first instance of the task after it has this state and trigger rule."""
+    with DAG("d", schedule=None) as dag:
+        sensor = LockSensor(task_id="t", lock="/orders", **options)
+        sensor >> BaseOperator(task_id="load", trigger_rule=rule)
+    context = instance(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}})
+    context |= {"dag": dag, "dag_run": instance(start_date=None)["ti"]}
+    sensor.pre_execute(context)
+    return sensor, context
+
+
+def turn_of(client: coord_core.Client, context: Any) -> coord_core.DistributedLock:
+    return Agreement(client, TaskSession.of(context).name).turn
+
+
+@pytest.mark.parametrize(
+    ("state", "rule", "can"),
+    [
+        (None, "all_success", False),
+        (None, "one_failed", True),
+        ("running", "all_success", True),
+        ("up_for_retry", "all_done", True),
+,
+    ],
+)
+def test_only_a_task_that_can_be_overtaken_needs_the_turn(state: str | None, rule: str, can: bool):
+    sensor, context = sensor_before(state, rule)
+    assert can_be_overtaken(sensor, context["ti"]) is can
+
+
+def test_deferred_task_keeps_the_turn_until_its_time_is_over(client: coord_core.Client):
+    sensor, context = sensor_before(deferrable=True)
+    with client.lock("/orders"):
+        with pytest.raises(TaskDeferred) as deferral:
+            sensor.execute(context)
+        assert deferral.value.trigger.lock == "/orders"
+        assert turn_of(client, context).locked()
+        with pytest.raises(AirflowSensorTimeout):
+            sensor.execute_complete(context, {"deadline": time.time() - 1})
+    assert not turn_of(client, context).locked()
+
+
+def test_deferred_task_waits_for_the_turn_of_a_later_task(client: coord_core.Client):
+    sensor, context = sensor_before(deferrable=True)
+    with turn_of(client, context) as turn, pytest.raises(TaskDeferred) as deferral:
+        sensor.execute(context)
+    assert deferral.value.trigger.lock == turn.path
+
+
+def test_task_that_skips_does_not_wait_with_a_later_task(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.sensors.holding._TURN_S", 0)
+    sensor, context = sensor_before(on_busy="skip")
+    with client.lock("/orders"), turn_of(client, context), pytest.raises(AirflowSkipException):
+        sensor.execute(context)
+
+
+def test_lock_that_later_tasks_can_find_is_kept_if_the_hand_off_fails(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    def fail(*_: Any) -> None:
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(coord_core.Client, "hand_off", fail)
+    sensor, context = sensor_before(mode="reschedule")
+    assert not sensor.poke(context)
+    found = Agreement(client, TaskSession.of(context).name).held_by_another(TaskSession("/airflow/load", 1, "x"))
+    assert found is not None
+    assert client.lock("/orders").is_held(found["token"])
