@@ -111,13 +111,33 @@ async def test_calls_that_run_together_are_holders_of_their_own(kind: str, fake:
     assert not any(grant.is_held_locally() for grant in grants)
 
 
-async def test_call_of_a_task_that_has_ended_counts_for_no_other_task(fake: FakeCluster, shell: Shell) -> None:
-    semaphore = shell.connect(fake.addresses).semaphore("/h", 5)
-    own = await wait_for(semaphore.acquire())
-
+async def by_task_that_has_ended(call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
     async def start() -> asyncio.Task[Any]:
-        return asyncio.create_task(semaphore.acquire())
+        return asyncio.create_task(call())
 
-    others = await (await asyncio.create_task(start()))
-    await wait_for(semaphore.release())
+    return await (await asyncio.create_task(start()))
+
+
+async def by_thread(call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    loop = asyncio.get_running_loop()
+    return await asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(call(), loop).result())
+
+
+async def by_callback(call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    loop = asyncio.get_running_loop()
+    started = loop.create_future()
+    loop.call_soon(lambda: started.set_result(loop.create_task(call())))
+    return await (await started)
+
+
+@pytest.mark.parametrize("method", ["acquire", "try_acquire"])
+@pytest.mark.parametrize("make", [by_task_that_has_ended, by_thread, by_callback])
+async def test_call_that_another_has_made_does_not_count_for_this_task(
+    make: Any, method: str, fake: FakeCluster, shell: Shell
+) -> None:
+    semaphore = shell.connect(fake.addresses).semaphore("/h", 5)
+    own = await asyncio.create_task(semaphore.acquire())
+    others = await make(getattr(semaphore, method))
+    assert semaphore.token == own.token
+    await asyncio.create_task(semaphore.release())
     assert (own.is_held_locally(), others.is_held_locally()) == (False, True)

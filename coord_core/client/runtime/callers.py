@@ -29,6 +29,8 @@ _waiting: contextvars.ContextVar[Hashable] = contextvars.ContextVar("coord_calle
 _holders: contextvars.ContextVar[tuple[Any, ...]] = contextvars.ContextVar("coord_holders", default=())
 #: The thread that has acquired something in the present context, and what stands for its job: see `job_of`.
 _job: contextvars.ContextVar[tuple[Hashable, object]] = contextvars.ContextVar("coord_job", default=(None, None))
+#: The task that has last called a method that `notes_caller` decorates. A task that runs the call gets a copy of this context.
+_made_by: contextvars.ContextVar[weakref.ref[Task[Any]] | None] = contextvars.ContextVar("coord_made_by", default=None)
 #: The code of the methods that `notes_caller` decorates, by `id`, because hashing code is slow.
 _noting: dict[int, CodeType] = {}
 
@@ -44,8 +46,14 @@ def notes_caller(method: F) -> F:
             task = asyncio.current_task(handle._client.running_loop())
         except RuntimeError:  # no event loop runs yet, as in `asyncio.run(lock.acquire())`
             task = None
-        if task is not None:
-            _note_holder(weakref.ref(task))
+        if task is None:
+            _made_by.set(None)
+            return method(handle, *args, **kwargs)
+        noted = weakref.ref(task)
+        # A task that only runs a call stays the helper of its maker, also if one method calls another.
+        if _made_by.get() is not noted and not _only_runs_call(task):
+            _made_by.set(noted)
+        _note_holder(noted)
         return method(handle, *args, **kwargs)
 
     _noting[id(method.__code__)] = method.__code__
@@ -59,13 +67,16 @@ def notes_caller(method: F) -> F:
 
 
 def maker(holder: Hashable) -> Hashable:
-    """Return the task that has made the call which is all that the present `caller` runs; otherwise that `holder` itself."""
+    """Return the task that has made the call, if `holder` only runs it; otherwise `holder`.  `holder`: the present `caller`."""
+    made_by = _made_by.get()
+    task = None if made_by is None else made_by()
+    return task if task is not None and task is not holder and _only_runs_call(holder) else holder
+
+
+def _only_runs_call(holder: Hashable) -> bool:
+    """Return whether `holder` is a task whose coroutine is a method that `notes_caller` decorates."""
     call = holder.get_coro() if isinstance(holder, Task) else None
-    if type(call) is not CoroutineType or id(call.cr_code) not in _noting:
-        return holder
-    # The task has a copy of the context in which the call was made.  It is there itself if one method has called another.
-    made_by = next((each for each in map(holder_of, reversed(_holders.get())) if each is not holder), None)
-    return made_by if isinstance(made_by, Task) else holder
+    return type(call) is CoroutineType and id(call.cr_code) in _noting
 
 
 def caller(loop: asyncio.AbstractEventLoop | None = None) -> Hashable:
