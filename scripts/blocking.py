@@ -44,6 +44,7 @@ FILES = {path.stem: {f"resources.{path.stem}": classes_of(f"resources.{path.stem
 FILES = {file: sources for file, sources in sorted(FILES.items()) if any(sources.values())}
 FILES |= {"bus": {"bus.bus": classes_of("bus.bus")}, "client": {"client": classes_of("client")}}
 FILES |= {"resource_factory": {"resource_factory": classes_of("resource_factory")}}
+NOTICE = "Written by `scripts/blocking.py`: change the async classes instead."
 BY_HAND = {
     "AsyncDistributedLeaderElection.lead": "return Leadership(self, patience(timeout))",
     "AsyncDistributedLeaderElection.run": 'plain_function("work", work)\nwith self.lead():\n    return work(*args, **kwargs)',
@@ -378,7 +379,7 @@ def written(file: str) -> str:
     body = "\n\n\n".join(classes)
     of = " and ".join(f"`{module}`" for module in FILES[file])
     head = (
-        f'"""The blocking forms of the classes in {of}.\n\nWritten by `scripts/blocking.py`: change the async classes instead.\n"""'
+        f'"""The blocking forms of the classes in {of}.\n\n{NOTICE}\n"""'
     )
     return "\n\n".join([head, "\n".join(_imports(file, body, sources)), body]) + "\n"
 
@@ -418,6 +419,11 @@ def main() -> int:
             stale.append(path.name)
             if not is_check:
                 path.write_text(text)
+    for path in sorted(CLIENT.glob("blocking/*.py")):
+        if path.stem not in FILES and NOTICE in path.read_text():  # its async classes were removed
+            stale.append(path.name)
+            if not is_check:
+                path.unlink()
     if stale and is_check:
         print(f"not up to date: {', '.join(stale)}; run `make blocking`", file=sys.stderr)
     return int(bool(stale) and is_check)
