@@ -302,6 +302,8 @@ def _last(last: "LastHolder | None") -> dict[str, Any] | None:
         "seconds": last.held_ms / 1000,
         "seconds_ago": last.ago_ms / 1000,
         "how": last.how,
+        "broken_by": None if last.broken_by is None else owner_text(last.broken_by),
+        "reason": last.reason or None,
     }
 
 

@@ -214,6 +214,14 @@ def test_why_says_who_held_a_free_lock_last(cluster: Dev, client: coord_core.Cli
     assert (last["label"], last["token"], last["how"]) == ("nightly backup", grant.token, "released")
 
 
+def test_why_says_who_broke_a_lock(cluster: Dev, client: coord_core.Client) -> None:
+    lock = client.lock("/was-broken", label="on call")
+    lock.break_(lock.acquire().token, "it hangs")
+    assert coord("--url", cluster.url, "locks", "why", "/was-broken").stdout.endswith('and gave the reason "it hangs".\n')
+    last = ask(cluster, "locks", "why", "/was-broken")["last"]
+    assert (last["how"], last["broken_by"].endswith(" on call"), last["reason"]) == ("broken", True, "it hangs")
+
+
 def test_a_lock_that_is_closed_is_said_to_be_and_why(cluster: Dev, client: coord_core.Client) -> None:
     """Nobody holds it and nobody gets it: until when, after whom."""
     lock = client.lock("/closed", label="writer")

@@ -337,7 +337,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         last = state.last
         if last is not None and last.token == token and last.broken_by is not None:
             by = f"{last.broken_by.host}:{last.broken_by.pid} {last.broken_by.label}".rstrip()
-            message = f"{self.path} was taken from token {token} by {by}, so another process may have held it: {last.reason}"
+            message = f"{self.path} was taken from token {token} by {by}: {last.reason}.  Another process may have held it since"
             raise LockLost(message, token=token, broken_by=by, reason=last.reason)
         return state.holder
 
