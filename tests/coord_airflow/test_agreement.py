@@ -37,7 +37,6 @@ def turn_of(client: coord_core.Client, context: Any) -> coord_core.DistributedLo
         (None, "one_failed", True),
         ("running", "all_success", True),
         ("up_for_retry", "all_done", True),
-,
     ],
 )
 def test_only_a_task_that_can_be_overtaken_needs_the_turn(state: str | None, rule: str, can: bool):
