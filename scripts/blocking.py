@@ -378,9 +378,7 @@ def written(file: str) -> str:
     ]
     body = "\n\n\n".join(classes)
     of = " and ".join(f"`{module}`" for module in FILES[file])
-    head = (
-        f'"""The blocking forms of the classes in {of}.\n\n{NOTICE}\n"""'
-    )
+    head = f'"""The blocking forms of the classes in {of}.\n\n{NOTICE}\n"""'
     return "\n\n".join([head, "\n".join(_imports(file, body, sources)), body]) + "\n"
 
 

@@ -48,12 +48,10 @@ def notes_caller(method: F) -> F:
             task = None
         if task is None:
             _made_by.set(None)
-            return method(handle, *args, **kwargs)
-        noted = weakref.ref(task)
-        # A task that only runs a call stays the helper of its maker, also if one method calls another.
-        if _made_by.get() is not noted and not _only_runs_call(task):
+        # If one method calls another in a task that only runs a call, the maker stays the same.
+        elif (noted := weakref.ref(task)) is not _made_by.get() and not _only_runs_call(task):
             _made_by.set(noted)
-        _note_holder(noted)
+            _note_holder(noted)
         return method(handle, *args, **kwargs)
 
     _noting[id(method.__code__)] = method.__code__
