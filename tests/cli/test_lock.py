@@ -321,5 +321,6 @@ def test_command_whose_lock_is_broken_continues_and_coord_says_so(cluster: Dev) 
         process.terminate()
         end = process.stderr.read()
         assert end.startswith("coord: /broken/under was lost before it was released, so another process may have held it meanwhile")
+        assert end.endswith(": it hangs\n")
         assert "released when the session ends" not in end
         assert process.wait() == 128 + signal.SIGTERM

@@ -227,7 +227,7 @@ class AsyncDistributedLock(AsyncLockHandle):
                 try:
                     await self._ask_holder(lost.details["token"])
                 except LockLost as broken:
-                    raise broken from lost.__cause__
+                    raise self._lost_before_release(lost.details["token"], broken) from lost.__cause__
                 except CoordError:
                     pass  # The lock is lost all the same.
             raise
@@ -337,7 +337,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         last = state.last
         if last is not None and last.token == token and last.broken_by is not None:
             by = f"{last.broken_by.host}:{last.broken_by.pid} {last.broken_by.label}".rstrip()
-            message = f"{self.path} was taken from token {token} by {by}: {last.reason}.  Another process may have held it since"
+            message = f"{self.path} was taken from token {token} by {by}: {last.reason}"
             raise LockLost(message, token=token, broken_by=by, reason=last.reason)
         return state.holder
 

@@ -462,11 +462,14 @@ class AsyncLockHandle(ABC):
             )
         if isinstance(error, OutcomeUnknown) and "lost" not in error.details:
             return error
+        return self._lost_before_release(grant.token, error)
+
+    def _lost_before_release(self, token: FencingToken, error: CoordError) -> LockLost:
         # Who broke the lock and why, if the cluster still knows.
         known = {key: value for key, value in error.details.items() if key in ("broken_by", "reason")}
         return LockLost(
             f"{self.path} was lost before it was released, so another process may have held it meanwhile: {error.message}",
-            token=grant.token,
+            token=token,
             **known,
         )
 
