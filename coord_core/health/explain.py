@@ -31,7 +31,6 @@ _ENDS = {
     "broken": "an operator broke the lock",
     "replaced": "a later attempt of the same job took the lock",
 }
-_HANGS = "A holder that hangs keeps it: stop its process"
 
 
 def owner_text(owner: "Owner") -> str:
@@ -207,7 +206,8 @@ def what_frees(state: Any, lease_left_ms: int | None) -> str:
     left = show_duration(max(0, lease_left_ms) / 1000)
     or_else = "break the lock" if kind == "lock" else "end its session"
     holder = state.holder if kind == "lock" else next(iter(state.holders), None)
-    is_over_http = holder is not None and not holder.owner.pid
-    keeps = "A program that renews its lease over HTTP keeps it: stop it" if is_over_http else _HANGS
+    keeps = "A holder that hangs keeps it: stop its process"
+    if holder is not None and not holder.owner.pid:
+        keeps = "A program that renews its lease over HTTP keeps it: stop it"
     ends = f"If the holder has died, its lease ends in {left}, and the next one gets it then."
     return f"{what} when {whose}.  {ends}  {keeps}, or {or_else}."
