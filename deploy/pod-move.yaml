@@ -8,7 +8,7 @@ spec:
   securityContext: { runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001 }
   containers:
     - name: move
-      image: registry.example.com/coord:0.3.0
+      image: registry.example.com/coord:0.4.0
       command: [sh, -c, coord recover --from /var/lib/coord/data --to "`cat /etc/coord/engine/url`"]
       volumeMounts:
         - { name: data, mountPath: /var/lib/coord }

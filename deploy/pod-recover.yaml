@@ -7,7 +7,7 @@ spec:
   securityContext: { runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001 }
   containers:
     - name: recover
-      image: registry.example.com/coord:0.3.0
+      image: registry.example.com/coord:0.4.0
       workingDir: /var/lib/coord
       command: [sh, -c, coord recover --from data --to new && mv data lost && mv new data]
       volumeMounts: [{ name: data, mountPath: /var/lib/coord }]

@@ -34,7 +34,7 @@ from coord_core.errors import ReleaseTooOld
 VERSION_FIRST = 1
 
 #: The newest version that this release knows.
-VERSION_MAX = 3
+VERSION_MAX = 4
 
 #: From this version on, one entry changes at most ENTRY_WORK_MAX things.
 VERSION_SLICED = 2

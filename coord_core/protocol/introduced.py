@@ -202,8 +202,12 @@ ValueDelete must_exist
 Vitals lacking terms acknowledged overruled
 """
 
+_FOURTH = """
+"""
+
 INTRODUCED: Mapping[int, str] = {
     1: _FIRST,
     2: _SECOND,
     3: _THIRD,
+    4: _FOURTH,
 }

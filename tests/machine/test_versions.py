@@ -3,18 +3,12 @@
 import pytest
 
 from coord_core.errors import ReleaseTooOld
-from coord_core.machine import Machine, versions
+from coord_core.machine import Machine
 from coord_core.machine.rolling_hash import UNKNOWN
 from coord_core.protocol.commands import SetMachineVersion
 from tests.machine.driver import Log
 from tests.machine.frozen import path_of
 from tests.machine.test_snapshot import restored, written
-
-
-@pytest.fixture
-def knows_three(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if this were a later release."""
-    monkeypatch.setattr(versions, "VERSION_MAX", 3)
 
 
 def risen(log: Log, version: int) -> int:
@@ -39,14 +33,12 @@ def test_an_entry_that_asks_for_an_unknown_version_stops_the_node() -> None:
     assert log.machine.version == 1
 
 
-@pytest.mark.usefixtures("knows_three")
 def test_the_version_rises_and_never_falls() -> None:
     """A deposed leader's proposal may come behind its successor's."""
     log = Log(version=1)
     assert [risen(log, version) for version in (1, 3, 2, 0, -5, 3)] == [1, 3, 3, 3, 3, 3]
 
 
-@pytest.mark.usefixtures("knows_three")
 def test_the_version_is_part_of_the_state() -> None:
     """Two machines that will behave differently are not equal, and a snapshot has it."""
     one, other = Log(version=1), Log(version=1)
@@ -59,7 +51,6 @@ def test_the_version_is_part_of_the_state() -> None:
     assert again.rolling_hash == one.machine.rolling_hash
 
 
-@pytest.mark.usefixtures("knows_three")
 def test_a_risen_version_makes_an_unknown_rolling_hash_known() -> None:
     """A cluster whose nodes came out of snapshots without one is compared again from there."""
     one, other = Log(), Log()
