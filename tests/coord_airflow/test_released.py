@@ -6,10 +6,11 @@ import pytest
 
 from tests.coord_airflow.releases import needs_watchers
 from tests.released import releases
-from tests.released.interface import AIRFLOW, complaints, interface
+from tests.released.interface import complaints, interface
+from tests.released.modules import public_modules
 
 
 @needs_watchers  # they were written for Airflow 3.3
 @pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 def test_dags_find_the_names_that_they_use(release: Path):
-    assert complaints(releases.lines(release, releases.AIRFLOW), interface(AIRFLOW)) == []
+    assert complaints(releases.lines(release, releases.AIRFLOW), interface(public_modules(airflow=True))) == []

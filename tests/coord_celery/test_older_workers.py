@@ -5,7 +5,6 @@
 
 import json
 from base64 import b64decode
-from pathlib import Path
 
 import pytest
 from coord_celery import singleton_task
@@ -14,12 +13,11 @@ from coord_celery.waiting.parking import decode_message
 from kombu import Message
 
 from tests.coord_celery.queued import run, run_next
-
-RELEASED = Path(__file__).parents[1] / "released"
+from tests.released import releases
 
 
 @pytest.mark.xdist_group("celery")
-@pytest.mark.parametrize("release", ["22fe45c", "501fa34"])
+@pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 @pytest.mark.parametrize("how", ["parked", "put_back"])
 def test_task_that_an_older_worker_has_sent_again_runs(app, release, how):
     app.conf.task_default_queue = "shop"
@@ -31,7 +29,7 @@ def test_task_that_an_older_worker_has_sent_again_runs(app, release, how):
     def pay(self, amount, currency):
         ran.append((self.request.id, self.request.retries, amount, currency[:3]))
 
-    messages = json.loads((RELEASED / release / "tasks.json").read_text())[how]
+    messages = json.loads((release / releases.TASKS).read_text())[how]
     for message in messages.values():
         if how == "parked":
             publish_again(app, decode_message(b64decode(message)).with_turn(expired=False))

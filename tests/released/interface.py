@@ -24,34 +24,8 @@ from typing import Any
 import click
 
 from coord_core.cli.main import coord
+from tests.released.modules import PACKAGES
 
-PACKAGES = (
-    "coord_core",
-    "coord_core.fencing",
-    "coord_core.testing.pytest_plugin",
-    "coord_core.testing.real_cluster",
-    "coord_celery",
-    "coord_celery.beat",
-    "coord_celery.events",
-)
-#: These need Airflow, which has an environment of its own.
-AIRFLOW = (
-    "coord_airflow.fence",
-    "coord_airflow.hooks.coord",
-    "coord_airflow.links",
-    "coord_airflow.operators.leader",
-    "coord_airflow.operators.lock",
-    "coord_airflow.operators.topic",
-    "coord_airflow.queues.topic",
-    "coord_airflow.sensors.leader",
-    "coord_airflow.sensors.lock",
-    "coord_airflow.sensors.topic",
-    "coord_airflow.triggers.leader",
-    "coord_airflow.triggers.lock",
-    "coord_airflow.triggers.topic",
-    "coord_airflow.triggers.watch",
-)
-_OURS = ("coord_core", "coord_celery", "coord_airflow")
 #: Methods with such names are called by `with`, `for`, `await` and by calling the thing itself.
 _SYNTAX = {"__enter__", "__aenter__", "__iter__", "__next__", "__aiter__", "__anext__", "__await__", "__call__"}
 _LINE = re.compile(r"(?P<call>(async )?(?P<name>[\w.]+)(\((?P<arguments>.*)\))?)( < (?P<bases>.*))?$")
@@ -67,7 +41,7 @@ def interface(modules: Iterable[str]) -> list[str]:
 
 def commands() -> list[str]:
     """Return a line for `coord` and each of its commands."""
-    return sorted(_commands("coord", coord, click.Context(coord)))
+    return sorted(command_lines("coord", coord, click.Context(coord)))
 
 
 # --- writing it down ------------------------------------------------------------------------------------------------------------
@@ -100,7 +74,7 @@ def _members(name: str, kind: type) -> Iterator[str]:
 
 def _homes(kind: type) -> list[type]:
     """Return the class and those of our own that it comes from."""
-    return [home for home in kind.__mro__ if home.__module__.startswith(_OURS)]
+    return [home for home in kind.__mro__ if home.__module__.startswith(PACKAGES)]
 
 
 def _call(name: str, call: Callable[..., Any]) -> str:
@@ -124,7 +98,7 @@ def _returned(public: Iterable[Any]) -> list[type]:
     found = []
     for thing in known:  # It grows meanwhile.
         for kind in _named_by(thing):
-            if kind.__module__.startswith(_OURS) and _is_record(kind) and kind not in known:
+            if kind.__module__.startswith(PACKAGES) and _is_record(kind) and kind not in known:
                 known.append(kind)
                 found.append(kind)
     return found
@@ -137,7 +111,7 @@ def _is_record(kind: type) -> bool:
 def _named_by(thing: Any) -> Iterator[type]:
     if not inspect.isclass(thing):
         yield from _classes(_hints(thing).get("return"))
-    elif thing.__module__.startswith(_OURS) and not issubclass(thing, enum.Enum):
+    elif thing.__module__.startswith(PACKAGES) and not issubclass(thing, enum.Enum):
         for name, hint in _hints(thing).items():
             if name[0] != "_":
                 yield from _classes(hint)
@@ -162,14 +136,15 @@ def _classes(hint: Any) -> Iterator[type]:
         yield from _classes(argument)
 
 
-def _commands(path: str, command: click.Command, context: click.Context) -> Iterator[str]:
+def command_lines(path: str, command: click.Command, context: click.Context) -> Iterator[str]:
+    """Yield a line for the command, and for each one below it."""
     words = sorted(word for parameter in command.params for word in _words(parameter))
     yield f"{path}: {' '.join(words)}".rstrip()
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             part = command.get_command(context, name)
             assert part is not None
-            yield from _commands(f"{path} {name}", part, context)
+            yield from command_lines(f"{path} {name}", part, context)
 
 
 def _words(parameter: click.Parameter) -> Iterator[str]:
@@ -203,7 +178,7 @@ def complaints(released: Iterable[str], today: Iterable[str]) -> list[str]:
 
 
 def command_complaints(released: Iterable[str], today: Iterable[str]) -> list[str]:
-    """The same for the lines of `commands`."""
+    """The same for lines of the form `subject: word word!`, such as those of `commands`."""
     now = _options(today)
     return [complaint for path, was in _options(released).items() for complaint in _missed_options(path, was, now.get(path))]
 

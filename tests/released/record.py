@@ -1,4 +1,4 @@
-"""Write down what this commit stores and offers, once a release whose nodes write anything in a new form.
+"""Write down what this commit stores and offers, once for each release.
 
     python -m tests.released.record
 
@@ -13,10 +13,12 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from coord_core.storage.backup_creation import save
+from coord_core.testing.real_cluster import RealCluster
 from tests.cluster.nodes import Nodes
 from tests.released import entries, releases
 from tests.released.contents import fill, found
-from tests.released.interface import AIRFLOW, PACKAGES, commands, interface
+from tests.released.interface import commands, interface
+from tests.released.modules import public_modules
 
 #: So few entries that the nodes have snapshots, and logs that go on behind them.
 _SNAPSHOTS = ("--snapshots.entries", "100", "--snapshots.trailing-entries", "40")
@@ -25,9 +27,16 @@ _SNAPSHOTS = ("--snapshots.entries", "100", "--snapshots.trailing-entries", "40"
 def record(release: Path) -> None:
     release.mkdir(exist_ok=True)
     if find_spec("airflow"):
-        _write(release / releases.AIRFLOW, interface(AIRFLOW))
+        _write(release / releases.AIRFLOW, interface(public_modules(airflow=True)))
         return
-    _write(release / releases.NAMES, interface(PACKAGES))
+    # Airflow's environment lacks what these import.
+    from tests.released import plugins, routes, tasks
+
+    _write(release / releases.ROUTES, routes.routes())
+    _write(release / releases.PLUGINS, plugins.plugins())
+    with RealCluster(1) as cluster:
+        tasks.write(release / releases.TASKS, cluster.url)
+    _write(release / releases.NAMES, interface(public_modules()))
     _write(release / releases.COMMANDS, commands())
     entries.write(release / releases.ENTRIES)
     with tempfile.TemporaryDirectory() as folder, Nodes(3, Path(folder), flags=_SNAPSHOTS, network="proxy") as nodes:

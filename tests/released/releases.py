@@ -14,8 +14,20 @@ ENTRIES = "entries.xz"
 NAMES = "names.txt"
 COMMANDS = "commands.txt"
 AIRFLOW = "airflow.txt"
+#: As `routes` and `plugins` write them.
+ROUTES = "routes.txt"
+PLUGINS = "plugins.txt"
+#: Messages of Celery tasks.
+TASKS = "tasks.json"
+PARTS = (STORED, FOUND, ENTRIES, NAMES, COMMANDS, AIRFLOW, ROUTES, PLUGINS, TASKS)
+#: The parts that were not recorded for the first releases.
+LACKING = {"22fe45c": {ROUTES, PLUGINS}, "501fa34": {ROUTES, PLUGINS}}
 
 RELEASES = sorted(path.parent for path in HOME.glob(f"*/{FOUND}"))
+
+
+def having(part: str) -> list[Path]:
+    return [release for release in RELEASES if part not in LACKING.get(release.name, ())]
 
 
 def lines(release: Path, part: str) -> list[str]:

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.released.interface import command_complaints, complaints
+from tests.released.routes import described
 
 
 @pytest.mark.parametrize(
@@ -47,3 +48,25 @@ def test_options_are_compared_by_command() -> None:
         "coord lock: --force must be given now",
         "coord old is gone",
     ]
+
+
+def _api(method="post", option="ttl", required=False, values=("read", "write"), field="token", kind="integer"):
+    parameters = [{"name": option, "required": required, "schema": {"enum": values}}]
+    operation = {"operationId": "take", "parameters": parameters, "responses": {"204": {}}}
+    schemas = {"Held": {"properties": {field: {"type": kind}}}}
+    return [*described({"paths": {"/locks": {method: operation}}, "components": {"schemas": schemas}})]
+
+
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        ({"method": "put"}, "console POST /api/v1/locks is gone"),
+        ({"option": "time"}, "console POST /api/v1/locks: ttl is gone"),
+        ({"required": True}, "console POST /api/v1/locks: ttl must be given now"),
+        ({"values": ["read"]}, "console POST /api/v1/locks: ttl=write is gone"),
+        ({"field": "number"}, "answer Held: token is gone"),
+        ({"kind": "string"}, "answer Held: token=integer is gone"),
+    ],
+)
+def test_http_client_misses_what_is_gone_or_newly_required(change: dict[str, object], complaint: str) -> None:
+    assert complaint in command_complaints(_api(), _api(**change))

@@ -11,7 +11,10 @@ from coord_core.cli.exits import Exit
 from tests.cli.running import Dev, coord
 from tests.released import releases
 from tests.released.contents import found, resumed
-from tests.released.interface import PACKAGES, command_complaints, commands, complaints, interface
+from tests.released.interface import command_complaints, commands, complaints, interface
+from tests.released.modules import public_modules
+from tests.released.plugins import plugins
+from tests.released.routes import routes
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 StartDev = Callable[..., Dev]
@@ -46,9 +49,24 @@ def test_backup_makes_a_new_cluster(release: Path, tmp_path: Path, start_dev: St
 
 @each_release
 def test_programs_find_the_names_that_they_use(release: Path) -> None:
-    assert complaints(releases.lines(release, releases.NAMES), interface(PACKAGES)) == []
+    assert complaints(releases.lines(release, releases.NAMES), interface(public_modules())) == []
 
 
 @each_release
 def test_scripts_find_the_commands_and_options_that_they_use(release: Path) -> None:
     assert command_complaints(releases.lines(release, releases.COMMANDS), commands()) == []
+
+
+@pytest.mark.parametrize("release", releases.having(releases.ROUTES), ids=lambda release: release.name)
+def test_programs_find_the_http_routes_that_they_use(release: Path) -> None:
+    assert command_complaints(releases.lines(release, releases.ROUTES), routes()) == []
+
+
+@pytest.mark.parametrize("release", releases.having(releases.PLUGINS), ids=lambda release: release.name)
+def test_other_programs_find_the_plugins_and_their_settings(release: Path) -> None:
+    assert command_complaints(releases.lines(release, releases.PLUGINS), plugins()) == []
+
+
+@each_release
+def test_record_is_complete(release: Path) -> None:
+    assert {part for part in releases.PARTS if not (release / part).exists()} == releases.LACKING.get(release.name, set())
