@@ -8,6 +8,15 @@ Three rules work together.  Each alone would cause problems:
 
 Together they could cause a deadlock: a node with a higher term that neither wins nor follows (etcd#8501, #8243).  `on_lower_term`
 prevents it: it answers messages and pre-votes of an older term with the newer term.
+
+An election needs two writes, the candidate's and the voter's, and a round trip.  These may take much longer than the election
+timeout (ADR 68):
+
+- While a node stores its term or vote, its timers stand still, and it ignores pre-votes (`State.is_storing_vote`).
+- Late votes count.  A candidate whose timeout has passed asks for pre-votes, but can win until it enters the next term.
+- The timeout doubles with each term in which nothing is committed (`State.backoff`), so that candidates stop splitting the vote.
+  Pre-votes that fail do not count and are repeated after the configured timeout.  So a partition delays no later election.
+- A new leader waits for the first answers for twice as long as its votes took (`State.grace_ticks`).
 """
 
 from coord_core.raft import outbox, replication, roles
@@ -15,7 +24,7 @@ from coord_core.raft.constants import NO_INDEX, NO_NODE, NO_TERM
 from coord_core.raft.messages import Append, AppendReply, Heartbeat, RaftMessage, TimeoutNow, VoteReply, VoteRequest
 from coord_core.raft.quorum import VoteOutcome, active, joint_outcome
 from coord_core.raft.refusals import TransferRefused
-from coord_core.raft.state import RaftRole, State
+from coord_core.raft.state import FORGET_AFTER_TIMEOUTS, RaftRole, State
 from coord_core.types import NodeId, Term
 
 # -- campaigns
@@ -30,9 +39,24 @@ def tick(state: State) -> None:
             state.election_elapsed = 0
             _campaign_and_ask_again(state)
             return
-    if state.is_promotable and state.election_elapsed >= state.timeout_drawn:
+    if not state.is_promotable:
+        return
+    backoff = 1 if state.role is RaftRole.PRE_CANDIDATE else state.backoff
+    if state.election_elapsed >= state.timeout_drawn * backoff:
         state.election_elapsed = 0
         start_campaign(state)
+    elif state.role is RaftRole.CANDIDATE and state.election_elapsed % state.timeout_drawn == 0:
+        # A lost message must not cost the whole of a long timeout.
+        _ask(state, state.term, pre_vote=False, transfer=False)
+
+
+def tick_backoff(state: State, election_ticks: int) -> None:
+    """One tick in a term that may still fail.  Return to the configured timeout if it has not, or if it is long ago."""
+    is_over = election_ticks >= FORGET_AFTER_TIMEOUTS * state.config.election_timeout_ticks
+    if is_over or state.log.term(state.log.commit) == state.term:
+        state.backoff, state.election_ticks = 1, None
+    else:
+        state.election_ticks = election_ticks + 1
 
 
 def start_campaign(state: State, *, transfer: bool = False) -> None:
@@ -60,8 +84,10 @@ def campaign(state: State, *, transfer: bool) -> None:
 
 
 def _ask(state: State, term: Term, *, pre_vote: bool, transfer: bool) -> None:
+    """Ask the voters that have not answered."""
     log, own = state.log, state.node_id
-    for voter in sorted({*state.configuration.voters, *state.configuration.outgoing}):
+    answers = state.pre_votes if pre_vote else state.votes
+    for voter in sorted({*state.configuration.voters, *state.configuration.outgoing} - answers.keys()):
         if voter == own:
             outbox.send_after_persist(state, VoteReply(sender=own, to=own, term=term, pre_vote=pre_vote, granted=True))
             continue
@@ -121,7 +147,8 @@ def forget_leader(state: State) -> None:
 
 def in_lease(state: State) -> bool:
     """Return whether this node has heard a leader within the minimum election timeout (dissertation, 4.2.3)."""
-    return state.config.etcd.check_quorum and bool(state.leader_id) and state.election_elapsed < state.config.election_timeout_ticks
+    is_recent = state.is_leader or state.election_elapsed < state.config.election_timeout_ticks
+    return state.config.etcd.check_quorum and bool(state.leader_id) and is_recent
 
 
 def on_vote_request(state: State, message: VoteRequest) -> None:
@@ -170,23 +197,31 @@ def on_vote_reply(state: State, message: VoteReply) -> None:
     """
     if message.commit > state.log.commit and state.log.term(message.commit) == message.commit_term:
         state.log.commit_to(message.commit)
-    expected = RaftRole.PRE_CANDIDATE if message.pre_vote else RaftRole.CANDIDATE
-    if state.role is not expected:
+    if not (state.role is RaftRole.PRE_CANDIDATE if message.pre_vote else _counts_votes(state)):
         return
     if message.pre_vote and message.granted and message.term != state.term + 1:
         return
     # The first answer counts; a node does not change its mind within a term.
-    state.votes.setdefault(message.sender, message.granted)
+    answers = state.pre_votes if message.pre_vote else state.votes
+    answers.setdefault(message.sender, message.granted)
     configuration = state.configuration
-    outcome = joint_outcome(configuration.voters, configuration.outgoing, state.votes)
+    outcome = joint_outcome(configuration.voters, configuration.outgoing, answers)
     if outcome is VoteOutcome.LOST:
         roles.become_follower(state, state.term, NO_NODE)
     elif outcome is VoteOutcome.WON:
-        _won(state)
+        _won(state, pre_vote=message.pre_vote)
 
 
-def _won(state: State) -> None:
-    if state.role is RaftRole.PRE_CANDIDATE:
+def _counts_votes(state: State) -> bool:
+    """Return whether this node's campaign in its term is still open.
+
+    Its own vote in `votes` shows that.  A node that has led or followed in this term, or has restarted, does not have it there.
+    """
+    return state.role is RaftRole.CANDIDATE or (state.role is RaftRole.PRE_CANDIDATE and state.node_id in state.votes)
+
+
+def _won(state: State, *, pre_vote: bool) -> None:
+    if pre_vote:
         campaign(state, transfer=False)
         return
     roles.become_leader(state)
@@ -212,7 +247,12 @@ def check_quorum(state: State) -> None:
     heard = [peer for peer, progress in state.progress.items() if progress.recent_active]
     if state.node_id in state.progress:
         heard.append(state.node_id)
-    if not active(state.configuration.voters, state.configuration.outgoing, heard):
+    if active(state.configuration.voters, state.configuration.outgoing, heard):
+        state.grace_ticks = 0
+    elif state.grace_ticks >= state.election_elapsed:
+        state.grace_ticks -= state.election_elapsed
+        return
+    else:
         roles.become_follower(state, state.term, NO_NODE)
     for peer, progress in state.progress.items():
         if peer != state.node_id:
@@ -223,18 +263,21 @@ def tick_leader(state: State) -> None:
     """One tick of a leader: check the quorum, end a transfer that takes too long, and send heartbeats (Raft, 5.2)."""
     state.heartbeat_elapsed += 1
     state.election_elapsed += 1
-    if state.election_elapsed >= state.config.election_timeout_ticks:
-        state.election_elapsed = 0
+    if state.election_elapsed >= state.config.election_timeout_ticks * state.backoff:
+        if state.transfer_ticks >= state.election_elapsed:
+            state.transfer_ticks -= state.election_elapsed
+        else:
+            # The other node has not taken over, so this one continues to lead (dissertation, 3.10).
+            state.transferee = NO_NODE
         if state.config.etcd.check_quorum:
             check_quorum(state)
-        # The other node has not taken over, so this one continues to lead (dissertation, 3.10).
-        state.transferee = NO_NODE
+        state.election_elapsed = 0
     if state.is_leader and state.heartbeat_elapsed >= state.config.heartbeat_ticks:
         state.heartbeat_elapsed = 0
         replication.broadcast_heartbeat(state, state.reads.pending_number)
 
 
-def transfer(state: State, to: NodeId) -> None:
+def transfer(state: State, to: NodeId, extra_ticks: int) -> None:
     """Let `to` catch up and then ask it to campaign at once (dissertation, 3.10).  Raises `TransferRefused`."""
     progress = state.progress.get(to)
     if progress is None or progress.is_learner:
@@ -246,7 +289,7 @@ def transfer(state: State, to: NodeId) -> None:
         state.transferee = NO_NODE
         return
     state.election_elapsed = 0
-    state.transferee = to
+    state.transferee, state.transfer_ticks = to, extra_ticks
     if progress.match == state.log.last_index:
         outbox.send(state, TimeoutNow(sender=state.node_id, to=to, term=state.term))
     else:

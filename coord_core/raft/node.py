@@ -87,6 +87,11 @@ class RaftNode:
     def tick(self) -> None:
         """One tick of the driver's clock has passed."""
         state = self._state
+        if state.is_storing_vote:
+            # No other node can have heard of that vote, so there is nothing to time out.
+            return
+        if state.election_ticks is not None:
+            election.tick_backoff(state, state.election_ticks)
         if state.role is RaftRole.LEADER:
             election.tick_leader(state)
             # It may have been due during a transfer of leadership that failed.
@@ -167,14 +172,15 @@ class RaftNode:
             raise InvariantViolation(f"{index} is not committed: {self._state.log!r}")
         self._state.commit_to_keep = index
 
-    def transfer(self, to: NodeId) -> None:
+    def transfer(self, to: NodeId, extra_ticks: int = 0) -> None:
         """Hand leadership to `to`.  Proposals are refused until it leads, or an election timeout has passed.
 
+        `extra_ticks`: the time that a slow disk of that node needs in addition.  It is rounded down to election timeouts.
         Raises `NotLeaderError`, `TransferRefused`.
         """
         if self._state.role is not RaftRole.LEADER:
             raise NotLeaderError(f"node {self._state.leader_id or 'unknown'} leads", leader_id=self._state.leader_id)
-        election.transfer(self._state, to)
+        election.transfer(self._state, to, extra_ticks)
 
     def campaign(self) -> None:
         """Start an election now (pre-vote first), if this node votes and does not lead."""

@@ -4,8 +4,9 @@
         ^                       |                                    |                            |
         +-----------------------+------- a leader, a higher term, or a lost vote -----------------+
 
-Without pre-vote, a timeout leads to CANDIDATE at once.  A leader never campaigns.  Only a candidate becomes leader.  A node enters
-each term only once.  `election.py` and `replication.py` contain what each role does.
+Without pre-vote, a timeout leads to CANDIDATE at once.  A leader never campaigns.  Only a candidate of the term becomes leader,
+even if it is a pre-candidate for the next term by then.  A node enters each term only once.  `election.py` and `replication.py`
+contain what each role does.
 """
 
 from coord_core.raft import outbox
@@ -14,7 +15,7 @@ from coord_core.raft.invariants import InvariantViolation
 from coord_core.raft.messages import Entry, EntryKind
 from coord_core.raft.progress import Inflight, ReplicationProgress
 from coord_core.raft.reads import ReadRounds
-from coord_core.raft.state import RaftRole, State
+from coord_core.raft.state import BACKOFF_MAX, RaftRole, State
 from coord_core.types import LogIndex, NodeId, Term
 
 
@@ -31,7 +32,7 @@ def become_pre_candidate(state: State) -> None:
         raise InvariantViolation("a leader does not campaign")
     state.role = RaftRole.PRE_CANDIDATE
     state.leader_id = NO_NODE
-    state.votes = {}
+    state.pre_votes = {}
     state.campaign_countdown = 0
 
 
@@ -46,9 +47,11 @@ def become_candidate(state: State) -> None:
 
 def become_leader(state: State) -> None:
     """Lead the term in which this node is a candidate, and append the no-op that lets it commit (Raft, 8; dissertation, 6.4)."""
-    if state.role is not RaftRole.CANDIDATE:
+    if state.role not in (RaftRole.CANDIDATE, RaftRole.PRE_CANDIDATE) or state.voted_for != state.node_id:
         raise InvariantViolation(f"a {state.role.value} does not become leader")
     _reset(state, state.term)
+    # The answers to its first heartbeats may take as long as the votes did.
+    state.grace_ticks = 2 * (state.election_ticks or 0)
     state.role = RaftRole.LEADER
     state.leader_id = state.node_id
     own = state.progress[state.node_id]
@@ -70,12 +73,14 @@ def _reset(state: State, term: Term) -> None:
         state.voted_for = NO_NODE
         # It was about the leader of the last term.
         state.forgotten = None
+        state.backoff = 1 if state.election_ticks is None else min(2 * state.backoff, BACKOFF_MAX)
+        state.election_ticks = 0
     state.leader_id = NO_NODE
     state.election_elapsed = state.heartbeat_elapsed = state.campaign_countdown = state.ask_again_ticks = 0
     timeout = state.config.election_timeout_ticks
     state.timeout_drawn = state.rng.randrange(timeout, 2 * timeout)
     state.transferee = NO_NODE
-    state.votes = {}
+    state.votes, state.pre_votes = {}, {}
     state.pending_membership = state.leading_from = NO_INDEX
     state.reads = ReadRounds()
     _forget_progress(state)

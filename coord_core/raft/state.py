@@ -18,6 +18,11 @@ from coord_core.raft.progress import Inflight, ReplicationProgress
 from coord_core.raft.reads import ReadRounds
 from coord_core.types import LogIndex, NodeId, Term
 
+#: After failed elections, the election timeout is at most this many times the configured one: 10 to 20 s by default.
+BACKOFF_MAX = 32
+#: Failed elections are forgotten if the next one starts more than this many configured timeouts after the last.
+FORGET_AFTER_TIMEOUTS = 4 * BACKOFF_MAX
+
 
 class RaftRole(Enum):
     """The role of a node (Raft, 5.1).  The pre-candidate is from the dissertation, 9.6."""
@@ -57,14 +62,23 @@ class State:
     leader_id: NodeId = NO_NODE
     #: All nodes of the configuration, in the order of their ids, including this one.  The values are valid only on a leader.
     progress: dict[NodeId, ReplicationProgress] = field(default_factory=dict)
-    #: The answers to this node's own (pre-)campaign.
+    #: The answers to this node's own campaign in `term`.  They are kept while it asks for pre-votes for the next term.
     votes: dict[NodeId, bool] = field(default_factory=dict)
+    #: The answers to its last request for pre-votes.
+    pre_votes: dict[NodeId, bool] = field(default_factory=dict)
     #: Ticks since the last message of the leader (follower), the start of the campaign, or the last quorum check (leader).
     election_elapsed: int = 0
     #: Ticks since the last heartbeat round (leader).
     heartbeat_elapsed: int = 0
     #: This node's random election timeout, from [t, 2t).
     timeout_drawn: int = 0
+    #: The factor for election timeouts.  It doubles with each term in which nothing is committed, and is 1 again after a commit.
+    backoff: int = 1
+    #: Ticks since this node has stored `term`.  None: an entry of the term is committed, or the term is too old to count as a
+    #: failed election, or this node has started in it.
+    election_ticks: int | None = None
+    #: On a new leader: for how many more ticks it waits for the first answers of a quorum, besides its election timeout.
+    grace_ticks: int = 0
     #: Ticks until a campaign after the leader's connection closed; 0 for none (`election.leader_lost`).
     campaign_countdown: int = 0
     #: Ticks until a node that lost its leader repeats its pre-vote, doubled each time; 0: it does not repeat it.
@@ -73,6 +87,8 @@ class State:
     heard_commit: LogIndex = NO_INDEX
     #: The node that is to take over; 0 for none.  Meanwhile this node proposes nothing.
     transferee: NodeId = NO_NODE
+    #: For how many more ticks the leader waits for that node, besides its election timeout.
+    transfer_ticks: int = 0
     #: On a leader: the index of its no-op, the first entry of its term.
     leading_from: LogIndex = NO_INDEX
     #: On a leader: another membership change may be proposed only after this index is applied.
@@ -110,6 +126,12 @@ class State:
         if own is None or own.is_learner or self.awaits_log:
             return False
         return self.log.installing is None and not self.disk_hangs
+
+    @property
+    def is_storing_vote(self) -> bool:
+        """Whether the term or the vote waits for an outstanding Persist."""
+        durable = self.outbox.durable
+        return self.outbox.outstanding is not None and (durable.term != self.term or durable.voted_for != self.voted_for)
 
     def hard_state(self) -> HardState:
         return HardState(self.term, self.voted_for, self.log.commit)
