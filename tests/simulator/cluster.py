@@ -32,6 +32,7 @@ from tests.simulator.checkers.consensus import ConsensusChecks
 from tests.simulator.checkers.deliveries import DeliveryChecks
 from tests.simulator.checkers.detached_sessions import DetachedSessionChecks
 from tests.simulator.checkers.leases import LeaseChecks
+from tests.simulator.checkers.liveness import LivenessChecks
 from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
 from tests.simulator.checkers.parking import ParkingChecks
 from tests.simulator.checkers.stability import StabilityChecks
@@ -78,7 +79,7 @@ Disks = Callable[[Bootstrap, random.Random, DiskSpeed], SimulatedDisk]
 class Watchers:
     """All checkers that observe the nodes, as one `node.Witness`."""
 
-    def __init__(self, nodes: dict[NodeId, Node], base: SnapshotMetadata, mix: Mix) -> None:
+    def __init__(self, nodes: dict[NodeId, Node], base: SnapshotMetadata, mix: Mix, network: Network) -> None:
         self.consensus = ConsensusChecks(nodes, int(base.index), int(base.term), [(int(base.index), base.configuration)])
         #: The checks for the cluster in which each node has started.
         self._consensus: dict[Node, ConsensusChecks] = {}
@@ -95,6 +96,7 @@ class Watchers:
         self.announcements = AnnouncementChecks(self.streams)
         self.detached_sessions = DetachedSessionChecks()
         self.stability = StabilityChecks(settling_us=SETTLING_US, ttl_us=mix.habits.ttl_ms * MILLISECOND, is_steady=mix.steady)
+        self.liveness = LivenessChecks(nodes, network, mix, lambda: self.consensus.configurations[-1][1])
         #: Number of facts about snapshots, by their type.
         self.snapshots: Counter[str] = Counter()
 
@@ -114,6 +116,7 @@ class Watchers:
     def turned(self, node: Node, effects: Effects) -> None:
         self._consensus[node].turned(node, effects)
         self.leases.turned(node, effects)
+        self.liveness.turned()
         if effects.facts:
             self.announcements.turned(node, effects)
             self.stability.turned(node, effects)
@@ -168,7 +171,7 @@ class Cluster:
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_member(number, version) for number in range(1, mix.nodes + 1))
         self._founding = _founding(self._members[:1] if mix.shared else self._members)
-        self.watchers = Watchers(self.nodes, self._founding, mix)
+        self.watchers = Watchers(self.nodes, self._founding, mix, self.network)
         watchers = self.watchers
         told = watchers.applied.acknowledged, watchers.beliefs, watchers.streams
         self.books = Books(*told, parking=watchers.parking, barrier_checks=watchers.barrier_checks, deliveries=watchers.deliveries)

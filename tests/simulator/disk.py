@@ -34,6 +34,11 @@ class DiskSpeed:
 STALLED = DiskSpeed(usual_us_min=500 * MILLISECOND, usual_us_max=10 * SECOND, hiccup_us_max=10 * SECOND, hiccup_chance=0.0)
 
 
+def slow(write_us: int) -> DiskSpeed:
+    """Return the speed of a disk on which every commit takes up to this time, and not much less."""
+    return DiskSpeed(usual_us_min=write_us * 3 // 4, usual_us_max=write_us, hiccup_us_max=write_us, hiccup_chance=0.0)
+
+
 def formed(bootstrap: Bootstrap) -> MemoryStorage:
     """Return the storage of a new cluster."""
     storage = MemoryStorage()
@@ -51,6 +56,8 @@ class SimulatedDisk:
         self._storage = storage or formed(bootstrap)
         self._rng = rng
         self._in_flight: Batch | None = None
+        #: The speed when the last write began.
+        self._begun_at = speed
         #: Free space in bytes; None: plenty.  A write that does not fit fails, and leaves nothing on the disk.
         self.room: int | None = None
         #: The disk hangs: it neither answers nor fails until it is repaired.
@@ -71,11 +78,16 @@ class SimulatedDisk:
         """Whether the disk gives no answer now."""
         return self.hangs
 
+    @property
+    def write_us_max(self) -> int:
+        """The longest usual time of the pending write and of the next one."""
+        return max(self.speed.usual_us_max, self._begun_at.usual_us_max if self.busy else 0)
+
     def begin(self, batch: Batch) -> int:
         """Start to write, and return how many microseconds it takes.  There is at most one pending write."""
         if self._in_flight is not None:
             raise Violation("two writes at once: a node must wait for the first")
-        self._in_flight = batch
+        self._in_flight, self._begun_at = batch, self.speed
         if self._rng.random() < self.speed.hiccup_chance:
             return self._rng.randint(self.speed.usual_us_max, self.speed.hiccup_us_max)
         return self._rng.randint(self.speed.usual_us_min, self.speed.usual_us_max)

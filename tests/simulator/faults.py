@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 from coord_core.types import NodeId
 from tests.simulator.client import ClientProcess
-from tests.simulator.disk import STALLED
+from tests.simulator.disk import STALLED, slow
 from tests.simulator.host import Counts
-from tests.simulator.mix import Mix
+from tests.simulator.mix import LASTING, Mix
 from tests.simulator.network import Network
 from tests.simulator.node import Boundary, Node
 from tests.simulator.process import Process
@@ -26,6 +26,10 @@ BRIEF = (
     Boundary.WRITTEN,
     Boundary.ACKNOWLEDGED,
 )
+
+#: For the lasting faults: the time of a write, and of a message between nodes.  With the last one, a disk seems to hang.
+SLOW_WRITES_US = (200 * MILLISECOND, 400 * MILLISECOND, 800 * MILLISECOND, 1_500 * MILLISECOND, 2_500 * MILLISECOND, 5 * SECOND)
+SLOW_MESSAGES_US = (100 * MILLISECOND, 200 * MILLISECOND, 400 * MILLISECOND, 800 * MILLISECOND)
 
 
 class Nemesis:
@@ -64,6 +68,9 @@ class Nemesis:
             "one way": self._one_way,
             "cut": self._cut,
             "slow disk": self._slow_disk,
+            "slow disks": self._slow_disks,
+            "slow commits": self._slow_commits,
+            "slow network": self._slow_network,
             "hung disk": self._hung_disk,
             "failing disk": self._failing_disk,
             "full disk": self._full_disk,
@@ -89,11 +96,29 @@ class Nemesis:
         if self._mix.kinds:
             self._simulator.after(int(self._rng.expovariate(1 / self._mix.every_us)), self._strike)
 
+    def leave_slow_majority(self) -> None:
+        """Cause no more faults, and heal all but the lasting ones.  Then kill the leader, and maybe more of a minority."""
+        self._over = True
+        self._network.heal_all()
+        self._revive(self._sorted_out()[1])
+        for kind in sorted(LASTING.intersection(self._mix.kinds)):
+            self._faults[kind]()
+        lost, sound = self._sorted_out()
+        leader = self._leader()
+        self._rng.shuffle(sound)
+        sound.sort(key=lambda node: node is not leader)
+        for node in sound[: min(self._rng.randint(1, 2), self._minority() - len(lost))]:
+            self._leave(node, self._rng.choice(("dead", "cut off")))
+        if len(sound) == 1:
+            sound[0].kill()
+            sound[0].start()
+
     def end(self) -> None:
         """Cause no more faults, and heal a quorum and all clients.  Sometimes a minority stays dead or disconnected."""
         self._over = True
         self._disturbed(self._simulator.now_us)
         self._network.heal_all()
+        self._network.peer_delay_us = 0
         self._revive(self._clients)
         lost, sound = self._sorted_out()
         # If nodes join and leave, the present minority may soon be a majority.
@@ -241,6 +266,31 @@ class Nemesis:
     @staticmethod
     def _fast_disk(node: Node) -> None:
         node.disk.speed = node.usual_speed
+
+    def _slow_disks(self) -> None:
+        """Disks stay slow, like cloud volumes that have used up their credits: all alike, or each in its own way."""
+        common_us = self._rng.choice(SLOW_WRITES_US)
+        are_alike = self._rng.random() < 0.5
+        for node in self._nodes:
+            write_us = common_us if are_alike else self._rng.choice((0, common_us, self._rng.choice(SLOW_WRITES_US)))
+            self._note(f"{node.name}'s disk needs {write_us // MILLISECOND} ms for a write")
+            node.disk.speed = slow(write_us) if write_us else node.usual_speed
+
+    def _slow_commits(self) -> None:
+        """For a while, every commit takes seconds.  The leader stays, and answers keep-alives at once unless it needs its disk."""
+        write_us = self._rng.randint(SECOND, 2_800 * MILLISECOND)
+        duration_us = self._while() + write_us
+        self._note(f"commits take {write_us // MILLISECOND} ms")
+        for node in self._nodes:
+            node.disk.speed = slow(write_us)
+            self._undo(duration_us, self._fast_disk, node)
+        # An election that starts in this time may need some of these writes.
+        self._disturbed(self._simulator.now_us + duration_us + 2 * write_us)
+
+    def _slow_network(self) -> None:
+        """Messages between nodes stay slow.  Most round trips are longer than the election timeout."""
+        self._network.peer_delay_us = self._rng.choice(SLOW_MESSAGES_US)
+        self._note(f"messages between nodes take {self._network.peer_delay_us // MILLISECOND} ms")
 
     def _hung_disk(self) -> None:
         """The disk hangs for longer than a node tolerates.  Only a minority hangs at a time, so the other nodes must continue."""

@@ -23,6 +23,9 @@ WINDOWS = (1, 3, PUSHED_RECORDS_MAX)
 #: The configuration of a real node.  A simulation is too short for such a snapshot.
 RARE_SNAPSHOTS = SnapshotConfig()
 
+#: Faults that last until they are drawn again, and until the cluster has shown that it can elect a leader with them.
+LASTING = frozenset({"slow disks", "slow network"})
+
 
 @dataclass(frozen=True, slots=True)
 class Mix:
@@ -63,6 +66,10 @@ class Mix:
         return not self.kinds and self.weather == CALM
 
     @property
+    def stays_slow(self) -> bool:
+        return not LASTING.isdisjoint(self.kinds)
+
+    @property
     def steady(self) -> bool:
         """Whether only faults can cause the loss of a leader or session: not the network, clocks, small limits or an operator."""
         weather = self.weather
@@ -70,6 +77,7 @@ class Mix:
         # A client waits for the first answer of a node for at most a quarter of the TTL.
         round_trip_us_max = 2 * (weather.latency_us_max + weather.client_us_max)
         is_near = 4 * round_trip_us_max <= self.habits.ttl_ms * MILLISECOND
+        is_tame = is_tame and not self.stays_slow
         return is_tame and is_near and self.tick_skew_max <= 0.05 and not self.cramped and not self.operator
 
 

@@ -348,6 +348,30 @@ SYNCHRONOUS = replace(
     faults_us=4 * SECOND,
 )
 
+#: Commits take seconds, while clients hold locks and lead elections with short leases.
+SLOW_COMMITS = Mix(
+    nodes=3,
+    weather=CALM,
+    kinds=("slow commits", "slow commits", "client cut", "client stop", "crash", "transfer"),
+    every_us=1_500 * MILLISECOND,
+    drift_max=0.004,
+    tick_skew_max=0.05,
+    habits=Habits(think_us_max=400 * MILLISECOND, ttl_ms=2_000),
+    faults_us=12 * SECOND,
+)
+#: Disks stay slow while leaders fail and hand over.  At the end, a bare majority must elect a leader on such disks.
+SLOW_DISKS = replace(
+    SLOW_COMMITS,
+    kinds=("slow disks", "slow disks", "crash", "crash of all", "leader isolate", "transfer"),
+    every_us=2_000 * MILLISECOND,
+    habits=Habits(think_us_max=600 * MILLISECOND, stream_workers=0, claim_workers=0, ttl_ms=4_000),
+    faults_us=10 * SECOND,
+)
+#: The same with five nodes, whose network is slow, too.
+SLOW_NETWORK = replace(SLOW_DISKS, nodes=5, kinds=("slow network", *SLOW_DISKS.kinds), faults_us=6 * SECOND)
+#: Nodes take over a database that stays slow.
+SLOW_DATABASE = replace(TAKEOVERS, kinds=("slow disks", "takeover", "crash", "client cut"), every_us=700 * MILLISECOND)
+
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.
 DRAWN = {
@@ -376,6 +400,10 @@ NAMED_MIXES = {
     "consumers": CONSUMERS,
     "crowds": LARGE_CLIENTS,
     "hung disks": HUNG_DISKS,
+    "slow commits": SLOW_COMMITS,
+    "slow disks": SLOW_DISKS,
+    "slow network": SLOW_NETWORK,
+    "slow database": SLOW_DATABASE,
     "pauses": PAUSES,
     "orders": ORDERS,
     "takeovers": TAKEOVERS,

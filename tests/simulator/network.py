@@ -67,6 +67,8 @@ class Network:
     def __init__(self, simulator: Simulator, weather: Weather) -> None:
         self.simulator = simulator
         self.weather = weather
+        #: Additional time that each message between nodes takes.
+        self.peer_delay_us = 0
         self.rng = simulator.stream("network")
         #: Blocked directions, and whether messages are kept until the partition heals.  Never iterated in an order that
         #: depends on hashing: a dict.
@@ -230,7 +232,9 @@ class Pipe:
     def _schedule(self, action: Callable[..., bool | None], arguments: tuple[Any, ...], *, overtake: bool = False) -> None:
         simulator = self._network.simulator
         arrival_us = simulator.now_us + self._network.latency_us()
-        if self._reliable and self._network.weather.client_us_max:
+        if not self._reliable:
+            arrival_us += self._network.peer_delay_us
+        elif self._network.weather.client_us_max:
             arrival_us += self._network.rng.randint(0, self._network.weather.client_us_max)
         if overtake:
             arrival_us += self._network.rng.randint(0, 100 * MILLISECOND)

@@ -123,6 +123,8 @@ class Node(Process):
         #: Start of the last turn.  Leases that it has extended count from this time.
         self.turned_us = 0
         self.usual_speed = disk.speed
+        #: Number of lost connections to other nodes, and of requests to hand over.  Each may cause an election.
+        self.interruptions = 0
         self.armed: Boundary | None = None
         #: Time until the node restarts by itself after a planned crash; None: it does not.
         self.back_us: int | None = None
@@ -228,6 +230,7 @@ class Node(Process):
 
     def peer_connection_lost(self, peer: NodeId) -> None:
         self.note(f"lost its connection to n{peer}")
+        self.interruptions += 1
         self.replica.leader_connection_lost(peer)
 
     # --- who belongs --------------------------------------------------------------------------------------------------------------
@@ -330,6 +333,7 @@ class Node(Process):
 
     def transfer_leadership(self, to: NodeId) -> None:
         """An operator asks this node to transfer the leadership."""
+        self.interruptions += 1
         try:
             self.replica.transfer_leadership(to)
         except RetryableError as refused:
@@ -451,7 +455,7 @@ class Node(Process):
         for record_read in effects.record_reads:
             self._from_disk(self.rng.randint(50, 2 * MILLISECOND), self._read_records, self.life, record_read)
         if effects.probes_disk:
-            self._from_disk(MILLISECOND, self._probed, self.life)
+            self._from_disk(max(MILLISECOND, self.disk.speed.usual_us_min), self._probed, self.life)
         if effects.stage is None:
             return False
         if self.disk.busy:

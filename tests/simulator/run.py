@@ -49,6 +49,9 @@ ELECTIONS_MAX = 10
 #: Maximum time for the nodes to catch up after that.
 SETTLING_US = 15 * SECOND
 
+#: Longer than any bound of `LivenessChecks`.
+SLOW_FAILOVER_US_MAX = 600 * SECOND
+
 #: Time to free what the sessions of a large client have held.  This happens in parts, for one session after the other: each takes
 #: about 4 s, and a client may have closed several of them shortly before.
 CROWD_FREED_US = 30 * SECOND
@@ -168,6 +171,8 @@ class _Run:
 
     def report(self) -> Report:
         self._cause_faults()
+        if self._mix.stays_slow:
+            self._fail_over_slowly()
         self._heal()
         self._settle()
         self._finish_work()
@@ -215,6 +220,16 @@ class _Run:
         )
         self._nemesis.start()
         self._simulator.run_until(self._mix.faults_us)
+
+    def _fail_over_slowly(self) -> None:
+        """Take away the leader while disks or the network are slow, and wait for the next.  `LivenessChecks` limits the time."""
+        self._nemesis.leave_slow_majority()
+        liveness = self._cluster.watchers.liveness
+        # A leader that is cut off needs two election timeouts to notice it.
+        self._simulator.run_until(self._in(self._election_timeout_us()))
+        since_us = self._simulator.now_us
+        if not self._simulator.run_until(self._in(SLOW_FAILOVER_US_MAX), lambda: liveness.worked_us > since_us):
+            raise Violation("no leader commits, and the liveness checker demands none")
 
     def _heal(self) -> None:
         """Heal all faults.  A leader must then be elected."""

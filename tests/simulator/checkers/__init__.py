@@ -8,6 +8,7 @@ did with what other nodes did, or with what clients were promised.
 - `leases`: no session expires before its lease ends.
 - `mutual_exclusion`: at any moment of real time, at most one client believes that it holds a lock, or leads.
 - `stability`: without a fault, no leader and no session is lost.
+- `liveness`: while a majority can talk, however slowly, a leader commits within a bounded time.
 - `claims`: semaphores, rate limiters, and locks that are closed or broken.
 - `barriers`: an addition to a counter counts once, the parties of a barrier continue together, nobody reads during a write.
 - `streams` (and `states`): subscribers get every change once and in order, or the current state instead; epochs rise.
