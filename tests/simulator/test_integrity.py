@@ -100,8 +100,14 @@ class FlippedBits:
         return {node.replica.machine.rolling_hash for node in self.nodes if node.up}
 
     def check_nodes(self, run: _Run) -> None:
-        """The last node may have caught up just now.  Then a majority needs a moment to find the node with the wrong state."""
+        """The last node may have caught up just now.  Then a majority needs a moment to find the node with the wrong state.
+
+        If it has caught up by a snapshot, it has no hash to compare until the log reaches the next index at which nodes note one.
+        """
         self._check_nodes(run)
+        leader = run._cluster.leader()
+        assert leader is not None
+        leader.arrive(leader.replica._proposals.fill_log, leader.replica.status().last_index + 8)
         run._simulator.run_until(run._in(3 * SECOND))
         self._check_nodes(run)
 
