@@ -60,7 +60,7 @@ NEEDS: Final[dict[type, Need]] = {
     ),
     **_needs(Role.USE, commands.HandOff, paths=_none),
     **_needs(Role.USE, commands.OpenDetached, paths=lambda it: (it.name,)),
-    **_needs(Role.ADMIN, *commands.LEADERS_OWN, *get_args(Administration), paths=_none),
+    **_needs(Role.ADMIN, *commands.LEADERS_OWN, commands.ClearLostWrites, *get_args(Administration), paths=_none),
     # Lists are `narrowed` to what the client may see.
     **_needs(Role.READ, queries.SessionInfo, locks.SessionList, locks.LockList, topics.TopicList, paths=_none),
     # A member's work is at the path of its group, an @ and a number.

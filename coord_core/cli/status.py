@@ -30,9 +30,14 @@ WATCH_PATIENCE_SECONDS = 3.0
 @click.command(epilog="Example:  coord --url coord://127.0.0.1:7400 status --watch")
 @click.option("--watch", is_flag=True, help="Update the output every second, until Ctrl-C.")
 @click.option("--check", is_flag=True, help="Exit with 8 if the cluster works, but a node is down.  For monitoring.")
+@click.option(
+    "--clear-lost-writes",
+    is_flag=True,
+    help="First end the warning about lost writes.  It comes back if a running node still has its copy of them.",
+)
 @output_option
 @pass_settings
-def status(settings: Settings, watch: bool, check: bool) -> None:
+def status(settings: Settings, watch: bool, check: bool, clear_lost_writes: bool) -> None:
     """Show the leader, every node, and what is wrong.
 
     "tolerates 1 more failure" means that one more node may fail, and the cluster still works.  The command asks each node, so it
@@ -59,6 +64,8 @@ def status(settings: Settings, watch: bool, check: bool) -> None:
     """
     if watch and check:
         raise click.UsageError("--check cannot be used with --watch, which never exits by itself")
+    if clear_lost_writes:
+        _clear_lost_writes(settings)
     if watch:
         _watch(settings)
         return
@@ -68,6 +75,19 @@ def status(settings: Settings, watch: bool, check: bool) -> None:
     code, wrong = diagnose(verdict, check=check)
     if code:
         raise CommandFailed(code, wrong)
+
+
+def _clear_lost_writes(settings: Settings) -> None:
+    import asyncio
+
+    from coord_core.cli.client import client_of
+    from coord_core.protocol.commands import ClearLostWrites
+
+    async def clear() -> None:
+        async with client_of(settings) as client:
+            await client.driver().command(ClearLostWrites())
+
+    asyncio.run(clear())
 
 
 def ask(settings: Settings, *, is_watching: bool = False) -> ClusterReport:

@@ -489,19 +489,21 @@ def _states(facts: _Facts) -> Iterator[Finding]:
 
 def _lost_entries(facts: _Facts) -> Iterator[Finding]:
     """Yield nodes that had committed entries which the majority has lost."""
-    for status in facts.answered:
-        if (lost := status.lost) is None:
-            continue
+    for node, lost in {status.lost.node or status.node: status.lost for status in facts.answered if status.lost}.items():
         found = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(lost.found_ms / 1000))
-        yield Finding(
+        what = (
             f"the cluster has lost writes that it had acknowledged: entries {lost.first} to {lost.last} of the log.  Only this "
-            f"node still had them when it came back ({found}), and the others had gone on without them",
-            "Probably an old copy of a data directory was restored on another node: replace that node.  A copy of this node's "
-            f"files with the lost writes is in {lost.kept}: delete that directory when you do not need it any more",
-            WARNING,
-            FindingKind.LOST_ENTRIES,
-            status.node,
+            f"node still had them when it came back ({found}), and the others had gone on without them"
         )
+        to_do = "Probably an old copy of a data directory was restored on another node: replace that node.  " + (
+            f"A copy of this node's files with the lost writes is in {lost.kept}: delete that directory when you do not need it "
+            "any more"
+            if lost.kept
+            else "To end this warning, run `coord status --clear-lost-writes`"
+        )
+        if (missing := lost.last - max(status.commit_index for status in facts.answered)) > 0:
+            what += f".  Commands wait until the leader has written {missing} empty entries, so that no fencing token is used again"
+        yield Finding(what, to_do, WARNING, FindingKind.LOST_ENTRIES, node)
 
 
 def _certificates(facts: _Facts) -> Iterator[Finding]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coord_core.machine.bounds import ENTRY_WORK_MAX
+from coord_core.machine.lost_writes import NOTHING_LOST
 from coord_core.machine.sessions import Attachment
 from coord_core.machine.versions import VERSION_FIRST, VERSION_SLICED
 from coord_core.protocol.topics import TopicRecord
@@ -129,6 +130,7 @@ class CurrentEntry:
         "has_more",
         "index",
         "known",
+        "lost_writes",
         "partial",
         "snapshot",
         "time_ms",
@@ -141,6 +143,8 @@ class CurrentEntry:
         #: Cluster time in milliseconds: the highest timestamp of any entry, so it never falls.
         self.time_ms = 0
         self.set_version(VERSION_FIRST)
+        #: Like the three above, it is part of the state, and in the header of snapshots.
+        self.lost_writes = NOTHING_LOST
         #: What the entry does besides answering its own command.  None: nothing yet.  Add to it with `effects`.
         self.done: EntryEffects | None = None
         #: There is more to do after the command: see `Machine._finish_entry`.

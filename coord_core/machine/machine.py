@@ -22,6 +22,7 @@ What the caller (the replica) must do:
 4. Answer queries only after a majority has confirmed the leader (dissertation, 6.4).
 5. Propose `SetMachineVersion` only when every member knows that version (`versions`).
 6. Call `end_snapshot` when a snapshot is done or abandoned, and `tear_down` for a state machine that was replaced.
+7. Propose no command at an index that `lost_writes` has reserved.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -44,11 +45,12 @@ from coord_core.machine.groups import Groups
 from coord_core.machine.limiters import Limiters
 from coord_core.machine.listings import list_locks, list_sessions
 from coord_core.machine.locks import Locks
+from coord_core.machine.lost_writes import NOTHING_LOST, LostWrites
 from coord_core.machine.parking import KeyQueues, Parking
 from coord_core.machine.read_write import ReadWriteLocks
 from coord_core.machine.resources import OperationHandler, QueryHandler, Resource, ResourceRegistry
 from coord_core.machine.rolling_hash import RollingHash
-from coord_core.machine.semaphores import Semaphores
+from coord_core.machine.semaphores import Semaphore, Semaphores
 from coord_core.machine.session_cleanup import SessionCleanup
 from coord_core.machine.sessions import Attachment, Session, SessionView
 from coord_core.machine.snapshot import Snapshot
@@ -63,6 +65,7 @@ from coord_core.protocol.commands import (
     KEEPS_ANSWER,
     WINDOW_FULL,
     WINDOW_REQUESTS_MAX,
+    ClearLostWrites,
     CloseAttachment,
     CloseSession,
     ExpireSession,
@@ -70,6 +73,7 @@ from coord_core.protocol.commands import (
     OpenAttachment,
     OpenDetached,
     OpenSession,
+    RecordLostWrites,
     SetMachineVersion,
     Tick,
 )
@@ -153,6 +157,8 @@ class Machine:
             HandOff: self._detached_sessions.hand_off,
             Tick: self._tick,
             SetMachineVersion: self._set_version,
+            RecordLostWrites: self._record_lost_writes,
+            ClearLostWrites: self._clear_lost_writes,
         }
         # The number of snapshots that were started.
         self._snapshots = 0
@@ -178,6 +184,11 @@ class Machine:
     def version(self) -> int:
         """The version that the log has set, from 1 to VERSION_MAX."""
         return self._entry.version
+
+    @property
+    def lost_writes(self) -> LostWrites:
+        """What is known about acknowledged writes that a majority has lost."""
+        return self._entry.lost_writes
 
     @property
     def rolling_hash(self) -> int:
@@ -313,7 +324,8 @@ class Machine:
         entry = self._entry
         state = (entry.version, entry.index, entry.time_ms, self._timers.state(), self._sessions.state())
         resources = [resource.state() for resource in self._registry.resources]
-        return sha256(_canonical.encode((state, resources))).digest()
+        lost = () if entry.lost_writes == NOTHING_LOST else (entry.lost_writes,)
+        return sha256(_canonical.encode((state, resources, *lost))).digest()
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 
@@ -321,7 +333,8 @@ class Machine:
         """Start a snapshot of the current state.  Entries can be applied while it is written.  Only one can run at a time."""
         assert self._entry.snapshot is None, "one snapshot at a time"
         entry = self._entry
-        header = Header(entry.version, entry.index, entry.time_ms, self._timers.next_id, self._rolling.value)
+        lost = None if entry.lost_writes == NOTHING_LOST else entry.lost_writes
+        header = Header(entry.version, entry.index, entry.time_ms, self._timers.next_id, self._rolling.value, lost)
         self._snapshots += 1
         writer = ChunkWriter(header, chunk_bytes)
         snapshot = Snapshot(self._snapshots, header.index, writer, self._sessions, self._names, self._registry, self._streams)
@@ -425,6 +438,14 @@ class Machine:
         if command.version > self._entry.version:
             self._entry.set_version(command.version)
             self._rolling.reset()
+
+    def _record_lost_writes(self, command: RecordLostWrites) -> None:
+        waiters = sum(claims.waiters_total for claims in self._claimed if issubclass(claims.named, Semaphore))
+        self._entry.lost_writes = self._entry.lost_writes.recorded(command, self._entry.index, waiters)
+
+    def _clear_lost_writes(self, command: ClearLostWrites) -> Result:
+        self._entry.lost_writes = msgspec.structs.replace(self._entry.lost_writes, report=None)
+        return _DONE
 
     # --- requests of an attachment -----------------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ Rules:
 - A semaphore exists while it has a holder or a waiter, or while its limit is set.  The request that creates it names the limit.
   Later, only `SemaphoreSetLimit` changes it, and requests with `adjusts`.
 - A token is the index of the entry with the request.  The index of the grant would not be unique, because one entry can grant
-  several.
+  several.  After a loss of writes, a waiter gets another one (`lost_writes`).
 - If the limit becomes lower than the number of taken permits, the holders keep theirs.
 """
 
@@ -266,6 +266,8 @@ class Semaphores(Claims[Semaphore]):
                 self._pause(path, semaphore)
                 return
             self._serve_first(semaphore, claim)
+            if claim.token <= self._entry.lost_writes.used_until:
+                self._entry.lost_writes, claim.token = self._entry.lost_writes.with_spare()
             self._entry.reply(claim.attachment, claim.request, self._grant(semaphore, claim))
         self._unset_timer(semaphore)
         if semaphore.waiters is None and not semaphore.holders and not semaphore.is_set:

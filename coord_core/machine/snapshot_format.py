@@ -22,6 +22,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from coord_core.errors import ReleaseTooOld, StorageCorrupt
+from coord_core.machine.lost_writes import LostWrites
 from coord_core.machine.rolling_hash import UNKNOWN
 from coord_core.types import LogIndex
 
@@ -44,7 +45,7 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pass
 
 
-class Header(_Record, frozen=True, tag=1):
+class Header(_Record, frozen=True, tag=1, omit_defaults=True):
     """The numbers of the machine itself, at the snapshot's index."""
 
     version: int
@@ -54,6 +55,8 @@ class Header(_Record, frozen=True, tag=1):
     next_timer: int
     #: From format 2 on.
     rolling_hash: int = UNKNOWN
+    #: From version 4 on.
+    lost_writes: LostWrites | None = None
 
 
 class Rows(_Record, frozen=True, tag=2):

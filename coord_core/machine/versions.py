@@ -27,6 +27,7 @@ What each brought:
     3   a leader that is replaced by an operator stops before the next one is elected (`elections`), and a session that an operator
         ends keeps what it holds until its processes have stopped (`machine._close_session`)
         a client can learn whether there was a value when it deleted it (`values`)
+    4   the state records acknowledged writes that a majority has lost, and waiters get new tokens after that (`lost_writes`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -65,6 +66,9 @@ VERSION_LEAVING = 3
 
 #: From this version on, only unfinished calls count against the limit of a group.
 VERSION_UNFINISHED_CALLS = 2
+
+#: From this version on, the state records lost writes.
+VERSION_LOST_WRITES = 4
 
 
 def check_known(version: int, what: str) -> None:

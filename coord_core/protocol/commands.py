@@ -3,7 +3,7 @@
 import msgspec
 
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
-from coord_core.types import AttachmentId, SessionId
+from coord_core.types import AttachmentId, NodeId, SessionId
 
 SESSION_TTL_MS_MIN = 500
 SESSION_TTL_MS_MAX = 24 * 3600 * 1000
@@ -120,8 +120,27 @@ class SetMachineVersion(CommandStruct, frozen=True, tag=8):
     version: int
 
 
+class RecordLostWrites(CommandStruct, frozen=True, tag=20):
+    """Proposed by the leader when a node has had committed entries that the majority has lost.  All nodes report them from here on.
+
+    The first four fields are those of `LostEntries`.  The others name the node that had the entries.
+    """
+
+    first: int
+    last: int
+    found_ms: int
+    kept: str
+    node: str
+    cluster_id: str
+    node_id: NodeId
+
+
+class ClearLostWrites(CommandStruct, frozen=True, tag=21):
+    """End the report of lost writes.  Their indexes stay reserved.  Answers `Done`, also if there is no report."""
+
+
 #: Commands that only the leader may propose.  A client that sends one is refused.
-LEADERS_OWN: frozenset[type] = frozenset({ExpireSession, Tick, SetMachineVersion})
+LEADERS_OWN: frozenset[type] = frozenset({ExpireSession, Tick, SetMachineVersion, RecordLostWrites})
 
 
 def leaders_part(command: msgspec.Struct) -> str:

@@ -203,6 +203,10 @@ Vitals lacking terms acknowledged overruled
 """
 
 _FOURTH = """
+RecordLostWrites first last found_ms kept node cluster_id node_id
+ClearLostWrites
+Vitals lost
+LostEntries first last found_ms kept node
 """
 
 INTRODUCED: Mapping[int, str] = {

@@ -228,8 +228,10 @@ class LostEntries(msgspec.Struct, frozen=True, array_like=True):
     last: int
     #: When that node found out, in Unix time.
     found_ms: int
-    #: The directory with the files of that node, from before it replaced them.
+    #: The directory with the files of that node, from before it replaced them.  Empty: that node is not a member any more.
     kept: str = ""
+    #: The name of that node.  Empty: it is the one that reports this.
+    node: str = ""
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -317,7 +319,7 @@ class NodeStatus(_Message, frozen=True, tag=24):
     copying: tuple[str, ...] = ()
     #: What this node lacks to be up to date, as the rest of a sentence, such as "loads its snapshot".  Empty: it is.
     lag: str = ""
-    #: Set on a node that had committed entries which the majority has lost, until an operator deletes the copy of its files.
+    #: Set if the majority has lost committed entries, until an operator deletes the copy of them, or clears the report.
     lost: LostEntries | None = None
     #: Why the node does not use changed files with tokens or certificates.  Empty: it uses all.
     unused_files: str = ""

@@ -278,5 +278,7 @@ Command: TypeAlias = (
     | commands.SetMachineVersion
     | commands.OpenDetached
     | commands.HandOff
+    | commands.RecordLostWrites
+    | commands.ClearLostWrites
     | Call
 )

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from coord_core.protocol.messages import LostEntries
 from coord_core.raft.constants import NO_NODE
 from coord_core.raft.node import RaftNode
 from coord_core.raft.state import RaftRole
@@ -67,6 +68,8 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     acknowledged: tuple[tuple[NodeId, LogIndex], ...] = ()
     #: From a leader: the members that must replace their logs, because a majority agrees with the leader's.
     overruled: tuple[NodeId, ...] = ()
+    #: The entries that the majority has lost, for as long as the sender has its copy of them (`loss_reports`).
+    lost: LostEntries | None = None
 
 
 @dataclass(slots=True)
@@ -109,6 +112,7 @@ class ClusterHealth:
         self.terms: tuple[tuple[LogIndex, Term, int], ...] = ()
         self.acknowledged: tuple[tuple[NodeId, LogIndex], ...] = ()
         self.overruled: tuple[NodeId, ...] = ()
+        self.lost: LostEntries | None = None
         #: Whether the leader answers requests for a state; None: it has not reported yet.
         self.leader_sends_state: bool | None = None
         #: Ticks since the last change of leader or term.
@@ -243,6 +247,7 @@ class ClusterHealth:
             terms=self.terms,
             acknowledged=self.acknowledged,
             overruled=self.overruled,
+            lost=self.lost,
         )
 
     def take_facts(self) -> list[Fact]:

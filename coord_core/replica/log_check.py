@@ -11,7 +11,7 @@ each node remembers two things besides its log, and tells them to the others in 
 Then two histories exist, and clients rely on the one that a majority has.  Each follower tells the leader whether it has found a
 contradiction.  If a majority agrees with the leader, the others replace their logs and their states (`healing`).  If a majority
 contradicts the leader, the leader does.  It can be elected nevertheless, because its log may have the later term.  Its followers
-take no entries from it.
+take no entries from it.  `loss_reports` makes the loss known to the whole cluster.
 """
 
 import zlib
@@ -66,8 +66,13 @@ class LogCheck:
         Raises `StateDiverged` if this node had applied another one before it started, and has taken this one from the leader.
         """
         if self._terms[0][0] <= entry.index <= self._until and self._start_of(self._terms, entry.index)[1] != entry.term:
-            self._replace_log(entry.index, self._until)
+            self._replace_log(entry.index)
         self._note(entry.index, entry.term)
+
+    def check_before_replacement(self) -> None:
+        """The state that this node lacks has arrived.  Raises `StateDiverged` if it would replace committed entries unreported."""
+        if (forgotten := self._raft.forgotten) is not None:
+            self._replace_log(forgotten.first)
 
     def installed(self, index: LogIndex, term: Term) -> None:
         """A leader's snapshot has replaced the log.  The leader will tell the rest."""
@@ -156,7 +161,7 @@ class LogCheck:
         self._lacking[report.sender] = report.lacking
         contradicting = {node: first for node, first in self._lacking.items() if first > 0}
         if contradicting and self._is_majority(*contradicting):
-            self._replace_log(LogIndex(min(contradicting.values())), self._raft.commit_index)
+            self._replace_log(LogIndex(min(contradicting.values())))
         return is_news and bool(contradicting)
 
     def _heard_leader(self, report: Vitals) -> bool:
@@ -170,7 +175,7 @@ class LogCheck:
         self._compared_in = report.term
         if (forgotten := self._raft.forgotten) is not None:
             if self._raft.node_id in report.overruled:
-                self._replace_log(forgotten.first, forgotten.last)
+                self._replace_log(forgotten.first)
             return is_news
         self._remember_all(report)
         own = self._terms[0]
@@ -199,10 +204,12 @@ class LogCheck:
                 term=int(report.term),
             )
 
-    def _replace_log(self, first: LogIndex, last: LogIndex) -> None:
-        """A majority has forgotten these entries.  Raises `StateDiverged`, unless this node replaces its log already."""
+    def _replace_log(self, first: LogIndex) -> None:
+        """A majority has forgotten the entries from `first` on.  Raises `StateDiverged`, unless the log is being replaced."""
         if self._raft.awaits_log:
             return
+        # Entries after the commit index may have been acknowledged to clients, too.
+        last = max(self._raft.last_index, self._until)
         raise StateDiverged(
             f"{LOG_DIVERGED}: entries {first} to {last} were committed here, but the majority has lost them, and has gone on "
             "without them. The usual cause is an old copy of a data directory that was restored on another node. This node "

@@ -27,6 +27,7 @@ from coord_core.replica.effects import Effects
 from coord_core.replica.entry_format import decode_entry, timestamp_prefix
 from coord_core.replica.facts import LogFills
 from coord_core.replica.leader_state import LeaderState
+from coord_core.replica.loss_reports import LossReports
 from coord_core.replica.membership import Membership
 from coord_core.replica.pending_requests import NOBODY, Origin, PendingRequests
 from coord_core.replica.request_queues import CONTROL, CommandQueue, Proposal, QueueLimits
@@ -42,7 +43,7 @@ _PUBLISHING = frozenset({TopicPublish, TopicAppend})
 
 #: Empty entries that a leader appends in one turn.
 FILLERS_A_TURN = 4_096
-#: A node cannot ask for more: clients wait meanwhile, and this many take some minutes.
+#: A node that asks for a state cannot ask for more: clients wait meanwhile, and this many take some minutes.
 FILLERS_MAX = 50_000_000
 
 
@@ -57,6 +58,7 @@ class Proposals:
         admission: DiskAdmission,
         rights_check: RightsCheck,
         pending: PendingRequests,
+        losses: LossReports,
         work: Work,
     ) -> None:
         self._limits = limits
@@ -65,6 +67,7 @@ class Proposals:
         self._admission = admission
         self._rights_check = rights_check
         self._pending = pending
+        self._losses = losses
         self._work = work
         self._control = CommandQueue(limits.control_requests_max, limits.command_bytes_max)
         self._commands = CommandQueue(limits.commands_max, limits.command_bytes_max)
@@ -72,7 +75,9 @@ class Proposals:
         self._proposed: deque[tuple[int, Term, int, Proposal]] = deque()
         #: No command is proposed before the log reaches this index.
         self._log_target = LogIndex(0)
-        #: The last `_log_target` that was logged.
+        #: The index of this leader's last command about lost writes.  No command is proposed before it is applied.
+        self._loss_index = LogIndex(0)
+        #: The last target that was logged.
         self._logged_target = LogIndex(0)
 
     # --- requests ----------------------------------------------------------------------------------------------------------------
@@ -119,8 +124,7 @@ class Proposals:
     def fill_log(self, until: LogIndex) -> None:
         """A node that replaces its state has had entries up to `until`: fill the log with empty ones up to there.
 
-        It may have committed entries that the majority has forgotten.  Their indexes were given out as fencing tokens, epochs and
-        versions, so no later command may get them.
+        Its next state must cover all of them.  Lost writes need the same, but the state machine has that target (`loss_reports`).
         """
         if until - self._raft.last_index <= FILLERS_MAX:
             self._log_target = LogIndex(max(self._log_target, until))
@@ -145,9 +149,9 @@ class Proposals:
             self._refuse_for_space(effects)
             if self._admission.refuses_control:
                 return
-        if not self._reaches_target(effects):
-            return
         stamp_ms = leader_state.stamp_ms(now_ms)
+        if not self._has_recorded_losses(machine, stamp_ms) or not self._reaches_target(machine, effects):
+            return
         if own:
             self._propose_own(leader_state, now_ms, stamp_ms)
         if leader_state.raises_version:
@@ -162,8 +166,19 @@ class Proposals:
             if taken and not self._append(stamp_ms, taken):
                 effects.replies.extend((proposal.origin[0], _busy(proposal.origin)) for proposal in taken)
 
-    def _reaches_target(self, effects: Effects) -> bool:
-        """Append empty entries up to `_log_target`.  Return whether the log is there."""
+    def _has_recorded_losses(self, machine: Machine, stamp_ms: int) -> bool:
+        """Propose what members have reported about lost writes.  Return whether the state has all of it."""
+        if machine.index < self._loss_index:
+            return False
+        command = self._losses.command(machine)
+        if command is not None and self._append(stamp_ms, [Proposal(NOBODY, command, type(command), encode_command(command))]):
+            self._loss_index = self._raft.last_index
+        return command is None
+
+    def _reaches_target(self, machine: Machine, effects: Effects) -> bool:
+        """Append empty entries up to `_log_target`, and over the reserved indexes.  Return whether the log is there."""
+        if machine.lost_writes.reserved_until > self._log_target:
+            self._log_target = LogIndex(machine.lost_writes.reserved_until)
         missing = self._log_target - self._raft.last_index
         if missing <= 0:
             return True
@@ -242,6 +257,7 @@ class Proposals:
         """This node leads no more: return the clients of its proposals, which the next leader answers."""
         origins = [proposal.origin for *_, proposal in self._proposed if proposal.origin is not NOBODY]
         self._proposed.clear()
+        self._loss_index = LogIndex(0)
         return origins
 
     def drain_waiting(self) -> list[Origin]:

@@ -72,6 +72,7 @@ from coord_core.replica.health_reports import ClusterHealth, Vitals
 from coord_core.replica.leader_state import LeaderState
 from coord_core.replica.leases import STALL_MS, LeaseClock
 from coord_core.replica.log_check import LogCheck
+from coord_core.replica.loss_reports import LossReports
 from coord_core.replica.membership import Membership, approved_at, changed_members
 from coord_core.replica.notifications import Notifications
 from coord_core.replica.pending_requests import NOBODY, Origin, PendingRequests
@@ -172,8 +173,10 @@ class Replica:
         self._pending = PendingRequests()
         self._notifications = Notifications(config.pushed_records_max, work)
         self._rights_check = RightsCheck(work)
+        self._health.lost = restored.lost
+        self._losses = LossReports(restored.bootstrap.identity, self._raft, self._health)
         self._proposals = Proposals(
-            config.queues, self._raft, self._membership, self._admission, self._rights_check, self._pending, work
+            config.queues, self._raft, self._membership, self._admission, self._rights_check, self._pending, self._losses, work
         )
         self._lease_clock = LeaseClock(now_ms)
         self._leader_state: LeaderState | None = None
@@ -233,6 +236,7 @@ class Replica:
             healing=self._healing.describe(self._membership.members),
             awaits_release=self._healing.awaits_release,
             shares_storage=self._config.raft.reads_rest_on_disk,
+            lost=self._losses.status(self.machine, self._applied),
         )
 
     def recent_records(self, topic: TopicNumber) -> Sequence[TopicRecord]:
@@ -416,6 +420,11 @@ class Replica:
         self._admission.look(self._membership.members)
         self._serve_all()
 
+    def lost_entries_deleted(self) -> None:
+        """An operator has deleted this node's copy of `Restored.lost`."""
+        self._health.lost = None
+        self._health.changed()
+
     def chunk_read(self, read: ChunkRead, chunk: Chunk | None) -> None:
         """The disk has answered one of `Effects.reads`."""
         self._health.disk.answered()
@@ -569,6 +578,8 @@ class Replica:
         if not self._health.hear(message):
             return
         self._admission.look(self._membership.members)
+        if self._raft.role is RaftRole.LEADER and (member := self._membership.members.get(message.sender)) is not None:
+            self._losses.heard(message, member.name)
         if message.wants_state > 0 and self._raft.role is RaftRole.LEADER:
             self._proposals.fill_log(LogIndex(message.wants_state))
             self._snapshots.asked_for_state(message.sender, LogIndex(message.wants_state))
@@ -599,6 +610,8 @@ class Replica:
             if isinstance(message, RecordsAsk) and message.term == self._raft.term:
                 self._serve_records(message)
         elif snapshots.may_step(message) and self._may_replace_log():
+            if snapshots.has_state_to_come:
+                self._log_check.check_before_replacement()
             self._raft.step(message)
             if snapshots.stepped():
                 # The snapshot, which replaces the machine, covers these committed entries.
@@ -724,6 +737,7 @@ class Replica:
         self._health.role_changed()
         self._hash_check.role_changed()
         self._log_check.role_changed()
+        self._losses.role_changed()
         self._admission.role_changed(self._membership.members)
         if role[0] is not RaftRole.LEADER:
             self._redirect_pending(effects)

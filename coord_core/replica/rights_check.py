@@ -86,6 +86,8 @@ class RightsCheck:
                 self._note(proposal.origin[0], rights, request, _about(request), role_for(request))
             elif isinstance(request, ValueSet | ValueDelete) and request.path in _APPROVALS:
                 self._note(proposal.origin[0], rights, request, _approval(request, machine), Role.ADMIN)
+        elif type(command) in PRIVILEGED:
+            self._note(proposal.origin[0], rights, command, "", role_for(command))
         elif isinstance(command, OpenSession | OpenDetached) and rights.owns_sessions and machine.version >= VERSION_TOKEN_NAMES:
             proposal.command = msgspec.structs.replace(command, token_name=rights.name)
             proposal.raw = encode_command(proposal.command)

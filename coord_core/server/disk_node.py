@@ -174,22 +174,19 @@ class DiskNode:
             failed=parts.fail,
         )
         self.member_node.admission.take_over(self._new.take_waiting())
-        self._noting = asyncio.get_running_loop().create_task(self._look_for_lost_entries(), name="lost entries")
-        self._noting.add_done_callback(parts.stop_if_failed)
+        if restored.lost is not None:
+            self._noting = asyncio.get_running_loop().create_task(self._watch_lost_entries(self.member_node), name="lost entries")
+            self._noting.add_done_callback(parts.stop_if_failed)
         parts.formed.set()
         if own != identity.as_member(own.node_id):
             self._reporting = asyncio.get_running_loop().create_task(self._report_change(settings, restored.members), name="moving")
             self._reporting.add_done_callback(parts.stop_if_failed)
 
-    async def _look_for_lost_entries(self) -> None:
-        """Report lost entries until somebody has deleted the copy of the files."""
-        while self.member_node is not None:
-            lost = await self.storage.run(lambda: read_lost_entries(self._data_dir))
-            if self.member_node is not None:
-                self.member_node.lost = lost
-            if lost is None:
-                return
+    async def _watch_lost_entries(self, member_node: MemberNode) -> None:
+        """Tell the replica when somebody has deleted the copy of the lost entries."""
+        while await self.storage.run(lambda: read_lost_entries(self._data_dir)) is not None:  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(LOOK_AGAIN_S)
+        member_node.lost_entries_deleted()
 
     def _check_healable(self, restored: Restored, wrong_state: WrongState) -> None:
         """Log where the files of the wrong state are.  Raises `NodeSuspect` if no other node can have the right state."""

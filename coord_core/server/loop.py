@@ -248,6 +248,9 @@ class NodeLoop:
         self._replica.join(caller)
         self._wake()
 
+    def lost_entries_deleted(self) -> None:
+        self._event(self._replica.lost_entries_deleted)
+
     def matched(self) -> dict[NodeId, LogIndex]:
         return self._replica.matched()
 

@@ -16,7 +16,6 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     Hello,
-    LostEntries,
     Members,
     NodeStatus,
     PeerIdentity,
@@ -78,8 +77,6 @@ class MemberNode:
         self._known_peers = KnownPeers(restored.members, restored.metadata.index)
         self._began_ms = now_ms()
         self._version = release()
-        #: Entries that only this node still had.
-        self.lost: LostEntries | None = None
         # The seed affects only when this node starts an election.  The simulator has its own seed.
         seed = random.Random(secrets.randbits(64))
         replica = Replica(_replica_config(config, own), restored, rng=seed, now_ms=now_ms(), warm=warm)
@@ -247,8 +244,11 @@ class MemberNode:
             low_disks=names_of(known.low_disks),
             copying=names_of(known.copying),
             lag=lag_of(known),
-            lost=self.lost,
+            lost=known.lost,
         )
+
+    def lost_entries_deleted(self) -> None:
+        self._loop.lost_entries_deleted()
 
     def activity(self) -> Activity:
         """Return the data for monitoring."""

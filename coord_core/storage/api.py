@@ -19,6 +19,7 @@ from typing import Protocol
 import msgspec
 
 from coord_core.protocol.members import Member
+from coord_core.protocol.messages import LostEntries
 from coord_core.protocol.topics import TopicRecord
 from coord_core.raft.constants import NO_INDEX
 from coord_core.raft.messages import Entry, HardState, SnapshotMetadata
@@ -122,6 +123,8 @@ class Restored:
     #: If set, the node has the state as of this entry, and `entries` follow it.  The chunks of `snapshot` are missing.
     reached: Reached | None = None
     remembered: Remembered = NOTHING_REMEMBERED
+    #: Committed entries of this node that the majority has lost, until an operator deletes the copy of them.
+    lost: LostEntries | None = None
 
     @property
     def metadata(self) -> SnapshotMetadata:

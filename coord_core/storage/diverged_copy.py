@@ -73,13 +73,19 @@ def _formatted(time_s: float) -> str:
 
 
 def note_lost_entries(data_dir: Path, lost: LostEntries) -> None:
-    """Write down which entries the majority has lost, until somebody deletes the directory.  Raises `OSError`."""
+    """Write down durably which entries the majority has lost, until somebody deletes the directory.  Raises `OSError`."""
     directory = data_dir / DIVERGED
     directory.mkdir(mode=0o700, exist_ok=True)
     if (former := read_lost_entries(data_dir)) is not None:
         lost = LostEntries(min(lost.first, former.first), max(lost.last, former.last), former.found_ms)
-    with open(directory / LOST_ENTRIES, "wb", opener=open_private) as file:
+    draft = directory / (LOST_ENTRIES + ".new")
+    with open(draft, "wb", opener=open_private) as file:
         file.write(msgspec.json.encode(lost))
+        file.flush()
+        os.fsync(file.fileno())
+    draft.rename(directory / LOST_ENTRIES)
+    sync_directory(directory)
+    sync_directory(data_dir)
 
 
 def read_lost_entries(data_dir: Path) -> LostEntries | None:

@@ -31,7 +31,7 @@ from coord_core.storage.commit_marker import CommitMarker, MarkerValue
 from coord_core.storage.database import SqliteDatabase
 from coord_core.storage.directory import DataDirectory
 from coord_core.storage.disk_space import DiskSpace, DiskSpaceLimits, SpaceLevel
-from coord_core.storage.diverged_copy import keep_diverged_copy
+from coord_core.storage.diverged_copy import keep_diverged_copy, read_lost_entries
 from coord_core.storage.failures import corrupt, failure_of, full, is_full, is_refused_write
 from coord_core.storage.migrate import bring_up_to_date
 from coord_core.storage.record_reader import RecordReader
@@ -128,6 +128,7 @@ class SqliteStorage:
             held=held,
             wrong_state=self._distrust,
             remembered=read_remembered(self._directory.path),
+            lost=read_lost_entries(self._directory.path),
         )
 
     def form(self, bootstrap: Bootstrap) -> None:

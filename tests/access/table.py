@@ -95,6 +95,7 @@ ROWS: dict[str, set[type]] = {
     "call parked work": {parking.CallNext},
     "end sessions of other tokens": set(),
     "remove nodes, and move the leadership": {RemoveMember, TransferLeadership},
+    "end the warning about lost writes": {commands.ClearLostWrites},
 }
 
 #: What every client with a session does.

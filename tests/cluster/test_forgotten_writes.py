@@ -6,7 +6,11 @@ import shutil
 import pytest
 
 import coord_core
-from tests.cli.running import until
+from coord_core.server.new_cluster import machine_of
+from coord_core.server.recovery import recover
+from coord_core.server.recovery_places import opened
+from coord_core.storage.backup_creation import save
+from tests.cli.running import COORD, until
 from tests.cluster.nodes import PATIENCE_S, Nodes
 
 
@@ -52,3 +56,14 @@ def test_acknowledged_writes_that_a_majority_forgot_are_found_and_said() -> None
         assert nodes.wait_status("n1").states_replaced == 0, "its memory or disk would be suspected"
         assert (nodes.data("n1") / "diverged" / "coord.db").exists()
         assert len(re.findall("discards its state", nodes.log("n1"))) == 1
+        nodes.stop("n1")
+        assert nodes.wait_status("n2").lost == lost
+        save(nodes.data("n2"), nodes.directory / "backup")
+        recover(nodes.directory / "backup", nodes.directory / "recovered")
+        with opened(nodes.directory / "recovered", "") as (_, restored):
+            assert machine_of(restored)[0].lost_writes.report.last == lost.last
+        nodes.wait_leader(["n2", "n3"])
+        with nodes.connect() as client:
+            command = [*COORD, "--url", nodes.url(), "status", "--clear-lost-writes"]
+            assert nodes.run_client(nodes.clients[0], command).wait(PATIENCE_S) == 0
+            until(lambda: not any(each.lost for each in client.status().answered), PATIENCE_S, "the end of the report")

@@ -271,3 +271,12 @@ def test_lost_writes_are_named_until_somebody_has_looked() -> None:
     assert "entries 11 to 33 of the log" in finding.what
     assert "1970-01-01 00:00:00 UTC" in finding.what
     assert "/var/lib/coord/diverged" in finding.to_do
+
+
+def test_lost_writes_that_all_nodes_report_are_one_finding() -> None:
+    """The node that had them is gone, and the log has not reached them yet."""
+    lost = LostEntries(11, 10**9, 0, "", "n4")
+    (finding,) = verdict(*(said(name, lost=lost) for name in ("n1", "n2", "n3"))).at_least(WARNING)
+    assert finding.node == "n4"
+    assert "Commands wait until the leader has written" in finding.what
+    assert "--clear-lost-writes" in finding.to_do

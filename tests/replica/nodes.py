@@ -24,6 +24,8 @@ class Nodes(Driver):
 
     #: Whether new nodes need an approval.
     needs_approval = False
+    #: The version of the machine that all nodes know.
+    version = 1
 
     def __init__(self, nodes: int = 3, snapshots: SnapshotConfig = SMALL, items: int = 1_000) -> None:
         super().__init__(0)
@@ -45,7 +47,7 @@ class Nodes(Driver):
         self._lives = 0
         for node in range(1, nodes + 1):
             self.disks[node] = MemoryStorage()
-            self.disks[node].form(restored(node, nodes).bootstrap)
+            self.disks[node].form(restored(node, nodes, version=self.version).bootstrap)
             self._boot(node)
         self._session: SessionId | None = None
         self._requests = 0

@@ -1,15 +1,25 @@
 """A majority has forgotten committed entries, because the disk of one node was set back while another was away."""
 
+from collections.abc import Iterator
+from itertools import count
+
+import msgspec
 import pytest
 
-from coord_core.errors import NodeSuspect
+from coord_core.errors import DIVERGED, NodeSuspect
+from coord_core.machine import VERSION_MAX
+from coord_core.protocol.base import Owner
+from coord_core.protocol.commands import ClearLostWrites
+from coord_core.protocol.locks import LockAcquire, LockRelease
+from coord_core.protocol.messages import LostEntries
+from coord_core.protocol.results import Done
 from coord_core.raft.messages import Append, InstallSnapshot
 from coord_core.replica import SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
 from coord_core.replica.proposals import FILLERS_A_TURN
 from coord_core.server.progress import lag_of
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.types import NodeId
-from tests.replica.harness import Driver
+from tests.replica.harness import TICK_MS, Driver
 from tests.replica.nodes import SMALL, Nodes
 from tests.replica.test_healing import EVERY, NONE, Healers, assert_equal
 
@@ -243,3 +253,143 @@ def test_a_node_whose_disk_was_set_back_is_found_before_there_is_a_leader() -> N
     nodes.start(set_back)
     with pytest.raises(NodeSuspect, match=f"as node {knowing} remembers"):
         nodes.advance(2_000)
+
+
+class Loss(Forgetters):
+    """Three nodes, of which `knowing` has just come back with entries up to `last` that the others have lost."""
+
+    def __init__(self, snapshots: SnapshotConfig = SMALL, version: int = VERSION_MAX) -> None:
+        self.version = version
+        super().__init__(3, snapshots)
+        self.knowing = self.elect()
+        self.others = self.knowing % 3 + 1, (self.knowing + 1) % 3 + 1
+        self.load(3)
+        self.wait(self.are_level)
+        self.last = self.forget(self.knowing, *self.others, 40)
+        self._session = None
+        self.load(1)
+        self.start(self.knowing)
+
+    def reports(self) -> dict[int, LostEntries]:
+        """Return what the running nodes report."""
+        return {node: lost for node, each in self.replicas.items() if node not in self.down and (lost := each.status().lost)}
+
+    def steps(self) -> Iterator[None]:
+        """Yield after each turn in which a node sends or writes something."""
+        for _ in range(200):
+            self.now_ms += TICK_MS
+            for node in self.replicas:
+                self.replicas[node].tick()
+            for node in [*self.replicas] * 4:
+                effects = self.turn(node)
+                if effects.send or effects.persist or effects.stage:
+                    yield
+        raise AssertionError("it does not come about")
+
+    def restart(self, *nodes: int) -> None:
+        for node in nodes:
+            self.crash(node)
+            self.start(node)
+
+    def token(self) -> int:
+        leader = self.elect()
+        token = self.ask(leader, self.session(leader), LockAcquire("/payroll", 0, Owner("host", 1))).token
+        self.ask(leader, self.session(leader), LockRelease("/payroll", token))
+        return token
+
+
+@pytest.mark.parametrize("version", [VERSION_MAX, 3], ids=["this release", "with an older release"])
+@pytest.mark.parametrize("later", [0, 7])
+def test_no_token_is_used_again_after_the_first_report(monkeypatch: pytest.MonkeyPatch, version: int, later: int) -> None:
+    """All nodes crash some turns after it, and the node that had the writes stays down."""
+    monkeypatch.setattr("coord_core.replica.proposals.FILLERS_A_TURN", 2)
+    nodes = Loss(version=version)
+    steps = nodes.steps()
+    while not nodes.reports():
+        next(steps)
+    for _ in range(later):
+        next(steps)
+    nodes.crash(nodes.knowing)
+    nodes.restart(*nodes.others)
+    assert nodes.token() > nodes.last
+    assert set(nodes.reports()) == (set(nodes.others) if version == VERSION_MAX else set())
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("victims", [(0,), (1, 2), (0, 1, 2)], ids=str)
+def test_a_loss_is_reported_whichever_turn_a_crash_follows(monkeypatch: pytest.MonkeyPatch, victims: tuple[int, ...]) -> None:
+    monkeypatch.setattr("coord_core.replica.proposals.FILLERS_A_TURN", 8)
+    for turns in count(len(victims) - 1, 3):
+        nodes = Loss()
+        steps = nodes.steps()
+        for _ in range(turns):
+            next(steps)
+        is_over = bool(nodes.noted(StateReplaced))
+        nodes.restart(*((nodes.knowing, *nodes.others)[victim] for victim in victims))
+        nodes.wait(nodes.reports)
+        assert nodes.token() > nodes.last, f"after {turns} turns"
+        nodes.wait(lambda nodes=nodes: len(nodes.reports()) == 3 and nodes.are_level())
+        if is_over:
+            break
+
+
+def test_no_command_follows_the_report_before_the_log_is_filled() -> None:
+    """The command waits at the leader when the report arrives."""
+    nodes = Loss()
+    leader, held = nodes.elect(), []
+    nodes.passes = lambda message: not (isinstance(message, Vitals) and message.lost) or bool(held.append(message))
+    nodes.wait(lambda: any(message.to == leader for message in held))
+    nodes.replicas[leader].receive(msgspec.structs.replace(held[-1], wants_state=0))
+    assert nodes.token() > nodes.last
+
+
+def test_the_report_survives_snapshots_and_ends_with_the_copy() -> None:
+    nodes = Loss()
+    nodes.wait(lambda: len(nodes.reports()) == 3)
+    nodes.load(3 * SMALL.entries)
+    nodes.restart(1, 2, 3)
+    nodes.load(1)
+    assert all(nodes.disks[node].log_index > nodes.last for node in nodes.replicas)
+    assert [(lost.node, lost.last, lost.kept) for lost in nodes.reports().values()] == 3 * [
+        (f"n{nodes.knowing}", nodes.last, "diverged")
+    ]
+    nodes.disks[nodes.knowing].lost = None
+    nodes.replicas[nodes.knowing].lost_entries_deleted()
+    nodes.wait(lambda: not nodes.reports())
+    nodes.advance(3_000)
+    assert not nodes.reports()
+
+
+def test_a_delayed_health_report_does_not_end_the_report() -> None:
+    nodes = Loss()
+    nodes.sent.clear()
+    nodes.wait(lambda: len(nodes.reports()) == 3)
+    nodes.crash(nodes.knowing)
+    delayed = [each for each in nodes.sent if isinstance(each, Vitals) and each.sender == nodes.knowing and each.lost is None]
+    assert delayed
+    for message in delayed:
+        nodes.replicas[message.to].receive(message)
+        nodes.advance(100)
+    assert set(nodes.reports()) == set(nodes.others)
+
+
+def test_a_cleared_report_comes_back_only_with_the_copy() -> None:
+    nodes = Loss()
+    nodes.wait(lambda: len(nodes.reports()) == 3)
+    nodes.crash(nodes.knowing)
+    nodes.submit(nodes.elect(), 1, 1, ClearLostWrites())
+    nodes.advance(3_000)
+    assert (nodes.result(1, 1), nodes.reports()) == (Done(), {})
+    assert nodes.token() > nodes.last
+    nodes.start(nodes.knowing)
+    nodes.wait(lambda: len(nodes.reports()) == 3)
+
+
+def test_a_node_that_lacks_its_state_reports_the_entries_that_it_gives_up() -> None:
+    """The leader's snapshot arrives before the leader says that a majority agrees with it."""
+    nodes = Loss()
+    nodes.disks[nodes.knowing].mark_state_wrong(DIVERGED)
+    nodes.restart(nodes.knowing)
+    nodes.passes = lambda message: not (isinstance(message, Vitals) and message.overruled)
+    nodes.wait(lambda: nodes.noted(StateReplaced) and nodes.are_level())
+    assert len(nodes.reports()) == 3

@@ -10,7 +10,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coord_core.errors import StorageCorrupt, StorageFailed
+from coord_core.errors import StateDiverged, StorageCorrupt, StorageFailed
 from coord_core.protocol.topics import TopicRecord
 from coord_core.raft.messages import Entry, HardState
 from coord_core.storage.api import Batch, Bootstrap, Restored
@@ -123,6 +123,9 @@ class SimulatedDisk:
     def spoil(self, what: str) -> None:
         """Damage the data."""
         self.damage = what
+
+    def note_lost_entries(self, error: StateDiverged) -> None:
+        self._storage.note_lost_entries(error)
 
     def mark_state_wrong(self, reason: str) -> None:
         """Mark the state on this disk as wrong.  The log is still right."""

@@ -7,7 +7,8 @@ from bisect import bisect_left
 from dataclasses import replace
 from operator import attrgetter
 
-from coord_core.errors import LOG_DIVERGED, StorageFailed
+from coord_core.errors import LOG_DIVERGED, StateDiverged, StorageFailed
+from coord_core.protocol.messages import LostEntries
 from coord_core.protocol.topics import TopicRecord
 from coord_core.raft.messages import Entry, HardState
 from coord_core.storage.api import Batch, Bootstrap, Restored, WrongState
@@ -37,6 +38,8 @@ class MemoryStorage:
         self._records: dict[TopicNumber, list[TopicRecord]] = {}
         self._records_index = LogIndex(0)
         self._remembered = Remembered()
+        #: As in the file of `note_lost_entries`.
+        self.lost: LostEntries | None = None
         self._distrust: WrongState | None = None
         #: How often the state was found to be wrong.
         self._distrusted = 0
@@ -66,7 +69,15 @@ class MemoryStorage:
             {topic: Held(records[0].offset, records[-1].offset + 1) for topic, records in self._records.items()},
             self._distrust,
             remembered=self._remembered,
+            lost=self.lost,
         )
+
+    def note_lost_entries(self, error: StateDiverged) -> None:
+        """Record the entries that the majority has lost, if the error names any."""
+        if "first" in error.details:
+            lost = LostEntries(error.details["first"], error.details["last"], 0, "diverged")
+            former = self.lost or lost
+            self.lost = LostEntries(min(lost.first, former.first), max(lost.last, former.last), 0, "diverged")
 
     def mark_state_wrong(self, reason: str) -> None:
         """Record that the state is wrong, until a leader's snapshot is published."""
@@ -132,7 +143,7 @@ class MemoryStorage:
         other._staged = {staging: chunks.copy() for staging, chunks in self._staged.items()}
         other._records = {topic: records.copy() for topic, records in self._records.items()}
         other._records_index = self._records_index
-        other._remembered = self._remembered
+        other._remembered, other.lost = self._remembered, self.lost
         other._distrust, other._distrusted = self._distrust, self._distrusted
         return other
 

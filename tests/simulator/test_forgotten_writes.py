@@ -1,20 +1,27 @@
-"""A disk is set back while another node is away.  No checker looks, because promises break; but it ends well, and only once."""
+"""A disk is set back while another node is away.  The usual checkers are off, because promises break until the loss is found."""
 
 import inspect
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
-from coord_core.machine import Machine
+from coord_core.machine import VERSION_MAX, Applied, Machine
+from coord_core.protocol.locks import Granted
+from coord_core.protocol.read_write import ReadWriteGranted
+from coord_core.protocol.semaphores import PermitsGranted
+from coord_core.protocol.unions import Command
+from coord_core.protocol.values import ValueWritten
 from coord_core.replica import Effects, StateReplaced
+from coord_core.types import LogIndex
 from tests.simulator.checkers.applied import AppliedChecks
 from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
 from tests.simulator.checkers.streams import StreamChecks
 from tests.simulator.cluster import Cluster, Watchers
 from tests.simulator.mix import CALM
 from tests.simulator.named_mixes import CRASHES
-from tests.simulator.node import Node
-from tests.simulator.simulator import SECOND, Simulator
+from tests.simulator.node import Boundary, Node
+from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 
 
 @pytest.fixture
@@ -69,3 +76,92 @@ def test_a_cluster_that_has_forgotten_writes_becomes_one_again(replaced: list[No
     let_pass(60)
     assert len({(node.replica.machine.index, node.replica.machine.rolling_hash) for node in nodes}) == 1
     assert set_back.replica.status().applied_index > last
+
+
+def numbers_in(applied: Applied, machine: Machine) -> Iterator[int]:
+    """Yield the fencing tokens and versions that the machine's last entry has given out."""
+    # A request that is sent again gets its old answer.
+    if isinstance(result := applied.result, Granted | PermitsGranted | ReadWriteGranted) and result.token == machine.index:
+        yield result.token
+    elif isinstance(result, ValueWritten) and result.version == machine.index:
+        yield result.version
+    # While there are nodes of an older release, waiters of semaphores keep their tokens.
+    kinds = Granted | PermitsGranted | ReadWriteGranted if machine.version == VERSION_MAX else Granted
+    yield from (answer.token for _, _, answer in applied.replies if isinstance(answer, kinds))
+
+
+class Numbers:
+    """Observes which numbers the nodes give out, and when one of them first reports the loss."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_reported = False
+        #: The numbers of entries that were first applied before the report, and after it.
+        self.before: list[int] = []
+        self.after: list[int] = []
+        numbers, seen = self, set()
+
+        class Observed(Machine):
+            def apply(self, index: LogIndex, time_ms: int, command: Command) -> Applied:
+                applied = super().apply(index, time_ms, command)
+                if (index, time_ms) not in seen:
+                    seen.add((index, time_ms))
+                    (numbers.after if numbers.is_reported else numbers.before).extend(numbers_in(applied, self))
+                return applied
+
+        def turned(watchers: Watchers, node: Node, effects: Effects) -> None:
+            self.is_reported = self.is_reported or node.replica.status().lost is not None
+
+        monkeypatch.setattr(Watchers, "machine_for", lambda watchers, node: Observed())
+        monkeypatch.setattr(Watchers, "turned", turned)
+
+
+@pytest.mark.usefixtures("replaced")
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("seed", range(1, 17))
+def test_a_reported_loss_survives_crashes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """Nodes crash at random steps before the first report, and at the report.  The node that had the writes then stays down."""
+    # So that there are many steps between the first empty entry and the last.
+    monkeypatch.setattr("coord_core.replica.proposals.FILLERS_A_TURN", 8)
+    numbers, simulator = Numbers(monkeypatch), Simulator(seed)
+    draw = simulator.stream("story")
+    cluster = Cluster(simulator, replace(CRASHES, nodes=3, kinds=(), weather=CALM))
+    cluster.start()
+
+    def let_pass(ms: int) -> None:
+        simulator.run_until(simulator.now_us + ms * MILLISECOND)
+
+    let_pass(2_000)
+    nodes = list(cluster.nodes.values())
+    knowing, set_back, away = draw.sample(nodes, 3)
+    away.kill()
+    copy = set_back.disk._storage.clone()
+    let_pass(10_000)
+    highest = max(numbers.before)
+    set_back.kill()
+    knowing.kill()
+    set_back.disk._storage = copy
+    set_back.start()
+    away.start()
+    let_pass(2_000)
+    knowing.start()
+    for node in draw.sample(nodes, draw.randint(0, 3)):
+        node.armed, node.back_us = draw.choice(list(Boundary)), draw.randint(1, 300) * MILLISECOND
+    for _ in range(30_000):
+        if numbers.is_reported:
+            break
+        let_pass(1)
+    assert numbers.is_reported
+    knowing.kill()
+    knowing.removed = True
+    for node in draw.sample([set_back, away], draw.randint(1, 2)):
+        let_pass(draw.choice((0, 0, 5, 20)))
+        if node.up:
+            node.kill()
+        node.start()
+    for node in nodes:
+        node.armed = None
+    let_pass(10_000)
+    assert min(numbers.after) > highest
+    for node in (set_back, away):
+        status = node.replica.status()
+        assert status.machine_version < VERSION_MAX or (status.lost is not None and status.lost.last >= highest)
