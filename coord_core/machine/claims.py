@@ -9,7 +9,7 @@ holds the resource.  A rate limiter is not held, so its claims are never in `_he
 
 from abc import ABC, abstractmethod
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterable, MutableMapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, ClassVar, Generic, TypeAlias, TypeVar
@@ -261,6 +261,14 @@ class Claims(ABC, Generic[R]):
 
     def holdings(self, attachment: Attachment) -> int:
         return len(self._held.get(attachment.id, ()))
+
+    def replace_tokens(self, attachment: Attachment, next_index: Callable[[], int]) -> None:
+        """Give each claim that an attachment holds a token that no client knows (`Machine.retire`)."""
+        for claim in in_order(self._held, attachment):
+            self._replace_token(claim, FencingToken(next_index()))
+
+    def _replace_token(self, claim: Claim, token: FencingToken) -> None:
+        claim.token = token
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from coord_core.protocol.commands import (
     INSTANCE_BYTES_MAX,
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
+    Attempt,
     HandOff,
     OpenDetached,
 )
@@ -40,7 +41,7 @@ from coord_core.protocol.results import DetachedOpened, Done, Failed
 from coord_core.protocol.streams import Subscribe
 from coord_core.protocol.topics import TopicClaim
 from coord_core.protocol.unions import FREEING, Result
-from coord_core.types import AttachmentId
+from coord_core.types import AttachmentId, SessionId
 
 _DONE = Done()
 
@@ -99,6 +100,26 @@ class DetachedSessions:
         detached.held_until_ms = self._entry.time_ms + hold_ms
         self._entry.effects.leased.append(session.id)
         return _DONE
+
+    def retire(self, number: SessionId, hold_ms: int) -> Attachment:
+        """Take a session from all its processes for good, but let it keep what it holds for `hold_ms`.  Return its attachment.
+
+        It becomes a superseded attempt below all that clients can name.  So it has no lease, its last process can still close it,
+        and a process that opens the same name gets a new session, to which locks pass under new tokens.
+        """
+        session = self._sessions.get(number)
+        assert session is not None
+        (attachment,) = session.attachments.values()
+        detached = attachment.detached
+        assert detached is not None
+        detached.acts(self._entry.time_ms)
+        self._actor_left(attachment, detached)
+        for request in list(attachment.window.waiting()):
+            self._registry.withdraw(attachment, request, failures.session_expired(number))
+        detached.attempt, detached.superseded = Attempt(-1, str(number)), True
+        detached.attempts.sort(key=_attempt)
+        detached.held_until_ms = self._entry.time_ms + max(hold_ms, detached.trusted_ms(0, self._entry.time_ms))
+        return attachment
 
     # --- checks and notifications ------------------------------------------------------------------------------------------------
 
@@ -174,7 +195,7 @@ class DetachedSessions:
             return failures.over_limit(
                 "attempts of a detached session that have not ended", ATTEMPTS_PER_NAME_MAX, len(attempts) + 1
             )
-        session = self._sessions.open(self._entry.index, command.ttl_ms, command.owner, command.token_name)
+        session = self._sessions.open(self._entry.index, command.ttl_ms, command.owner, command.token_name, command.lease_ms_max)
         if isinstance(session, Failed):
             return session
         for predecessor in attempts:
@@ -227,7 +248,7 @@ class DetachedSessions:
 
     def _opened(self, session: Session, attachment: Attachment, *, resumed: bool) -> DetachedOpened:
         self._entry.effects.leased.append(session.id)
-        return DetachedOpened(session.id, attachment.number, session.ttl_ms, attachment.window.last, resumed)
+        return DetachedOpened(session.id, attachment.number, session.lease_ms, attachment.window.last, resumed)
 
     def _change(self, attachment: Attachment) -> None:
         if self._entry.snapshot is not None:

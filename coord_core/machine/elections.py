@@ -13,7 +13,7 @@ Rules:
 """
 
 from collections import OrderedDict
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, ClassVar
@@ -408,6 +408,12 @@ class Elections:
                 self._leave(self._election_of(candidacy), candidacy)
                 return True
         return False
+
+    def replace_tokens(self, attachment: Attachment, next_index: Callable[[], int]) -> None:
+        """Give each leadership of an attachment an epoch that no client knows (`Machine.retire`)."""
+        for candidacy in self._candidacies.get(attachment.id, {}).values():
+            if candidacy.epoch:
+                candidacy.epoch = Epoch(next_index())
 
     def holdings(self, attachment: Attachment) -> int:
         return sum(1 for candidacy in self._candidacies.get(attachment.id, {}).values() if candidacy.epoch)

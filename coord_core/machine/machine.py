@@ -252,6 +252,23 @@ class Machine:
         found = self._sessions.get(session)
         return None if found is None else _view(found)
 
+    def retire(self, session: SessionId, hold_ms: int) -> None:
+        """End a detached session for its processes, but let nobody else get what it holds for `hold_ms` of cluster time.
+
+        This is no entry, and it uses up indexes.  So it is only for a state that becomes the first snapshot of a new cluster.
+        """
+
+        def next_index() -> int:
+            self._entry.index = LogIndex(self._entry.index + 1)
+            return self._entry.index
+
+        next_index()
+        attachment = self._detached_sessions.retire(session, hold_ms)
+        # Another client may have had a greater token meanwhile, so the former ones must not pass a check.
+        for claims in self._claimed:
+            claims.replace_tokens(attachment, next_index)
+        self._elections.replace_tokens(attachment, next_index)
+
     def is_waiting(self, call: Call) -> bool:
         """Whether this call was applied before, and still waits for its answer: applying it again would change nothing.
 
@@ -371,11 +388,11 @@ class Machine:
     # --- sessions' own commands --------------------------------------------------------------------------------------------------
 
     def _open_session(self, command: OpenSession) -> Result:
-        session = self._sessions.open(self._entry.index, command.ttl_ms, command.owner, command.token_name)
+        session = self._sessions.open(self._entry.index, command.ttl_ms, command.owner, command.token_name, command.lease_ms_max)
         if isinstance(session, Failed):
             return session
         self._entry.effects.leased.append(session.id)
-        return SessionOpened(session.id, AttachmentId(session.id), session.generation, session.ttl_ms)
+        return SessionOpened(session.id, AttachmentId(session.id), session.generation, session.lease_ms)
 
     def _close_session(self, command: CloseSession) -> Result:
         session = self._sessions.get(command.session)
@@ -416,7 +433,7 @@ class Machine:
         attachment = self._sessions.attach(session, self._entry.index, command.owner)
         if isinstance(attachment, Failed):
             return attachment
-        return AttachmentOpened(attachment.id, session.ttl_ms)
+        return AttachmentOpened(attachment.id, session.lease_ms)
 
     def _close_attachment(self, command: CloseAttachment) -> Result:
         session = self._sessions.get(command.session)
@@ -536,4 +553,4 @@ class Machine:
 
 def _view(session: Session) -> SessionView:
     detached = next((attachment.detached for attachment in session.attachments.values()), None)
-    return SessionView(session.id, session.generation, session.ttl_ms, detached)
+    return SessionView(session.id, session.generation, session.ttl_ms, detached, session.lease_ms, session.lease_ms_max)

@@ -256,6 +256,11 @@ class Semaphores(Claims[Semaphore]):
         semaphore.taken -= claim.permits
         take(self._held, claim.attachment.id, claim.request)
 
+    def _replace_token(self, claim: Claim, token: FencingToken) -> None:
+        holders = self._resource_of(claim).holders
+        holders[token] = holders.pop(claim.token)
+        claim.token = token
+
     def _go_on(self, path: str, semaphore: Semaphore) -> None:
         """Serve waiters while there are permits; remove an unused semaphore."""
         self._entry.awaited_locks.has_room(path)

@@ -44,6 +44,7 @@ class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     generation: int
     ttl_ms: int
     token_name: str = ""
+    lease_ms_max: int = 0
 
 
 class AttachmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -118,11 +119,13 @@ class Attachment:
 
 
 class Session:
-    __slots__ = ("attachments", "generation", "id", "token_name", "ttl_ms")
+    __slots__ = ("attachments", "generation", "id", "lease_ms_max", "token_name", "ttl_ms")
 
-    def __init__(self, session: SessionId, ttl_ms: int, token_name: str) -> None:
+    def __init__(self, session: SessionId, ttl_ms: int, token_name: str, lease_ms_max: int = 0) -> None:
         self.id = session
         self.ttl_ms = ttl_ms
+        #: See `OpenSession`.  Never changes.
+        self.lease_ms_max = lease_ms_max
         #: The name of the token that opened it.  Empty: any client may use it.
         self.token_name = token_name
         #: An expiry of another generation has no effect.
@@ -130,9 +133,14 @@ class Session:
         #: By number, in rising order.  A number is the index of an entry.
         self.attachments: dict[AttachmentId, Attachment] = {}
 
+    @property
+    def lease_ms(self) -> int:
+        """The TTL as its clients are told: for how long they may believe in a lease."""
+        return min(self.ttl_ms, self.lease_ms_max) if self.lease_ms_max > 0 else self.ttl_ms
+
     def row(self) -> tuple[SessionRow, int]:
         """Return it as a snapshot has it, and about how many bytes that is."""
-        return SessionRow(self.id, self.generation, self.ttl_ms, self.token_name), _ROW_BYTES
+        return SessionRow(self.id, self.generation, self.ttl_ms, self.token_name, self.lease_ms_max), _ROW_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +152,9 @@ class SessionView:
     ttl_ms: int
     #: Set for a detached session.  While no process has it, it has no lease, and cluster time decides when it ends.
     detached: DetachedState | None = None
+    #: See `Session`.
+    lease_ms: int = 0
+    lease_ms_max: int = 0
 
     @property
     def is_leased(self) -> bool:
@@ -178,13 +189,13 @@ class Sessions:
         found = self._attachments[attachment % _SHARDS].get(attachment)
         return self.ended[attachment] if found is None else found
 
-    def open(self, index: LogIndex, ttl_ms: int, owner: Owner, token_name: str = "") -> Session | Failed:
+    def open(self, index: LogIndex, ttl_ms: int, owner: Owner, token_name: str = "", lease_ms_max: int = 0) -> Session | Failed:
         """Open a session with its first attachment, which has the number of the session."""
         if not SESSION_TTL_MS_MIN <= ttl_ms <= SESSION_TTL_MS_MAX:
             return failures.invalid("ttl_ms", f"must be between {SESSION_TTL_MS_MIN} and {SESSION_TTL_MS_MAX} ms")
         if len(self._sessions) >= SESSIONS_MAX:
             return failures.over_limit("sessions", SESSIONS_MAX, len(self._sessions) + 1)
-        session = Session(SessionId(index), ttl_ms, token_name)
+        session = Session(SessionId(index), ttl_ms, token_name, lease_ms_max)
         attachment = self.attach(session, index, owner)
         if isinstance(attachment, Failed):
             return attachment
@@ -217,7 +228,7 @@ class Sessions:
 
     def restore(self, row: SessionRow) -> None:
         """Restore a session from a snapshot."""
-        session = Session(row.id, row.ttl_ms, row.token_name)
+        session = Session(row.id, row.ttl_ms, row.token_name, row.lease_ms_max)
         session.generation = row.generation
         self._sessions[session.id] = session
 
@@ -266,6 +277,8 @@ class Sessions:
 def _session_state(session: Session) -> tuple[Any, ...]:
     attachments = [_attachment_state(session.attachments[number]) for number in sorted(session.attachments)]
     state = (session.id, session.generation, session.ttl_ms, attachments)
+    if session.lease_ms_max:
+        return (*state, session.token_name, session.lease_ms_max)
     return (*state, session.token_name) if session.token_name else state
 
 

@@ -28,6 +28,7 @@ What each brought:
         ends keeps what it holds until its processes have stopped (`machine._close_session`)
         a client can learn whether there was a value when it deleted it (`values`)
     4   the state records acknowledged writes that a majority has lost, and waiters get new tokens after that (`lost_writes`)
+        the lease that a session's client is told can be shorter than its TTL (`sessions`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -69,6 +70,9 @@ VERSION_UNFINISHED_CALLS = 2
 
 #: From this version on, the state records lost writes.
 VERSION_LOST_WRITES = 4
+
+#: From this version on, the leader can limit the leases of a session.
+VERSION_LIMITED_LEASES = 4
 
 
 def check_known(version: int, what: str) -> None:

@@ -1,5 +1,7 @@
 """The commands of the replicated log, except `unions.Call`, which carries the operations of sessions."""
 
+import re
+
 import msgspec
 
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
@@ -7,6 +9,9 @@ from coord_core.types import AttachmentId, NodeId, SessionId
 
 SESSION_TTL_MS_MIN = 500
 SESSION_TTL_MS_MAX = 24 * 3600 * 1000
+#: On a database that may lose acknowledged writes, no client may believe in a lease for longer.  After a loss, the cluster waits
+#: for this time (`server.renewal`).  It must never rise: a node of an earlier release may be the one that waits.
+ASYNCHRONOUS_LEASE_MS_MAX = 15_000
 
 #: Of a detached session: the bytes of its name, of an attempt's instance, and of the id of an actor (a process that has it).
 DETACHED_NAME_BYTES_MAX = PATH_BYTES_MAX
@@ -26,6 +31,9 @@ class OpenSession(CommandStruct, frozen=True, tag=1):
     owner: Owner
     #: The name of the client's token, set by the leader.  Only clients with a token of this name may use the session.  Empty: all.
     token_name: str = ""
+    #: Set by the leader: answers name at most this time as the TTL, so the client believes in its lease for no longer.  The
+    #: cluster still keeps the session for `ttl_ms`.  0: no limit.
+    lease_ms_max: int = 0
 
 
 class CloseSession(CommandStruct, frozen=True, tag=2):
@@ -76,6 +84,9 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True
 #: would not find the answer, and would apply a repeated request again.
 KEEPS_ANSWER = Attempt(1, "keeps an answer")
 
+#: The end of the name of a session that a console has opened for one HTTP request.  Such a session never holds a second thing.
+HTTP_SESSION_SUFFIX = re.compile(r"/http-([0-9a-f]{32})\Z")
+
 
 class OpenDetached(CommandStruct, frozen=True, tag=9):
     """Take over the detached session of a name and attempt, or open it.  Answers `DetachedOpened`.
@@ -93,6 +104,8 @@ class OpenDetached(CommandStruct, frozen=True, tag=9):
     actor: bytes
     #: As for `OpenSession`.  `Failed(PermissionDenied)` if the sessions of this name belong to another token.
     token_name: str = ""
+    #: As for `OpenSession`.  A session keeps the value with which it was opened.
+    lease_ms_max: int = 0
 
 
 class HandOff(CommandStruct, frozen=True, tag=10):
@@ -149,6 +162,8 @@ def leaders_part(command: msgspec.Struct) -> str:
         return f"the command {type(command).__name__}"
     if isinstance(command, OpenSession | OpenDetached) and command.token_name:
         return "the name of the token to which a session belongs"
+    if isinstance(command, OpenSession | OpenDetached) and command.lease_ms_max:
+        return "the limit of a session's lease"
     return ""
 
 

@@ -207,6 +207,8 @@ RecordLostWrites first last found_ms kept node cluster_id node_id
 ClearLostWrites
 Vitals lost
 LostEntries first last found_ms kept node
+OpenSession lease_ms_max
+OpenDetached lease_ms_max
 """
 
 INTRODUCED: Mapping[int, str] = {

@@ -48,3 +48,5 @@ class ReplicaConfig:
     pushed_records_max: int = PUSHED_RECORDS_MAX
     #: As leader, accept a new node only after an administrator has approved it (`membership`).
     needs_approval: bool = False
+    #: As leader, limit the leases of new sessions (`OpenSession.lease_ms_max`), because the storage may forget them.  0: do not.
+    lease_ms_max: int = 0

@@ -168,7 +168,7 @@ class LeaderState:
         return False
 
     def renew(self, session: SessionId, generation: int, lease_ms: int) -> int | Failed:
-        """Renew a lease.  Return its TTL, 0 if no answer may be given now, or why it is not renewed."""
+        """Renew a lease.  Return the TTL for its client, 0 if no answer may be given now, or why it is not renewed."""
         view = self._see(session)
         if view is not None and view.detached is not None and (view.detached.superseded or view.generation != generation):
             return failures.superseded(view.detached.name, "attempt" if view.detached.superseded else "process")
@@ -177,7 +177,7 @@ class LeaderState:
         if session in self._expiring:
             return 0
         ttl_ms = self._leases.renew(session, lease_ms) if view is not None and view.generation == generation else None
-        return failures.session_expired(session) if ttl_ms is None else ttl_ms
+        return failures.session_expired(session) if view is None or ttl_ms is None else view.lease_ms
 
     def answer(self, items: Sequence[WaitingRead], fetches: Fetches, now_ms: int, lease_ms: int) -> list[tuple[int, ServerMessage]]:
         """Answer requests after a majority has confirmed this leader.  `fetches` answers those that read messages."""

@@ -7,11 +7,14 @@ Any other node redirects the clients to the leader.
 from collections import deque
 from itertools import count, repeat
 
+import msgspec
+
 from coord_core.access import Rights
 from coord_core.errors import CoordError, UnsupportedVersion
 from coord_core.machine import VERSION_MAX, Machine
 from coord_core.machine.bounds import WINDOW_CONTROL_MAX
-from coord_core.protocol.commands import SetMachineVersion, leaders_part
+from coord_core.machine.versions import VERSION_LIMITED_LEASES
+from coord_core.protocol.commands import OpenDetached, OpenSession, SetMachineVersion, leaders_part
 from coord_core.protocol.messages import Redirect, Reply, ServerMessage
 from coord_core.protocol.results import Failed
 from coord_core.protocol.topics import TopicAppend, TopicPublish
@@ -60,7 +63,9 @@ class Proposals:
         pending: PendingRequests,
         losses: LossReports,
         work: Work,
+        lease_ms_max: int = 0,
     ) -> None:
+        self._lease_ms_max = lease_ms_max
         self._limits = limits
         self._raft = raft
         self._membership = membership
@@ -161,10 +166,19 @@ class Proposals:
                 continue
             taken = queue.take(self._limits.turn_commands_max, self._limits.turn_bytes_max)
             taken = self._known_to_all(self._rights_check.commands(taken, machine), machine.version, effects)
+            if self._lease_ms_max and machine.version >= VERSION_LIMITED_LEASES:
+                self._limit_leases(taken)
             if queue.waiting:
                 self._work.add(Proposals)
             if taken and not self._append(stamp_ms, taken):
                 effects.replies.extend((proposal.origin[0], _busy(proposal.origin)) for proposal in taken)
+
+    def _limit_leases(self, proposals: list[Proposal]) -> None:
+        """Write the limit into new sessions.  So it holds with every later leader, and shows after a loss what clients believe."""
+        for proposal in proposals:
+            if isinstance(proposal.command, OpenSession | OpenDetached):
+                proposal.command = msgspec.structs.replace(proposal.command, lease_ms_max=self._lease_ms_max)
+                proposal.raw = encode_command(proposal.command)
 
     def _has_recorded_losses(self, machine: Machine, stamp_ms: int) -> bool:
         """Propose what members have reported about lost writes.  Return whether the state has all of it."""

@@ -176,7 +176,15 @@ class Replica:
         self._health.lost = restored.lost
         self._losses = LossReports(restored.bootstrap.identity, self._raft, self._health)
         self._proposals = Proposals(
-            config.queues, self._raft, self._membership, self._admission, self._rights_check, self._pending, self._losses, work
+            config.queues,
+            self._raft,
+            self._membership,
+            self._admission,
+            self._rights_check,
+            self._pending,
+            self._losses,
+            work,
+            config.lease_ms_max,
         )
         self._lease_clock = LeaseClock(now_ms)
         self._leader_state: LeaderState | None = None

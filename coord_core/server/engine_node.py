@@ -21,6 +21,7 @@ from typing import TypeVar
 from coord_core.access import Rights
 from coord_core.errors import CoordError, Fenced, InvalidRequest, LostTail, Unavailable
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX
 from coord_core.protocol.messages import CLIENT, STANDBY, Hello, NodeStatus, PeerIdentity
 from coord_core.replica import WarmStart
 from coord_core.server.connections import AcceptedConnection, ConnectionHandler
@@ -34,7 +35,7 @@ from coord_core.server.renewal import renew_cluster
 from coord_core.server.standby import Standby
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.api import Restored
-from coord_core.storage.engine import name_of
+from coord_core.storage.engine import is_asynchronous, name_of
 from coord_core.storage.shared import Ownership, RenewableStorage, SharedStorage
 
 log = logging.getLogger("coord.server")
@@ -128,7 +129,17 @@ class EngineNode:
         return self._owner
 
     def _new_owner(self, restored: Restored, warm: WarmStart | None) -> OwnerNode:
-        return OwnerNode(self._parts, self._own, restored, warm, self.storage, engine=self._engine, epoch=self._owned.epoch)
+        lease_ms_max = ASYNCHRONOUS_LEASE_MS_MAX if is_asynchronous(self._url) else 0
+        return OwnerNode(
+            self._parts,
+            self._own,
+            restored,
+            warm,
+            self.storage,
+            engine=self._engine,
+            epoch=self._owned.epoch,
+            lease_ms_max=lease_ms_max,
+        )
 
     def _taken(self, by: Ownership) -> None:
         """Another node has taken the storage."""

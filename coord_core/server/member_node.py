@@ -66,8 +66,9 @@ class MemberNode:
         failed: Callable[[BaseException], None],
         complete: Callable[[ReplicaStatus], ReplicaStatus] | None = None,
         warm: WarmStart | None = None,
+        lease_ms_max: int = 0,
     ) -> None:
-        """`own`: this node as a member.  `complete`: as in `NodeLoop`.  `warm`: as in `Replica`."""
+        """`own`: this node as a member.  `complete`: as in `NodeLoop`.  `warm`, `lease_ms_max`: as in `Replica`."""
         self.cluster_id = restored.bootstrap.identity.cluster_id
         self._config = config
         self._own = own
@@ -79,7 +80,7 @@ class MemberNode:
         self._version = release()
         # The seed affects only when this node starts an election.  The simulator has its own seed.
         seed = random.Random(secrets.randbits(64))
-        replica = Replica(_replica_config(config, own), restored, rng=seed, now_ms=now_ms(), warm=warm)
+        replica = Replica(_replica_config(config, own, lease_ms_max), restored, rng=seed, now_ms=now_ms(), warm=warm)
         self._loop = NodeLoop(
             name=own.name,
             replica=replica,
@@ -306,7 +307,7 @@ def _without_incarnations(members: tuple[Member, ...]) -> tuple[Member, ...]:
     return tuple(msgspec.structs.replace(member, incarnation="") for member in members)
 
 
-def _replica_config(config: ServerConfig, own: Member) -> ReplicaConfig:
+def _replica_config(config: ServerConfig, own: Member, lease_ms_max: int) -> ReplicaConfig:
     times = config.raft
     raft = RaftConfig(
         own.node_id,
@@ -316,4 +317,6 @@ def _replica_config(config: ServerConfig, own: Member) -> ReplicaConfig:
     )
     asked = config.snapshots
     snapshots = SnapshotConfig(asked.entries, asked.bytes, asked.trailing_entries, asked.trailing_bytes)
-    return ReplicaConfig(raft, times.tick_ms, snapshots=snapshots, needs_approval=config.access_file is not None)
+    return ReplicaConfig(
+        raft, times.tick_ms, snapshots=snapshots, needs_approval=config.access_file is not None, lease_ms_max=lease_ms_max
+    )

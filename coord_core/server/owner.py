@@ -48,6 +48,7 @@ class OwnerNode:
         *,
         engine: str,
         epoch: int,
+        lease_ms_max: int,
     ) -> None:
         """`warm`: the state that this node had as a standby, if it can be used.  `engine`, `epoch`: for the status."""
         self._engine, self._epoch = engine, epoch
@@ -72,6 +73,7 @@ class OwnerNode:
             failed=parts.fail,
             complete=self._complete,
             warm=warm,
+            lease_ms_max=lease_ms_max,
         )
         self._reporting = asyncio.get_running_loop().create_task(self._report(known.machine_version), name="reporting the owner")
         self._reporting.add_done_callback(parts.stop_if_failed)

@@ -4,7 +4,14 @@ Nobody knows what was lost: perhaps a lock was granted, and its holder still wor
 believe any more that it holds something.  Then it replaces the cluster by a new one with the same id and data, but without its
 sessions.  As after `coord recover`, all new fencing tokens are higher than any before.
 
-If the owner ends while it waits, the next one starts again.
+The wait covers sessions that were lost, too, because on an asynchronous database the leader limits each lease to the same time
+(`OpenSession.lease_ms_max`).  A session without this limit may have taken any lock in the lost writes, so its whole TTL counts.
+
+Work under a detached session often goes on without a process that watches the lease: a shell command under a lock that was taken
+over HTTP, or the tasks of an Airflow run.  So the new cluster keeps what such a session holds for the rest of its time
+(`Machine.retire`).  This is part of its state, and an operator can end it.
+
+If the owner ends while it waits, the next one starts the wait again.
 """
 
 import asyncio
@@ -12,7 +19,11 @@ import logging
 import time
 from collections.abc import Callable
 
-from coord_core.protocol.commands import ExpireSession, Tick
+import msgspec
+
+from coord_core.machine import Machine, SessionView
+from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX, HTTP_SESSION_SUFFIX, KEEPS_ANSWER, ExpireSession, Tick
+from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.server.new_cluster import Content, beginning, end_of, founding_after, machine_of
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.shared import RenewableStorage
@@ -20,8 +31,8 @@ from coord_core.types import LogIndex
 
 log = logging.getLogger("coord.server")
 
-#: The wait if there is no session with a longer TTL.  It is the default TTL of clients.
-WAIT_S_MIN = 15.0
+#: The wait for the leases of sessions that the database has lost.
+WAIT_S_MIN = ASYNCHRONOUS_LEASE_MS_MAX / 1000
 #: Rows that are encoded in one step.
 _ITEMS = 10_000
 #: Records that are written in one step.
@@ -38,25 +49,19 @@ async def renew_cluster(
     restored = await storage.run(shared.load_remains)
     assert restored is not None, "a storage without a cluster has lost nothing"
     machine, fresh = await storage.run(lambda: machine_of(restored))
-    sessions = [session for number in machine.session_ids() if (session := machine.session(number)) is not None]
-    wait_s = max([wait_s_min, *(session.ttl_ms / 1000 for session in sessions)])
+    wait_ms = await storage.run(lambda: wait_for_leases_ms(machine, round(wait_s_min * 1000)))
     log.warning(
         "the database may have lost acknowledged writes.  In %.0f s, when all leases have ended, the cluster continues with what "
         "is there, but without its %d sessions",
-        wait_s,
-        len(sessions),
+        wait_ms / 1000,
+        machine.session_count(),
     )
-    await asyncio.sleep(wait_s)
-
-    def end_sessions() -> None:
-        for session in sessions:
-            machine.apply(LogIndex(machine.index + 1), machine.time_ms, ExpireSession(session.session, session.generation))
-
-    # Not on the event loop: the owner would stop to beat, and another node would take over and start again.
-    await storage.run(end_sessions)
+    await asyncio.sleep(wait_ms / 1000)
     metadata = beginning(end_of(restored), clock())
+    # Not on the event loop: the owner would stop to beat, and another node would take over and start again.
+    kept = await storage.run(lambda: end_sessions(machine, metadata.index, wait_ms))
     # The state as of the snapshot's index.  Otherwise, a client that names a lost session would seem to be ahead of the log.
-    machine.apply(metadata.index, machine.time_ms, Tick())
+    metadata = msgspec.structs.replace(metadata, index=machine.index)
     # Topics keep their records.  Those of the last entries are perhaps only in the log.
     records = [fresh[first : first + _RECORDS] for first in range(0, len(fresh), _RECORDS)]
     # Programs keep to the cluster that they know.  They find out that their sessions have ended, and go on.
@@ -64,3 +69,59 @@ async def renew_cluster(
     content = Content(founding, metadata, machine, records)
     await storage.run(lambda: shared.renew(founding, content.stage(shared, restored.next_staging)))
     log.warning("the cluster continues without its former sessions")
+    if kept:
+        log.warning(
+            "%d of them had a long TTL or were handed off, so nobody else gets what they hold until that time is over.  `coord "
+            "sessions ls` shows them with the attempt -1.  If their work has stopped, end them with `coord sessions kill`",
+            kept,
+        )
+
+
+def wait_for_leases_ms(machine: Machine, wait_ms_min: int) -> int:
+    """Return for how long a client may still believe in a grant that this state does not have."""
+    return max([wait_ms_min, *(session.lease_ms for session in _sessions(machine) if _may_hold_more(machine, session))])
+
+
+def end_sessions(machine: Machine, index: LogIndex, waited_ms: int) -> int:
+    """End all sessions after the wait.  Return the number of those that keep what they hold for some more time.
+
+    `index`: greater than all that the old cluster has used.
+    """
+    machine.apply(index, machine.time_ms, Tick())
+    # Decide first: what an ended session frees goes to the next waiter, which was never told.
+    holds_ms = {session.session: _hold_ms(machine, session, waited_ms) for session in _sessions(machine)}
+    kept = {number: hold_ms for number, hold_ms in holds_ms.items() if hold_ms > 0}
+    for number, hold_ms in kept.items():
+        machine.retire(number, hold_ms)
+    for session in _sessions(machine):
+        if session.session not in kept:
+            machine.apply(LogIndex(machine.index + 1), machine.time_ms, ExpireSession(session.session, session.generation))
+    machine.apply(LogIndex(machine.index + 1), machine.time_ms, Tick())  # hands out parked work whose lock has changed
+    return len(kept)
+
+
+def _sessions(machine: Machine) -> list[SessionView]:
+    return [session for number in machine.session_ids() if (session := machine.session(number)) is not None]
+
+
+def _may_hold_more(machine: Machine, session: SessionView) -> bool:
+    """Return whether a session may have got something in the lost writes."""
+    detached = session.detached
+    if detached is None:
+        return True
+    if detached.superseded and not detached.is_attended:
+        return False
+    return not HTTP_SESSION_SUFFIX.search(detached.name) or not (detached.attempt == KEEPS_ANSWER or _holds(machine, session))
+
+
+def _hold_ms(machine: Machine, session: SessionView, waited_ms: int) -> int:
+    """Return for how long the new cluster keeps what a session holds.  0 or less: not at all."""
+    if session.detached is None or not _holds(machine, session):
+        return 0
+    until_ms = session.detached.held_until_ms
+    return session.ttl_ms - waited_ms if until_ms is None else until_ms - machine.time_ms
+
+
+def _holds(machine: Machine, session: SessionView) -> bool:
+    state = machine.query(SessionInfo(session.session))
+    return isinstance(state, SessionState) and state.holdings > 0

@@ -1,113 +1,189 @@
-"""A database that has lost acknowledged writes continues with a new cluster."""
+"""After a database has lost writes: how long the cluster waits, and what stays closed after that."""
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
-import sqlalchemy as sa
 
-from coord_core import connect_async
-from coord_core.config import ServerConfig
-from coord_core.errors import SessionExpired
-from coord_core.protocol.commands import ExpireSession
-from coord_core.server import renewal
-from coord_core.server.new_cluster import INDEXES_PER_SECOND
-from coord_core.server.ports import reserve
-from coord_core.server.server import Server
-from coord_core.storage.engine.sql.options import parse
-from tests.engines.servers import new_schema
-from tests.server.support import until
-from tests.storage.etcd_in_memory import EtcdInMemory, gateway
+from coord_core import Detached, connect_async
+from coord_core.client.client import AsyncClient
+from coord_core.machine import Machine
+from coord_core.machine.bounds import NUMBER_MAX
+from coord_core.protocol.commands import KEEPS_ANSWER, Attempt, CloseSession, ExpireSession, HandOff, OpenDetached, OpenSession
+from coord_core.protocol.locks import Granted
+from coord_core.protocol.queries import PathInfo, PathState
+from coord_core.protocol.results import Failed, NotGranted
+from coord_core.server.renewal import end_sessions, wait_for_leases_ms
+from coord_core.types import LogIndex
+from tests.machine.driver import OWNER, Log, Process
+from tests.server.support import Nodes
+from tests.simulator.invariants import check
+from tests.simulator.shared_memory import SharedMemory
 
+WAIT_MS, LONG_MS = 15_000, 600_000
+HTTP = f"/x/http-{'0' * 32}"
+FIRST = Attempt(1)
 
-async def started(url: str, listen: str) -> Server:
-    server = await Server(ServerConfig(name="n1", engine=url, listen=listen)).start()
-    await until(lambda: server.progress().leads, "an owner")
-    return server
-
-
-@pytest.fixture
-def address() -> Iterator[str]:
-    """Where the node listens each time.  Nobody else gets it meanwhile."""
-    with reserve("127.0.0.1") as port:
-        yield f"127.0.0.1:{port.getsockname()[1]}"
-
-
-@dataclass
-class Database:
-    url: str
-    #: Lets it look as if it had lost writes.
-    lose: Callable[[], None]
+#: How to take each kind of thing at "/x", without a wait, and the token under which it is held.
+KINDS: dict[str, tuple[Callable[[Process], object], Callable[[Log], int]]] = {
+    "lock": (lambda process: process.acquire("/x", 0), lambda log: log.lock("/x").holder.token),
+    "permit": (lambda process: process.take(1, 1, 0, "/x"), lambda log: log.semaphore("/x").holders[0].token),
+    "writer": (
+        lambda process: process.ask_to(writes=True, wait_ms=0, path="/x"),
+        lambda log: log.read_write("/x").holders[0].token,
+    ),
+    "leader": (lambda process: process.enter("/x"), lambda log: log.election("/x").leader.epoch),
+}
 
 
-@pytest.fixture(params=["postgresql", "etcd"])
-def database(request: pytest.FixtureRequest) -> Iterator[Database]:
-    if request.param == "etcd":
-        etcd = EtcdInMemory()
-        with gateway(etcd.answer) as port:
-            yield Database(f"etcd://127.0.0.1:{port}", etcd.restore)
-        return
-    url = new_schema(request.getfixturevalue("postgresql_server").url)
-
-    def lose() -> None:
-        with sa.create_engine(parse(url).url).begin() as connection:
-            connection.execute(sa.text(f"UPDATE {parse(url).schema}.owner SET history = 'another server'"))
-
-    yield Database(url, lose)
+def detached(log: Log, name: str = "job", limit_ms: int = WAIT_MS, attempt: Attempt = FIRST, ttl_ms: int = LONG_MS) -> Process:
+    opened = log.apply(OpenDetached(name, attempt, ttl_ms, OWNER, b"a", lease_ms_max=limit_ms)).result
+    return Process(log, opened.session, opened.attachment)
 
 
-@pytest.mark.quick(1)
-async def test_all_data_goes_on_without_the_sessions(database: Database, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new tokens are higher than any that a lost grant may have had, and there are none before the old leases have ended."""
-    waits: list[float] = []
+def renew(log: Log) -> int:
+    """Continue with a new cluster, which starts from a snapshot.  Return an index above all of the old cluster."""
+    first = LogIndex(log.index + 1_000_000)
+    end_sessions(log.machine, first, WAIT_MS)
+    check(log.machine)
+    snapshot, chunks = log.machine.begin_snapshot(), []
+    while not snapshot.done:
+        chunks += snapshot.step(NUMBER_MAX)
+    log.machine.end_snapshot()
+    restored = Machine.restore(chunks)
+    assert restored.digest() == log.machine.digest()
+    log.machine, log.index = restored, restored.index
+    return first
 
-    async def sleep(seconds: float) -> None:
-        waits.append(seconds)
 
-    server = await started(database.url, address)
-    former = server.status().cluster_id
-    client = await connect_async(f"coord://{server.client_address}?ttl=90s")
-    await client.value("/kept").set(b"kept")
-    for number in range(30):
-        await client.topic("/messages").publish(b"%d" % number)
-    grant = await client.lock("/held").acquire(timeout=30)
-    assert grant is not None
-    await server.stop()
+def held_ms(log: Log, process: Process) -> int:
+    return log.machine.session(process.session).detached.held_until_ms - log.machine.time_ms
 
-    database.lose()
-    threads: list[threading.Thread] = []
 
-    def expire(*arguments: Any) -> ExpireSession:
-        threads.append(threading.current_thread())
-        return ExpireSession(*arguments)
-
-    monkeypatch.setattr(renewal, "ExpireSession", expire)
-    monkeypatch.setattr(renewal, "asyncio", type("_", (), {"sleep": staticmethod(sleep)}))
-    server = await started(database.url, address)
+@pytest.mark.parametrize(("replication", "ttl_s"), [("asynchronous", 15), ("synchronous", 600), ("", 600)])
+async def test_lease_is_limited_on_an_asynchronous_database(tmp_path: Path, replication: str, ttl_s: int) -> None:
+    nodes = Nodes(tmp_path, engine=SharedMemory())
+    config = nodes.config
+    option = replication and f"?coord_replication={replication}"
+    nodes.config = lambda name: replace(config(name), engine=f"postgresql://shared/memory{option}")
     try:
-        assert waits == [90.0]
-        assert threads
-        assert threading.main_thread() not in threads, "the owner would not beat meanwhile"
-        assert server.status().cluster_id == former, "programs would refuse another cluster"
-        with suppress(SessionExpired):  # unless the client has found out before, between two calls
-            await client.lock("/first").acquire(timeout=30)
-        assert await client.lock("/second").acquire(timeout=30), "a program goes on with a new session"
-        assert not grant.is_held_locally()
-        async with connect_async(f"coord://{server.client_address}") as fresh:
-            versioned = await fresh.value("/kept").get()
-            assert versioned is not None
-            assert versioned.value == b"kept"
-            assert [int(message.payload) for message in await fresh.topic("/messages").read()] == list(range(30))
-            assert (await fresh.topic("/messages").publish(b"30")).offset == 30
-            later = await fresh.lock("/held").acquire(timeout=30)
-            assert later is not None, "its session has ended"
-            assert later.token > grant.token + INDEXES_PER_SECOND
+        await nodes.start("a")
+        url = f"{nodes.url()}?ttl=600s"
+        async with connect_async(url) as plain, AsyncClient(url, detached=Detached("/job")) as job:
+            for client in (plain, job):
+                await client.value("/x").set(b"")
+                session = client.driver().session
+                renewed = await plain.driver().renew(session.session_id, 1 if client is plain else session.attachment_id)
+                assert (client.session.ttl, renewed.ttl_ms / 1000) == (ttl_s, ttl_s)
+            assert [row.ttl_ms for row in (await plain.list_sessions()).rows] == [LONG_MS, LONG_MS]
     finally:
-        await server.stop()
-    server = await started(database.url, address)
-    assert waits == [90.0], "this was done once"
-    await server.stop()
-    await client.close()
+        await nodes.stop_all()
+
+
+def test_wait_does_not_depend_on_limited_sessions() -> None:
+    log = Log()
+    log.apply(OpenSession(LONG_MS, OWNER, lease_ms_max=WAIT_MS))
+    detached(log).hold()
+    assert wait_for_leases_ms(log.machine, WAIT_MS) == WAIT_MS
+
+
+@pytest.mark.parametrize("open_it", [lambda log: log.open(LONG_MS), lambda log: detached(log, limit_ms=0)])
+def test_wait_covers_a_session_without_a_limit(open_it: Callable[[Log], Process]) -> None:
+    """It may have taken any lock in the lost writes."""
+    log = Log()
+    open_it(log).hold()
+    assert wait_for_leases_ms(log.machine, WAIT_MS) == LONG_MS
+
+
+def test_wait_covers_an_http_lease_without_a_limit_only_if_its_grant_may_be_lost() -> None:
+    log = Log()
+    detached(log, f"/value{HTTP}", 0, KEEPS_ANSWER)
+    detached(log, HTTP, 0).hold("/x")
+    assert wait_for_leases_ms(log.machine, WAIT_MS) == WAIT_MS
+    detached(log, f"/other{HTTP}", 0).acquire("/x")
+    assert wait_for_leases_ms(log.machine, WAIT_MS) == LONG_MS
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_long_lease_keeps_what_it_holds_closed_under_a_new_token(kind: str) -> None:
+    take, token_of = KINDS[kind]
+    log = Log()
+    holder = detached(log, HTTP)
+    take(holder)
+    log.open().hold("/other")
+    first = renew(log)
+    assert token_of(log) > first
+    assert held_ms(log, holder) == LONG_MS - WAIT_MS
+    assert log.machine.session_ids() == [holder.session]
+    assert isinstance(holder.acquire("/more"), Failed)
+    rival = log.open()
+    assert isinstance(rival.acquire("/other", 0), Granted)
+    answer = take(rival)
+    assert isinstance(answer, NotGranted) or not answer.epoch
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("by", ["holder", "operator", "time"])
+def test_closed_thing_is_opened(kind: str, by: str) -> None:
+    log = Log()
+    holder = detached(log)
+    KINDS[kind][0](holder)
+    renew(log)
+    commands = {
+        "holder": CloseSession(holder.session, holder.attachment),
+        "operator": CloseSession(holder.session, gently=True),
+        "time": ExpireSession(holder.session, holder.attachment),
+    }
+    log.apply(commands[by])
+    assert log.machine.query(PathInfo("/x")) == PathState("")
+
+
+def test_handed_off_session_keeps_its_lock_for_the_rest_of_its_hold_through_two_losses() -> None:
+    log = Log()
+    run = detached(log)
+    run.hold()
+    log.apply(HandOff(run.session, run.attachment, 3_600_000))
+    renew(log)
+    log.wait(600_000)
+    renew(log)
+    assert held_ms(log, run) == 3_000_000
+
+
+def test_next_process_of_the_same_name_gets_the_lock_under_a_new_token() -> None:
+    log = Log()
+    before = detached(log, attempt=Attempt(7))
+    before.hold()
+    renew(log)
+    after = detached(log, attempt=Attempt(7))
+    assert after.session != before.session
+    assert after.hold() == log.index
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_exactly_the_holdings_of_long_detached_sessions_stay(seed: int) -> None:
+    rng, log = random.Random(seed), Log()
+    long = [detached(log, f"job {number}") for number in range(3)]
+    processes = [*long, detached(log, "short", ttl_ms=WAIT_MS), log.open(), log.open(LONG_MS)]
+    paths = [f"/lock/{number}" for number in range(5)]
+    for _ in range(25):
+        process = rng.choice(processes)
+        rng.choice(
+            [
+                lambda it: it.acquire(rng.choice(paths), rng.choice((None, 5_000))),
+                lambda it: it.take(rng.randint(1, 2), 3),
+                lambda it: it.ask_to(writes=rng.random() < 0.3),
+                lambda it: it.enter(),
+                lambda it: it.join(),
+            ]
+        )(process)
+    sessions = {process.session for process in long}
+    before = {path: holder.session for path in paths if (holder := log.lock(path).holder) and holder.session in sessions}
+    permits = {party.session for party in log.semaphore().holders} & sessions
+    first = renew(log)
+    after = {path: holder.session for path in paths if (holder := log.lock(path).holder)}
+    assert after == before
+    assert permits <= {party.session for party in log.semaphore().holders} <= sessions
+    assert all(party.token > first for party in (*log.semaphore().holders, *log.read_write().holders))
+    assert log.members() == []

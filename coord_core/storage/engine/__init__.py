@@ -19,6 +19,15 @@ def name_of(url: str) -> str:
     return _NAMES.get(scheme, scheme)
 
 
+def is_asynchronous(url: str) -> bool:
+    """Return whether a URL says that a failover of its database may lose acknowledged writes.  Raises `InvalidConfig`."""
+    if url.strip().startswith("etcd:"):
+        return False
+    from coord_core.storage.engine.sql.options import parse
+
+    return parse(url).replication == "asynchronous"
+
+
 def load_driver(url: str) -> None:
     """Import what `open_engine` needs, in a process that is forked for several nodes.  Connects to nothing."""
     if not url.strip().startswith("etcd:"):
