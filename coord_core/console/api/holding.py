@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from coord_core.console.api.endpoints import Call, Endpoint, Options, Resource
-from coord_core.console.api.leases import ELECTION, Claim, Lease, Leases
+from coord_core.console.api.leases import ELECTION, LOCK, READ_WRITE_LOCK, SEMAPHORE, Claim, Lease, Leases
 from coord_core.console.api.problems import Holder, Locked
 from coord_core.errors import LimitExceeded
 from coord_core.protocol.base import Owner
@@ -64,7 +64,7 @@ class Held(msgspec.Struct, frozen=True):
     path: Annotated[str, Meta(description="What it is about.")]
     token: Annotated[int, Meta(ge=1, description="The fencing token.  Send it along with every write.")]
     lease: Annotated[str, Meta(description="The id of the lease, for PUT and DELETE.")]
-    ttl: Annotated[float, Meta(description="Seconds for which it is held without a renewal.")]
+    ttl: Annotated[float, Meta(description="Seconds for which it is held without a renewal.  Can be less than was asked for.")]
     valid_for: Annotated[
         float,
         Meta(
@@ -138,7 +138,7 @@ class Kind(Generic[TakingT]):
         return _held(call.name, lease, await Leases(call.client).renew(lease, self._kind, path, call.started_s))
 
     async def release(self, call: Call[OfLease]) -> None:
-        await Leases(call.client).release(Lease.decode(call.options.lease, self._kind, call.path))
+        await Leases(call.client).release(Lease.decode(call.options.lease, self._kind, call.path), self._kind, call.path)
 
     async def look(self, call: Call[Options]) -> msgspec.Struct:
         return self._status(await call.client.driver().ask(self._question(call.path)))
@@ -256,17 +256,17 @@ def _acquire_permits(path: str, options: TakingPermits, owner: Owner, wait_ms: i
 
 
 locks = Kind(
-    "lock",
+    LOCK,
     Taking,
     lambda path, options, owner, wait_ms: LockAcquire(path, wait_ms, owner),
     lambda path: LockInfo(path, _NAMED_MAX),
     _lock_status,
 )
 semaphores = Kind(
-    "semaphore", TakingPermits, _acquire_permits, lambda path: SemaphoreInfo(path, _NAMED_MAX, _NAMED_MAX), _semaphore_status
+    SEMAPHORE, TakingPermits, _acquire_permits, lambda path: SemaphoreInfo(path, _NAMED_MAX, _NAMED_MAX), _semaphore_status
 )
 read_write_locks = Kind(
-    "read-write lock",
+    READ_WRITE_LOCK,
     TakingMode,
     lambda path, options, owner, wait_ms: ReadWriteAcquire(path, wait_ms, owner, options.mode == "write"),
     lambda path: ReadWriteInfo(path, _NAMED_MAX, _NAMED_MAX),

@@ -18,6 +18,12 @@ program has, says all that another console needs.  So any console can serve the 
 5. *A renewal that comes late is refused.*  The leader does not answer a keep-alive of a session that it is about to end, and an
    ended session never comes back.  The program must stop when its time is over, whether or not an answer has come.
 6. *A paused program can write too late*, like any holder of a lease.  Only the fencing token protects what it writes then.
+7. *A database can forget a lease.*  If it replicates asynchronously, the cluster answers with a shorter TTL than the program has
+   asked for, and waits for that time after a loss (`server.renewal`).  So only the TTL of the cluster's answer counts here.
+
+**Why an id acts on no other session.**  Session numbers repeat in other clusters, and anybody can make up an id.  So the console
+first reads the session with that number, and goes on only if the id fits it (`Leases._is_current`).  It needs no transaction: a
+client stays with one cluster, and a cluster uses a number once.
 
 **Why a repeated request takes nothing twice.**  The session has a name, and the process that opens it an id (`OpenDetached`).  Both
 are made from the program's `Idempotency-Key`.  If the request comes again, on any console, the cluster returns the same session.
@@ -45,16 +51,37 @@ from coord_core.client.client import AsyncClient
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.session.session import CallId
 from coord_core.console.api.problems import HungUp, LeaseLost, NoSuchLease
-from coord_core.errors import LockLost, LostError, NotHolder, OutcomeUnknown, RetryableError, SessionClosed, Unavailable
+from coord_core.errors import (
+    LockLost,
+    LostError,
+    NotHolder,
+    OutcomeUnknown,
+    PermissionDenied,
+    RetryableError,
+    SessionClosed,
+    Unavailable,
+    WrongType,
+)
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
-from coord_core.protocol.commands import ACTOR_BYTES_MAX, KEEPS_ANSWER, Attempt, CloseSession, OpenDetached
+from coord_core.protocol.commands import (
+    ACTOR_BYTES_MAX,
+    ASYNCHRONOUS_LEASE_MS_MAX,
+    HTTP_SESSION_SUFFIX,
+    KEEPS_ANSWER,
+    Attempt,
+    CloseSession,
+    OpenDetached,
+)
 from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionResign, ElectionState, ElectionTransfer, Entered
+from coord_core.protocol.locks import LockInfo, SessionList, SessionRows
 from coord_core.protocol.queries import SessionInfo, SessionState
+from coord_core.protocol.read_write import ReadWriteInfo
 from coord_core.protocol.results import DetachedOpened, NotGranted
+from coord_core.protocol.semaphores import SemaphoreInfo
 from coord_core.protocol.unions import Call, Operation, Query, Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SessionId
 
-ELECTION = "election"
+LOCK, SEMAPHORE, READ_WRITE_LOCK, ELECTION = "lock", "semaphore", "read-write lock", "election"
 
 #: What to take off a lease, as all clients do: a part of it, for clocks that run apart, and a constant.
 _DRIFT, _MARGIN_S = 0.01, 0.02
@@ -74,6 +101,8 @@ _ATTEMPTS = 5
 #: The numbers of a session's requests.  Only candidates have a second one.
 _FIRST, _SECOND = RequestNumber(1), RequestNumber(2)
 _NO_CANDIDATE = CandidateId(0)
+#: No index of a log is greater.
+_INDEX_MAX = 2**53
 
 #: Seconds.  This clock stands still while the machine sleeps, and nobody can set it.
 clock = time.monotonic
@@ -82,8 +111,11 @@ clock = time.monotonic
 HangUp: TypeAlias = "asyncio.Future[Any]"
 
 
-class Lease(msgspec.Struct, frozen=True, array_like=True):
-    """What the id of a lease says.  It is no secret: the cluster checks who may use the session."""
+class Lease(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What the id of a lease says.  It is no secret: the cluster checks who may use the session.
+
+    Add new fields at the end.  Consoles of an earlier release ignore them, and return the id without them.
+    """
 
     session: SessionId
     attachment: AttachmentId
@@ -91,6 +123,13 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
     token: FencingToken
     #: Of the kind and the path, so that no program renews another lock than it names.
     subject: bytes
+    #: A hash of the other fields, the id of the cluster and the name of the session.  Empty: from a console of release 0.3.0.
+    seal: bytes = b""
+
+    def sealed(self, cluster_id: str, name: str) -> "Lease":
+        """Return the id for the session with this name in this cluster."""
+        content = msgspec.msgpack.encode((cluster_id, name, msgspec.structs.replace(self, seal=b"")))
+        return msgspec.structs.replace(self, seal=hashlib.blake2b(content, digest_size=12).digest())
 
     def encode(self) -> str:
         return urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
@@ -101,7 +140,14 @@ class Lease(msgspec.Struct, frozen=True, array_like=True):
         try:
             lease = msgspec.msgpack.decode(urlsafe_b64decode(text + "=" * (-len(text) % 4)), type=cls)
         except (ValueError, msgspec.MsgspecError):
-            raise NoSuchLease("this is not the id of a lease; pass `lease` as the answer to POST has it") from None
+            lease = None
+        # The session of a lease never passes to another process, so its attachment keeps the number of the session.
+        if (
+            lease is None
+            or not (0 < lease.session < _INDEX_MAX and 0 < lease.token < _INDEX_MAX)
+            or lease.attachment != int(lease.session)
+        ):
+            raise NoSuchLease("this is not the id of a lease; pass `lease` as the answer to POST has it")
         if lease.subject != _subject(kind, path):
             raise NoSuchLease(f"this lease belongs to something else than the {kind} {path}; pass the path for which you got it")
         return lease
@@ -133,8 +179,12 @@ class Taken(NamedTuple):
 class Leases:
     """Takes, renews and ends leases through one client of the cluster.  Has no state of its own."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(
+        self, client: AsyncClient, clock: Callable[[], float] = clock, random_bytes: Callable[[int], bytes] = os.urandom
+    ) -> None:
         self._client = client
+        self.clock = clock
+        self._random_bytes = random_bytes
 
     @property
     def _driver(self) -> Driver:
@@ -148,10 +198,10 @@ class Leases:
 
         Raises `HungUp`, and the errors of the cluster.  If the outcome is unknown, the same key gets it.
         """
-        until_s = clock() + claim.wait_ms / 1000
+        until_s = self.clock() + claim.wait_ms / 1000
         for _ in range(_ATTEMPTS):
-            sent_s = clock()
-            opened = await self._open(claim, Attempt(1))
+            sent_s = self.clock()
+            name, opened = await self._open(claim, Attempt(1))
             taking = _Taking(self, claim, opened, sent_s, until_s, hang_up)
             try:
                 result = await taking.run()
@@ -168,6 +218,7 @@ class Leases:
                 taking.give_up()
             if not isinstance(result, NotGranted):
                 lease = Lease(opened.session, opened.attachment, opened.ttl_ms, result, _subject(claim.kind, claim.path))
+                lease = lease.sealed(self._driver.session.cluster_id, name)
                 return Taken(lease, _valid_s(taking.renewed_s - started_s, opened.ttl_ms))
             if taking.is_answered or not claim.key:
                 self.end(opened.session, opened.attachment)
@@ -178,6 +229,8 @@ class Leases:
 
     async def renew(self, lease: Lease, kind: str, path: str, started_s: float) -> float:
         """Renew a lease; return for how long the program may believe it, from the start of its request.  Raises `LeaseLost`."""
+        if not await self._is_current(lease, kind, path):
+            raise LeaseLost("it has expired or was given back, or it belongs to another cluster or token")
         try:
             sent_s, token = await self.keep_alive(lease.session, lease.attachment, kind, path, ANSWER_S)
         except SessionClosed:  # This client was closed, not the lease.
@@ -192,22 +245,57 @@ class Leases:
             raise LeaseLost(f"an operator has taken the {kind} away")
         return _valid_s(sent_s - started_s, lease.ttl_ms)
 
-    async def release(self, lease: Lease) -> None:
-        """End a lease, and free what it holds.  Does nothing if it has ended."""
-        await self._driver.command(CloseSession(lease.session, lease.attachment))
+    async def release(self, lease: Lease, kind: str, path: str) -> None:
+        """End a lease, and free what it holds.  Does nothing if it has ended.  Raises `PermissionDenied`."""
+        is_current = await self._is_current(lease, kind, path)
+        if is_current:
+            await self._driver.command(CloseSession(lease.session, lease.attachment))
+        elif is_current is None and (await self._driver.ask(SessionInfo(lease.session))).attachments:
+            raise PermissionDenied("this lease belongs to another token; send the token that has taken it")
+
+    async def _is_current(self, lease: Lease, kind: str, path: str) -> bool | None:
+        """Return whether the session with the id's number is that very lease.  None: the client's token sees no such session."""
+        listed: SessionRows = await self._driver.ask(SessionList(SessionId(lease.session - 1), 1))
+        row = next((row for row in listed.rows if row.session == lease.session), None)
+        if row is None:
+            return None
+        name = "" if row.detached is None else row.detached.name
+        suffix = HTTP_SESSION_SUFFIX.search(name)
+        if suffix is None or name != below(path, bytes.fromhex(suffix[1])):
+            return False
+        if lease.seal:
+            return lease == lease.sealed(self._driver.session.cluster_id, name)
+        # The id does not name its cluster, so compare all that it does say.
+        return lease.ttl_ms in (row.ttl_ms, min(row.ttl_ms, ASYNCHRONOUS_LEASE_MS_MAX)) and await self._holds(lease, kind, path)
+
+    async def _holds(self, lease: Lease, kind: str, path: str) -> bool:
+        """Return whether the id's session holds this under the id's token."""
+        ask, token = self._driver.ask, lease.token
+        try:
+            if kind == ELECTION:
+                leader = (await ask(ElectionInfo(path, 0))).leader
+                return leader is not None and (leader.session, leader.epoch) == (lease.session, token)
+            if kind == LOCK:
+                holders = [(await ask(LockInfo(path, 0))).holder]
+            else:
+                holders = (await ask((SemaphoreInfo if kind == SEMAPHORE else ReadWriteInfo)(path, 1, 0, token))).holders
+        except WrongType:
+            return False
+        return any(holder is not None and (holder.session, holder.token) == (lease.session, token) for holder in holders)
 
     async def once(self, claim: Claim) -> Result:
         """Apply an operation that holds nothing and does not wait.  For the TTL, the same key gets the same answer."""
-        opened = await self._open(claim, KEEPS_ANSWER)
+        _, opened = await self._open(claim, KEEPS_ANSWER)
         result: Result = await self.submit(opened, claim, 0)[1]
         return result
 
     # --- commands ----------------------------------------------------------------------------------------------------------------
 
-    async def _open(self, claim: Claim, attempt: Attempt) -> DetachedOpened:
-        name, actor = _session_of(claim)
+    async def _open(self, claim: Claim, attempt: Attempt) -> tuple[str, DetachedOpened]:
+        """Open the session of a claim; return its name, too."""
+        name, actor = _session_of(claim, self._random_bytes)
         opened: DetachedOpened = await self._driver.command(OpenDetached(name, attempt, claim.ttl_ms, claim.owner, actor))
-        return opened
+        return name, opened
 
     def submit(self, opened: DetachedOpened, claim: Claim, wait_ms: int) -> "tuple[CallId, asyncio.Future[Any]]":
         """Send the operation of a claim, or send it again."""
@@ -243,9 +331,9 @@ class Leases:
         None: it holds nothing.  0: it holds something whose token only the answer to its request has.  Raises `LostError` if it has
         ended, and `Unavailable`.
         """
-        until_s = clock() + timeout_s
+        until_s = self.clock() + timeout_s
         question: Query = ElectionInfo(path, 0) if kind == ELECTION else SessionInfo(session)
-        while (left_s := until_s - (sent_s := clock())) > 0:
+        while (left_s := until_s - (sent_s := self.clock())) > 0:
             left_ms = max(1, int(left_s * 1000))
             answers = asyncio.gather(
                 self._driver.renew(session, attachment, timeout_ms=left_ms), self._driver.ask(question, timeout_ms=left_ms)
@@ -299,7 +387,7 @@ class _Taking:
                 if isinstance(result, Entered) and claim.key and not token:
                     self._candidate = result.candidate
                 # The answer to an earlier request can be old: an operator may have taken the lock away since.
-                if token and not opened.resumed and clock() - self.renewed_s < opened.ttl_ms / 10_000:
+                if token and not opened.resumed and self._leases.clock() - self.renewed_s < opened.ttl_ms / 10_000:
                     return token
             try:
                 held = await self._keep_alive()
@@ -359,10 +447,10 @@ class _Taking:
 
     def _is_over(self) -> bool:
         """Return whether the wait is over, and the cluster has had time to say so."""
-        return clock() > self._until_s + (0 if self._answer is None else _GRACE_S)
+        return self._leases.clock() > self._until_s + (0 if self._answer is None else _GRACE_S)
 
     def _submit(self) -> None:
-        left_ms = int((self._until_s - clock()) * 1000)
+        left_ms = int((self._until_s - self._leases.clock()) * 1000)
         self.give_up()
         self._call, self._answer = self._leases.submit(self._opened, self._claim, max(0, left_ms) if self._claim.wait_ms else 0)
 
@@ -390,9 +478,9 @@ def _subject(kind: str, path: str) -> bytes:
     return hashlib.blake2b(f"{kind}{path}".encode(), digest_size=6).digest()
 
 
-def _session_of(claim: Claim) -> tuple[str, bytes]:
+def _session_of(claim: Claim, random_bytes: Callable[[int], bytes]) -> tuple[str, bytes]:
     """Return the name of a claim's session, and the id of the process that opens it."""
-    secret = msgspec.msgpack.encode((claim.kind, claim.path, claim.key, claim.content)) if claim.key else os.urandom(32)
+    secret = msgspec.msgpack.encode((claim.kind, claim.path, claim.key, claim.content)) if claim.key else random_bytes(32)
     digest = hashlib.blake2b(secret, digest_size=32).digest()
     return below(claim.path, digest[:16]), digest[16 : 16 + ACTOR_BYTES_MAX]
 

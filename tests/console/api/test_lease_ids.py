@@ -1,0 +1,102 @@
+"""The id of a lease acts on that lease, and on no other session."""
+
+import json
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coord_core import Detached, connect_async
+from coord_core.client.client import AsyncClient
+from coord_core.console.api.leases import Lease, _subject
+from coord_core.console.api.problems import NoSuchLease
+from tests.console.browser import Browser
+from tests.server.support import Nodes
+
+#: The route of each kind, and the options that take it.
+KINDS = {
+    "lock": ("locks", ""),
+    "semaphore": ("semaphores", "limit=1"),
+    "read-write lock": ("read-write-locks", "mode=write"),
+    "election": ("elections", ""),
+}
+
+
+async def ask(console: Browser, method: str, kind: str, options: str = ""):
+    answer = await console._send(method, f"/api/v1/{KINDS[kind][0]}/x?{options}", b"", {"idempotency-key": "key"})
+    return answer.status, json.loads(answer.html) if answer.html else None
+
+
+async def take(console: Browser, kind: str) -> Lease:
+    _, held = await ask(console, "POST", kind, KINDS[kind][1])
+    return Lease.decode(held["lease"], kind, "/x")
+
+
+async def use(console: Browser, kind: str, lease: Lease) -> tuple[int, ...]:
+    """Renew and release; return the two statuses."""
+    return tuple([(await ask(console, method, kind, f"lease={lease.encode()}"))[0] for method in ("PUT", "DELETE")])
+
+
+def unsealed(lease: Lease, **changes: object) -> Lease:
+    """Return an id as a console of release 0.3.0 makes it."""
+    return msgspec.structs.replace(lease, seal=b"", **changes)
+
+
+async def test_id_of_another_cluster_has_no_effect_on_a_lease_with_the_same_numbers(nodes: Nodes, tmp_path: Path, open_console):
+    (tmp_path / "other").mkdir()
+    others = Nodes(tmp_path / "other")
+    try:
+        await nodes.cluster("n1")
+        await others.cluster("n1")
+        here, there = open_console(), open_console(others.url())
+        for kind in KINDS:
+            own, foreign = await take(here, kind), await take(there, kind)
+            assert unsealed(own) == unsealed(foreign)
+            assert await use(here, kind, foreign) == (410, 204)
+            assert await use(here, kind, own) == await use(there, kind, foreign) == (200, 204)
+    finally:
+        await others.stop_all()
+
+
+async def test_changed_id_has_no_effect_and_that_of_an_earlier_release_works(nodes: Nodes, open_console):
+    await nodes.cluster("n1")
+    console = open_console()
+    for kind in KINDS:
+        lease = await take(console, kind)
+        changes = [{"token": lease.token + 1}, {"ttl_ms": 600_000}, {"attachment": 0}, {"attachment": 1}, {"session": -1}]
+        wrong = [(kind, change) for change in changes]
+        wrong += [(other, {"subject": _subject(other, "/x")}) for other in KINDS if other != kind]
+        for route, change in wrong:
+            for made_up in (msgspec.structs.replace(lease, **change), unsealed(lease, **change)):
+                assert await use(console, route, made_up) in ((410, 204), (404, 404)), (route, change)
+        assert await use(console, kind, unsealed(lease)) == (200, 204)
+        assert await use(console, kind, lease) == (410, 204)
+
+
+@pytest.mark.parametrize("detached", [None, Detached("/x/job")], ids=["plain", "detached"])
+async def test_id_has_no_effect_on_the_session_of_a_python_program(nodes: Nodes, open_console, detached: Detached | None):
+    await nodes.cluster("n1")
+    console = open_console()
+    async with AsyncClient(nodes.url(), detached=detached) as client, connect_async(nodes.url()) as observer:
+        grant = await client.lock("/x").acquire()
+        session = client.session.session_id
+        for attachment in (session, 0, 1):
+            made_up = Lease(session, attachment, 15_000, grant.token, _subject("lock", "/x"))
+            assert await use(console, "lock", made_up) in ((410, 204), (404, 404))
+        assert (await observer.lock("/x").holder()).token == grant.token
+
+
+def test_console_of_an_earlier_release_reads_a_new_id():
+    class Released(msgspec.Struct, array_like=True):
+        session: int
+        attachment: int
+        ttl_ms: int
+        token: int
+        subject: bytes
+
+    lease = Lease(2**52, 2**52, 86_400_000, 2**52 + 1, _subject("lock", "/x")).sealed("cluster", "name")
+    read = msgspec.msgpack.decode(msgspec.msgpack.encode(lease), type=Released)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(read), type=Lease) == unsealed(lease)
+    assert len(lease.encode()) <= 200
+    with pytest.raises(NoSuchLease):
+        Lease.decode(unsealed(lease, session=2**63, attachment=2**63).encode(), "lock", "/x")
