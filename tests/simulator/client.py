@@ -119,6 +119,10 @@ class ClientProcess(Process):
         self._callers[call] = then
         return call
 
+    def expect(self, call: CallId, then: Then) -> None:
+        """Pass on the outcome of a call that was made on `session` itself."""
+        self._callers[call] = then
+
     def command(self, command: Command, then: Then) -> CallId:
         call = self.session.command(command, self.now_ms())
         self._callers[call] = then

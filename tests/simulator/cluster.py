@@ -46,12 +46,13 @@ from tests.simulator.network import Network
 from tests.simulator.node import Node, Pace
 from tests.simulator.operators import Applicant, Operator
 from tests.simulator.shared_disk import Database, SharedDisk
-from tests.simulator.shared_node import SharedNode
+from tests.simulator.shared_node import RENEWAL_WAIT_S, SharedNode
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 from tests.simulator.upgrades import RollingUpgrade
 from tests.simulator.workloads.attachments import ProcessFamily
 from tests.simulator.workloads.calls import CallOutcomes
 from tests.simulator.workloads.detached_sessions import DetachedJob
+from tests.simulator.workloads.http_leases import HttpLeases
 from tests.simulator.workloads.large_clients import LargeClient
 from tests.simulator.workloads.locks import (
     BARRIERS,
@@ -105,6 +106,7 @@ class Watchers:
         self.consensus = ConsensusChecks(
             self.consensus.nodes, int(base.index), int(base.term), [(int(base.index), base.configuration)]
         )
+        self.leases = LeaseChecks(expired=self.leases.expired)  # all leases have ended
 
     def booted(self, node: Node) -> None:
         self._consensus[node] = self.consensus
@@ -190,6 +192,7 @@ class Cluster:
         self.process_families = [self._process_family(f"c{number}") for number in range(1, self._rng.randint(2, 4) + 1)]
         self.detached_jobs = [self._detached_job(number) for number in range(mix.habits.detached_jobs)]
         self.large_clients = [self._large_client(number) for number in range(mix.habits.large_clients)]
+        self.http_leases = self._http_leases()
         for process in (*self.keepers(), *(large_client.process for large_client in self.large_clients)):
             process.on_lost = partial(watchers.stability.lost, process)
 
@@ -202,6 +205,7 @@ class Cluster:
             job.start()
         for large_client in self.large_clients:
             large_client.start()
+        self.http_leases.start()
         if self.operator is not None:
             self.operator.start()
         if self._upgrade is not None:
@@ -260,6 +264,7 @@ class Cluster:
         self.database = Database(self.simulator, bootstrap, self.watchers.renewed, loses_writes=loses_writes)
         config = _node_config(self._members[0].node_id, self.mix, self.tick_ms)
         config = replace(config, raft=replace(config.raft, reads_rest_on_disk=True))
+        config = replace(config, lease_ms_max=round(RENEWAL_WAIT_S * 1000) if loses_writes else 0)
         for number, member in enumerate(self._members, 1):
             disk = SharedDisk(self.database, bootstrap, self.simulator.stream(f"disk {member.name}"))
             node = SharedNode(
@@ -312,6 +317,12 @@ class Cluster:
         rng = self.simulator.stream(f"crowd {number}")
         process = self._client(f"m{number}", rng.uniform(-self.mix.drift_max, self.mix.drift_max))
         return LargeClient(number, process, self.books, self.mix.habits.crowd_size, rng)
+
+    def _http_leases(self) -> HttpLeases:
+        rng, programs = self.simulator.stream("http"), self.mix.habits.http_programs
+        drift = partial(rng.uniform, -self.mix.drift_max, self.mix.drift_max)
+        consoles = [self._client(f"console{number}", drift()) for number in range(2 if programs else 0)]
+        return HttpLeases(self.simulator, consoles, [drift() for _ in range(programs)], self.books, rng)
 
     def _detached_job(self, number: int) -> DetachedJob:
         rng = self.simulator.stream(f"relay {number}")

@@ -80,6 +80,11 @@ class ProcessLoop:
         self._process.later(int(delay_s * SECOND), self._make_ready, handle)
         return handle
 
+    def call_at(
+        self, when_s: float, callback: Callable[..., object], *arguments: Any, context: contextvars.Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_later(max(0.0, when_s - self.time()), callback, *arguments, context=context)
+
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: a cancelled handle does not run when its time comes."""
 

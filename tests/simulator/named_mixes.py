@@ -371,6 +371,23 @@ SLOW_DISKS = replace(
 SLOW_NETWORK = replace(SLOW_DISKS, nodes=5, kinds=("slow network", *SLOW_DISKS.kinds), faults_us=6 * SECOND)
 #: Nodes take over a database that stays slow.
 SLOW_DATABASE = replace(TAKEOVERS, kinds=("slow disks", "takeover", "crash", "client cut"), every_us=700 * MILLISECOND)
+#: Programs hold leases over HTTP, while consoles and nodes fail.
+HTTP_LEASES = replace(
+    CUTS,
+    kinds=("client cut", "client isolate", "client kill", "client stop", "leader isolate", "crash", "stop"),
+    every_us=500 * MILLISECOND,
+    drift_max=0.004,
+    habits=Habits(think_us_max=2_000 * MILLISECOND, paths=1, ttl_ms=1_000, stream_workers=0, claim_workers=0, http_programs=8),
+    faults_us=10 * SECOND,
+)
+#: The same on a database that loses acknowledged writes.  Most TTLs are longer than the wait after a loss.
+LOST_HTTP_LEASES = replace(
+    LOST_TAILS,
+    kinds=("lost tail", "lost tail", "takeover", "crash", "client cut"),
+    every_us=900 * MILLISECOND,
+    habits=replace(LOST_TAILS.habits, think_us_max=2_000 * MILLISECOND, ttl_ms=3_000, http_programs=8),
+    faults_us=8 * SECOND,
+)
 
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.
@@ -412,6 +429,8 @@ NAMED_MIXES = {
     "takeovers of topics": TAKEOVERS_OF_TOPICS,
     "lost tails": LOST_TAILS,
     "synchronous databases": SYNCHRONOUS,
+    "http leases": HTTP_LEASES,
+    "lost http leases": LOST_HTTP_LEASES,
 }
 
 

@@ -126,6 +126,8 @@ class Report:
     deliveries: dict[str, int] = field(default_factory=dict)
     #: Numbers of events of a shared disk (`shared_disk.Database`).
     takeovers: dict[str, int] = field(default_factory=dict)
+    #: Numbers of outcomes of HTTP requests (`HttpLeases`).
+    http: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         kinds = ", ".join(sorted(set(self.mix.kinds))) or "calm"
@@ -206,6 +208,7 @@ class _Run:
             calls=self._cluster.calls.seen,
             barrier_checks=watchers.barrier_checks.seen,
             deliveries=dict(watchers.deliveries.seen),
+            http=dict(self._cluster.http_leases.seen),
             takeovers={} if self._cluster.database is None else dict(self._cluster.database.seen),
         )
 
@@ -215,9 +218,8 @@ class _Run:
         cluster = self._cluster
         cluster.start()
         disturbed = cluster.watchers.stability.disturbed
-        self._nemesis = Nemesis(
-            self._simulator, cluster.network, self._mix, cluster.nodes, cluster.keepers(), cluster.may_lose, disturbed
-        )
+        clients = [*cluster.keepers(), *cluster.http_leases.processes]
+        self._nemesis = Nemesis(self._simulator, cluster.network, self._mix, cluster.nodes, clients, cluster.may_lose, disturbed)
         self._nemesis.start()
         self._simulator.run_until(self._mix.faults_us)
 
@@ -297,6 +299,7 @@ class _Run:
     def _check_released(self) -> None:
         """Check that running clients have released everything, and that the sessions of dead ones have expired."""
         limit_us = (2 * self._cluster.ttl_ms + 1_000) * MILLISECOND + len(self._cluster.large_clients) * CROWD_FREED_US
+        limit_us += self._cluster.http_leases.freed_us
         self._wait_for(limit_us, lambda: not self._held(), lambda: "; ".join(self._held()))
 
     def _check_nodes(self) -> None:
@@ -341,6 +344,7 @@ class _Run:
             permits = query(SemaphoreInfo(path))
             if not isinstance(permits, SemaphoreState) or permits.holders or permits.waiters:
                 held.append(f"{path} is held: {permits}")
+        held += self._cluster.http_leases.held(query)
         return held + self._cluster.watchers.streams.forgotten()
 
     def _in(self, delay_us: int) -> int:

@@ -45,7 +45,7 @@ SILENCE_US = 600 * MILLISECOND
 # The trace shows what happens.
 logging.getLogger("coord.server").addHandler(logging.NullHandler())
 
-#: The wait before a new cluster begins: the TTL of the simulated clients, instead of the default one.
+#: The wait before a new cluster begins, and the limit of leases on a database that loses writes.
 RENEWAL_WAIT_S = 1.0
 #: 2026-06-01, in seconds since 1970.
 START_S = 1_780_272_000

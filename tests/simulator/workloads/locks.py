@@ -134,6 +134,8 @@ class Habits:
     #: Number of large clients, and how many locks and subscriptions each has.
     large_clients: int = 0
     crowd_size: int = 80
+    #: Number of programs that hold leases over HTTP, through two consoles (`http_leases`).
+    http_programs: int = 0
 
 
 def draw_habits(rng: random.Random) -> Habits:
