@@ -23,7 +23,7 @@ from sqlalchemy.sql.elements import BinaryExpression, BindParameter, BooleanClau
 from coord_core.errors import InvalidRequest, StaleToken
 from coord_core.fencing.databases import check_in_transaction, comparing_again, connection_of
 from coord_core.fencing.sizes import TokenColumn
-from coord_core.fencing.tokens import Fencing, Holding, fencing_of, stale
+from coord_core.fencing.tokens import TOKEN_MAX, Fencing, Holding, fencing_of, stale
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
@@ -137,6 +137,8 @@ class FencedColumn:
         look = sa.select(column)
         if keys:
             look = look.where(*keys)
+            if connection.dialect.name in ("mysql", "mariadb"):
+                look = look.limit(TOKEN_MAX)  # without a limit of its own, `sql_select_limit` could hide rows
         else:
             # There may be many rows, and only a greater token counts.
             named = [] if statement.whereclause is None else [statement.whereclause]

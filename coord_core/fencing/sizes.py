@@ -138,7 +138,9 @@ class TokenColumn:
             return _Size(type_, _POSTGRESQL.get(type_, TOKEN_MAX), f"ALTER TABLE {table} ALTER COLUMN {column} TYPE BIGINT")
         if connection.dialect.name in ("mysql", "mariadb"):
             try:
-                rows = connection.exec_driver_sql(f"SHOW COLUMNS FROM {table}").all()
+                # Only this column: `sql_select_limit` could hide it among others.
+                wanted = sa.literal(str(self._column.name)).compile(connection, compile_kwargs={"literal_binds": True})
+                rows = connection.exec_driver_sql(f"SHOW COLUMNS FROM {table} WHERE Field = {wanted}").all()
             except sa.exc.DBAPIError:
                 return _Size()
             for name, type_, nullable, _, default, *_ in rows:

@@ -172,3 +172,15 @@ def test_a_row_that_only_stores_the_token_keeps_its_time_of_change(engine: sa.En
         assert db.execute(sa.select(table)).one() == (1, "new", 1, 8)
         assert FencedColumn(table.c.token).execute(db, page, 8) == 1
         assert db.execute(sa.select(table)).one() == (1, "done", 2, 8)
+
+
+@pytest.mark.more
+def test_later_holders_row_is_seen_whatever_sql_select_limit_is(mariadb_url: str):
+    """Otherwise the guard would compare only the first row, and then store its smaller token in all."""
+    engine = sa.create_engine(fresh_schema(mariadb_url), poolclass=sa.NullPool)
+    Base.metadata.create_all(engine)
+    with engine.begin() as db:
+        db.execute(sa.insert(jobs), [{"day": 1, "number": 1, "token": 5}, {"day": 1, "number": 2, "token": 9}])
+        db.exec_driver_sql("SET sql_select_limit = 1")
+        with pytest.raises(StaleToken):
+            column.execute(db, sa.update(jobs).where(jobs.c.day == 1, jobs.c.number.in_([1, 2])).values(state="done"), 7, name=NAME)

@@ -117,6 +117,17 @@ def test_small_column_of_mariadb_stores_no_other_token(engine: sa.Engine, type_:
     check_small(engine, type_, caplog)
 
 
+@pytest.mark.more
+@pytest.mark.parametrize("engine", ["mariadb"], indirect=True)
+def test_small_column_is_found_whatever_sql_select_limit_is(engine: sa.Engine):
+    """It also limits the rows that describe a table."""
+    guards = Guards(engine, "INTEGER")
+    with engine.begin() as db:
+        db.exec_driver_sql("SET sql_select_limit = 1")  # the pool keeps this connection
+    with pytest.raises(InvalidRequest, match="does not fit"):
+        guards.write_column(LARGE)
+
+
 def check_large(engine: sa.Engine, type_: str, caplog: pytest.LogCaptureFixture) -> None:
     """It is taken, also if the program declares it as an Integer."""
     guards = Guards(engine, type_)

@@ -401,15 +401,6 @@ def test_a_database_that_is_away_is_no_mistake() -> None:
         open_engine(f"postgresql://coord@127.0.0.1:{port.getsockname()[1]}/postgres")
 
 
-def test_another_isolation_level_is_refused(url: str, postgresql_server: PostgreSQL) -> None:
-    """With the statement that changes it."""
-    user = f"user_{parse(url).schema}"
-    postgresql_server.execute(f"CREATE ROLE {user} LOGIN")
-    postgresql_server.execute(f"ALTER ROLE {user} SET default_transaction_isolation = 'serializable'")
-    with pytest.raises(InvalidConfig, match=f'ALTER ROLE "{user}" SET default_transaction_isolation'):
-        open_engine(url.replace("coord@", f"{user}@"))
-
-
 def test_an_archive_of_the_log_is_no_standby_server(url: str, postgresql_server: PostgreSQL, tmp_path: Path) -> None:
     """It cannot take over, so the replication need not be declared."""
     program = _postgresql_program("pg_receivewal")

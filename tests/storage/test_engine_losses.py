@@ -51,8 +51,8 @@ class LostAnswers:
         return rows
 
     @contextmanager
-    def transaction(self, *, alone: bool = False) -> Iterator[sa.Connection]:
-        with self._link.transaction(alone=alone) as connection:
+    def transaction(self) -> Iterator[sa.Connection]:
+        with self._link.transaction() as connection:
             yield connection
         self._answer()
 

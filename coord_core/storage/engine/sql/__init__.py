@@ -3,6 +3,6 @@
 - `storage`: who owns the storage, and the calls of the owner.
 - `tables` defines the tables, `schema` creates and migrates them.
 - `fence` says what each write checks, `writer` has the owner's transactions, `reader` reads the tables.
-- `database` has the connections and their timeouts, `retrying` repeats and explains what fails.
-- `options` reads the URL, `settings` checks the database at start.
+- `database` has the connections and their settings, `retrying` repeats and explains what fails.
+- `options` reads the URL, `settings` checks what a connection cannot set.
 """

@@ -1,11 +1,15 @@
 """The connections to the database.
 
-Nothing depends on the session: no prepared statements, no startup options and no settings that outlive a transaction.  So the
-database may be behind PgBouncer in transaction mode.
+Rule: coord sets each setting that it relies on, whatever the server, the role or the URL say.  `settings` checks those that a
+connection cannot set.
+
+With PostgreSQL, nothing depends on the session: no prepared statements, no startup options and no settings that outlive a
+transaction.  So the database may be behind PgBouncer in transaction mode.
 """
 
+import select
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from threading import Lock, RLock
 from typing import Any, Literal, TypeAlias
@@ -17,7 +21,7 @@ from sqlalchemy.pool import NullPool
 
 from coord_core.errors import InvalidConfig
 from coord_core.storage.engine.sql.options import EngineOptions
-from coord_core.storage.engine.sql.primary import connect, hang_up
+from coord_core.storage.engine.sql.primary import connect, fileno_of, hang_up
 from coord_core.storage.engine.sql.tables import Tables
 
 Kind: TypeAlias = Literal["postgresql", "mysql"]
@@ -31,15 +35,18 @@ _GREETING_S = 30
 #: Of libpq, where the URL does not say otherwise.
 _POSTGRESQL: dict[str, Any] = {
     "application_name": "coord",
-    # The default is the encoding of the database.  If that is SQL_ASCII, psycopg returns bytes instead of text.
-    "client_encoding": "utf8",
     "connect_timeout": _SILENCE_S,
     "keepalives_idle": _SILENCE_S,
     "keepalives_interval": 1,
     "keepalives_count": _SILENCE_S,
-    "prepare_threshold": None,
     "target_session_attrs": "read-write",
     "tcp_user_timeout": 1000 * _SILENCE_S,
+}
+#: Of the drivers, whatever the URL says.  With the encoding SQL_ASCII, which may be the database's, psycopg returns bytes for text.
+#: Without autocommit, it would begin transactions that lack coord's settings.
+_FIXED: dict[Kind, dict[str, Any]] = {
+    "postgresql": {"client_encoding": "utf8", "prepare_threshold": None, "autocommit": True},
+    "mysql": {"use_unicode": True},
 }
 #: A server that is stopped keeps its connections open.  So a connection on which one piece of work takes this long is closed.
 #: After each time in a row, the next one gets twice as long: a server that waits for its synchronous standby keeps the old ones.
@@ -57,11 +64,31 @@ IDLE_TRANSACTION_S = 10
 LOCK_WAIT_S = 10
 
 
-def _begin(isolation: str) -> str:
-    """Return what begins a transaction of PostgreSQL.  PgBouncer keeps no settings of a session, so each transaction has them."""
+#: With these, a commit of PostgreSQL waits for the disk and the synchronous standby servers, and warns if somebody cancels that.
+DURABLE = {"synchronous_commit": "on", "client_min_messages": "warning"}
+
+
+def _settings_of_postgresql(isolation: str) -> str:
+    """Return the first statements of a transaction.  PgBouncer keeps no settings of a session, so each transaction has them.
+
+    `default_transaction_read_only` stays as it is: operators set it to stop writes to a server that they are about to replace.
+    """
+    settings = {
+        "statement_timeout": f"{_HANGS_S_MAX:.0f}s",
+        "idle_in_transaction_session_timeout": f"{IDLE_TRANSACTION_S}s",
+        "lock_timeout": f"{LOCK_WAIT_S}s",
+        # Extensions have functions with the names of PostgreSQL's own.  Statements name the schema of each table.
+        "search_path": "pg_catalog",
+        # A policy then causes an error, instead of hiding rows.
+        "row_security": "off",
+        "bytea_output": "hex",
+        **DURABLE,
+    }
     return (
-        f"BEGIN ISOLATION LEVEL {isolation}; SET LOCAL idle_in_transaction_session_timeout = '{IDLE_TRANSACTION_S}s'; "
-        f"SET LOCAL lock_timeout = '{LOCK_WAIT_S}s'; SET LOCAL statement_timeout = '{_HANGS_S_MAX:.0f}s'"
+        "".join(f"SET LOCAL {name} = '{value}'; " for name, value in settings.items())
+        + f"SET TRANSACTION ISOLATION LEVEL {isolation}; "
+        # PostgreSQL 17 and newer have it.
+        + "SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) <> '0'"
     )
 
 
@@ -86,15 +113,80 @@ def end_stalled(connection: Connection, tables: Tables) -> None:
         connection.execute(_END_STALLED, {"idle_s": IDLE_TRANSACTION_S, **names})
 
 
-def _limit_mysql(driver: Any, read_timeout: object) -> None:
-    """Set the limits of a new connection.  MySQL ends an idle transaction only with its connection.  `read_timeout`: of the URL.
+#: Of each connection to MySQL and MariaDB.
+_SETTINGS_OF_MYSQL = {
+    # Other modes cut values short, turn an empty text into NULL, or change the syntax.
+    "sql_mode": "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'",
+    "default_storage_engine": "InnoDB",
+    "autocommit": "0",
+    "completion_type": "NO_CHAIN",
+    "unique_checks": "1",
+    "sql_safe_updates": "0",
+    "sql_big_selects": "1",
+    # A smaller one hides the end of the log.
+    "sql_select_limit": str(2**64 - 1),
+}
+#: Each server runs only its own comments, and only from the release on that has the setting.  There is no limit for all statements:
+#: MariaDB's `max_statement_time` would also end the wait for a replica, and report success.
+_SETTINGS_OF_EACH = (
+    "/*!50708 , max_execution_time = 0 */ /*M!100101 , max_statement_time = 0, skip_replication = 0 */ "
+    "/*M!100300 , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
+)
 
-    There is no limit for all statements: MariaDB's `max_statement_time` would also end the wait for a replica, and report success.
+
+def _set_up_mysql(driver: Any, read_timeout: object) -> None:
+    """Make the settings of a new connection, after the server's `init_connect` and the URL's `init_command`.
+
+    `read_timeout`: of the URL.
     """
-    limits = f"wait_timeout = {IDLE_TRANSACTION_S}, innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}"
-    driver.query(f"SET SESSION {limits}")  # not as `init_command`, which the URL may have
+    # MySQL ends an idle transaction only with its connection.
+    limits = dict.fromkeys(("wait_timeout", "net_read_timeout", "net_write_timeout"), IDLE_TRANSACTION_S)
+    limits |= dict.fromkeys(("innodb_lock_wait_timeout", "lock_wait_timeout"), LOCK_WAIT_S)
+    settings = ", ".join(f"{name} = {value}" for name, value in {**_SETTINGS_OF_MYSQL, **limits}.items())
+    with driver.cursor() as cursor:
+        cursor.execute(f"SET SESSION {settings} {_SETTINGS_OF_EACH}")
+        cursor.execute("COMMIT")  # those commands may have started a transaction
+        cursor.execute("SET SESSION TRANSACTION READ WRITE")
+        driver.set_character_set("utf8mb4")
+        # To set these takes a privilege, so only where they are wrong.
+        cursor.execute("SELECT @@log_bin AND NOT @@sql_log_bin, @@log_bin AND @@binlog_format = 'STATEMENT'")
+        is_unlogged, logs_statements = cursor.fetchone()
+        if is_unlogged:  # no replica would get the writes, and no commit would wait for one
+            _set_privileged(driver, "sql_log_bin = 1")
+        if logs_statements:  # InnoDB refuses that at READ COMMITTED
+            _set_privileged(driver, "binlog_format = ROW")
     if read_timeout is None:
         driver._read_timeout = None  # `_GREETING_S` is over: a commit may wait for a replica
+
+
+#: Of MySQL: the statement needs a privilege that the user lacks.
+_NEEDS_PRIVILEGE = 1227
+
+
+def _set_privileged(driver: Any, setting: str) -> None:
+    try:
+        driver.query(f"SET SESSION {setting}")
+    except driver.Error as error:
+        if error.args[:1] != (_NEEDS_PRIVILEGE,):
+            raise
+        message = f"coord needs {setting}, and its database user may not set that: change it in the server's configuration"
+        raise InvalidConfig(message, faults=[message]) from error
+
+
+def _count_kills(connection: Connection) -> int:
+    """Return how many KILL statements the server of MySQL or MariaDB has run."""
+    with connection.connection.cursor() as cursor:  # type: ignore[attr-defined]
+        cursor.execute("SHOW GLOBAL STATUS LIKE 'Com_kill'")
+        return int(cursor.fetchone()[1])
+
+
+def _is_closing(connection: Connection) -> bool:
+    """Whether the server has sent something to an idle connection.  It does so at `idle_session_timeout`, for example."""
+    with suppress(Exception):  # it is closed already; each driver has its own errors
+        poll = select.poll()
+        poll.register(fileno_of(connection.connection.driver_connection), select.POLLIN)
+        return bool(poll.poll(0))
+    return True
 
 
 #: After this time without work, a connection may be closed: by a firewall, or because the server has ended.
@@ -118,9 +210,11 @@ class Database:
         #: Whether the server tells its history (`fence`).  Amazon Aurora does not, and needs not.
         self.shows_history = True
         defaults = _POSTGRESQL if kind == "postgresql" else {"connect_timeout": _SILENCE_S, "read_timeout": _GREETING_S}
-        arguments = {name: value for name, value in defaults.items() if name not in url.query}
+        arguments = {name: value for name, value in defaults.items() if name not in url.query} | _FIXED[kind]
+        # SQLAlchemy would look for this type in a transaction of its own.
+        more = {"use_native_hstore": False} if kind == "postgresql" else {}
         try:
-            self.engine: Engine = sa.create_engine(url, poolclass=NullPool, connect_args=arguments, hide_parameters=True)
+            self.engine: Engine = sa.create_engine(url, poolclass=NullPool, connect_args=arguments, hide_parameters=True, **more)
         except (ImportError, NoSuchModuleError) as error:
             message = f"the driver for {url.drivername} is not installed ({error}): run pip install 'coord-core[{kind}]'"
             raise InvalidConfig(message, faults=[message]) from error
@@ -129,7 +223,9 @@ class Database:
         if kind == "postgresql":
             sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.dbapi, found))
         else:
-            sa.event.listen(self.engine, "connect", lambda driver, _: _limit_mysql(driver, url.query.get("read_timeout")))
+            # First, because SQLAlchemy chooses its syntax by the `sql_mode` that it finds.
+            read_timeout = url.query.get("read_timeout")
+            sa.event.listen(self.engine, "connect", lambda driver, _: _set_up_mysql(driver, read_timeout), insert=True)
         self.tables = Tables(options.schema) if kind == "postgresql" else Tables(prefix="coord_")
 
     @property
@@ -156,11 +252,20 @@ class Database:
 class DatabaseLink:
     """A connection for one thread at a time.  It is opened when it is needed, and anew after each error."""
 
-    def __init__(self, database: Database, isolation: Literal["READ COMMITTED", "REPEATABLE READ"] = "READ COMMITTED") -> None:
-        # The driver would begin the transactions without their limits.
+    def __init__(
+        self,
+        database: Database,
+        isolation: Literal["READ COMMITTED", "REPEATABLE READ"] = "READ COMMITTED",
+        *,
+        replicated: bool = False,
+    ) -> None:
+        """`replicated`: a commit counts only if the synchronous replicas have it."""
         is_postgresql = database.kind == "postgresql"
         self._engine = database.engine.execution_options(isolation_level="AUTOCOMMIT" if is_postgresql else isolation)
-        self._begin = _begin(isolation) if is_postgresql else ""
+        self._settings = _settings_of_postgresql(isolation) if is_postgresql else ""
+        self._counts_kills = replicated and not is_postgresql
+        # As of the start of the connection.
+        self._kills = 0
         self._database = database
         # PostgreSQL has committed a transaction without waiting for its synchronous standby server.
         self._is_unconfirmed = False
@@ -175,41 +280,60 @@ class DatabaseLink:
         self._hangs_s = _HANGS_S
 
     @contextmanager
-    def transaction(self, *, alone: bool = False) -> Iterator[Connection]:
-        """Run a transaction, which is committed at the end of the block and rolled back after an error.
-
-        `alone`: it has only one statement.  PostgreSQL then commits it by itself, even if this process freezes meanwhile.
-        """
+    def transaction(self) -> Iterator[Connection]:
+        """Run a transaction, which is committed at the end of the block and rolled back after an error."""
         with self._working() as connection:
             with connection.begin():
-                if self._begin and not alone:
+                if self._settings:
                     driver: Any = connection.connection.driver_connection
-                    driver.execute(self._begin)
+                    driver.execute(f"BEGIN; {self._settings}")
                 yield connection
-            self._check_confirmed()
+            self._check_confirmed(connection)
+
+    def run_short(self, statement: sa.Select[Any] | sa.Update) -> Sequence[Sequence[Any]]:
+        """Run a transaction of one statement, whose parameters are numbers, and return its rows.
+
+        PostgreSQL gets it in one message, and commits it by itself, even if this process freezes meanwhile.
+        """
+        if not self._settings:
+            with self.transaction() as connection:
+                result = connection.execute(statement)
+                return result.all() if result.returns_rows else ()
+        with self._working() as connection:
+            driver: Any = connection.connection.driver_connection
+            sql = statement.compile(connection, compile_kwargs={"literal_binds": True})
+            cursor = driver.execute(f"{self._settings}; {sql}", ())
+            while cursor.nextset():
+                pass
+            return cursor.fetchall() if cursor.description else ()
 
     def execute_alone(self, sql: str, parameters: tuple[Any, ...]) -> int:
         """Execute one statement of PostgreSQL, which is a transaction by itself.  Returns the number of rows.
 
         It takes one round trip, and much less processor time than with SQLAlchemy.  Raises errors of the driver.
+
+        It runs with the settings of the role.  So it must make those of `DURABLE` itself (`fence.is_durable`), and name the schema
+        of its functions.  The others can only let it fail: then the caller uses `transaction`.
         """
         with self._working() as connection:
             driver: Any = connection.connection.driver_connection
             rows: int = driver.execute(sql, parameters).rowcount
-            self._check_confirmed()
+            self._check_confirmed(connection)
             return rows
 
     def _open(self) -> Connection:
         self._is_unconfirmed = False
         try:
             connection = self._engine.connect()
-        except (DBAPIError, self._database.driver_error):
+        except (DBAPIError, self._database.driver_error, InvalidConfig):
             raise
         except Exception as error:
             raise self._database.unusable(error) from error
         driver: Any = connection.connection.driver_connection
         if hasattr(driver, "add_notice_handler"):
             driver.add_notice_handler(self._note)
+        if self._counts_kills:
+            self._kills = _count_kills(connection)
         return connection
 
     def _note(self, notice: Any) -> None:
@@ -217,20 +341,24 @@ class DatabaseLink:
         if notice.source_function == "SyncRepWaitForLSN":
             self._is_unconfirmed = True
 
-    def _check_confirmed(self) -> None:
-        """Raise an error if somebody has canceled the wait for the synchronous standby server (`pg_cancel_backend`).
+    def _check_confirmed(self, connection: Connection) -> None:
+        """Raise an error if somebody may have canceled the wait for a synchronous replica.
 
-        PostgreSQL then reports success, but the transaction may be lost with the primary.
+        The server then reports success, but the transaction may be lost with the primary.  After `pg_cancel_backend`, PostgreSQL
+        warns.  After KILL QUERY, MariaDB says nothing, and one connection may wait for the commits of others.  So any KILL counts;
+        a false alarm costs another try.
         """
         if self._is_unconfirmed:
             raise self._database.driver_error("somebody has canceled a write that waited for the synchronous standby server")
+        if self._counts_kills and _count_kills(connection) != self._kills:
+            raise self._database.driver_error("somebody has run KILL, which may have canceled a write that waited for a replica")
 
     @contextmanager
     def _working(self) -> Iterator[Connection]:
         with self._lock:
             self._since = time.monotonic()
             try:
-                if self._connection is not None and self._since - self._used > _IDLE_S:
+                if self._connection is not None and (self._since - self._used > _IDLE_S or _is_closing(self._connection)):
                     self._drop_if_closed(self._connection)
                 if self._connection is None:
                     self._connection = self._open()
@@ -250,7 +378,7 @@ class DatabaseLink:
         try:
             with connection.begin():
                 connection.execute(sa.select(sa.literal_column("1")))
-        except DBAPIError:
+        except (DBAPIError, self._database.driver_error):
             self._drop()
 
     def busy_s(self) -> float:

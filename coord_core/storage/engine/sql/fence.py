@@ -20,8 +20,8 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.sql import ColumnElement
 
-from coord_core.errors import Fenced, LostTail
-from coord_core.storage.engine.sql.database import Database, Kind
+from coord_core.errors import Fenced, LostTail, Unavailable
+from coord_core.storage.engine.sql.database import DURABLE, Database, Kind
 from coord_core.storage.engine.sql.tables import Tables
 
 #: The longest time without an owner after which a synchronous server may have another history.
@@ -30,12 +30,16 @@ GAP_S_MAX = 600
 #: Instead of a history: the owner has found that acknowledged writes are missing.
 LOST = "lost"
 
+#: Of MySQL and MariaDB: whether a commit waits for the disk.  No connection can set that, and it can change at any time.
+FLUSHES = "@@innodb_flush_log_at_trx_commit IN (1, 3)"
+DOES_NOT_FLUSH = "the database does not write each transaction to disk: set innodb_flush_log_at_trx_commit = 1"
+
 
 def current_history(kind: Kind) -> ColumnElement[str]:
     """Return an expression for the history of the server that is cheap enough for each write."""
     if kind == "postgresql":
         # The first eight digits of a WAL file's name are the timeline.
-        return sa.func.substr(sa.func.pg_walfile_name(sa.func.pg_current_wal_lsn()), _literal("1"), _literal("8"))
+        return _literal("pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8)")
     return _literal("CAST(@@server_id AS CHAR)")
 
 
@@ -58,28 +62,27 @@ def clock(kind: Kind) -> ColumnElement[int]:
     return _literal("CAST(extract(epoch FROM now()) AS bigint)" if kind == "postgresql" else "unix_timestamp()")
 
 
-def is_durable(kind: Kind) -> ColumnElement[bool]:
-    """Return a condition that is true, and lets the transaction wait until it is durable, whatever the default of the role is."""
-    if kind != "postgresql":
-        return sa.true()
-    waits = sa.func.current_setting(_literal("'synchronous_commit'")).not_in([_literal("'off'"), _literal("'local'")])
-    set_on = sa.func.set_config(_literal("'synchronous_commit'"), _literal("'on'"), _literal("true"))
-    return sa.or_(waits, set_on.is_not(None))
+def is_durable() -> ColumnElement[bool]:
+    """Return a condition that is true, and makes the settings of `DURABLE` for a statement of PostgreSQL that runs alone."""
+    return sa.and_(*(_sets(name, value) for name, value in DURABLE.items()))
+
+
+def _sets(name: str, value: str) -> ColumnElement[bool]:
+    return _literal(f"pg_catalog.set_config('{name}', '{value}', true)").is_not(None)
 
 
 def need_not_be_durable(kind: Kind) -> ColumnElement[bool]:
     """Return a condition that is true, and lets PostgreSQL commit the transaction without waiting for any disk."""
     if kind != "postgresql":
         return sa.true()
-    return sa.func.set_config(_literal("'synchronous_commit'"), _literal("'off'"), _literal("true")).is_not(None)
+    return _sets("synchronous_commit", "off")
 
 
 def wait_for_all(connection: Connection, tables: Tables) -> None:
     """Let the commit wait until everything that this transaction has seen is durable, and not only what it writes.
 
-    PostgreSQL does so if the transaction has locked a row with the condition `is_durable`, as all callers have.  MySQL and MariaDB
-    wait for a replica only if it has changed one.  Otherwise a former primary that is cut off would confirm rows that its replica
-    does not have.
+    PostgreSQL does so if the transaction has locked a row, as all callers have.  MySQL and MariaDB wait for a replica only if it
+    has changed one.  Otherwise a former primary that is cut off would confirm rows that its replica does not have.
     """
     if connection.dialect.name != "postgresql":
         connection.execute(sa.update(tables.beat).values(number=tables.beat.c.number + 1))
@@ -97,18 +100,20 @@ class OwnerFence:
         self.epoch, self.whole_history, self.kind = epoch, history, kind
         self.history = None if may_change else history.rpartition("/")[2]
         owner = tables.owner
-        columns: list[ColumnElement[Any]] = [owner.c.epoch]
+        columns: list[ColumnElement[Any]] = [owner.c.epoch, _literal("true" if kind == "postgresql" else FLUSHES)]
         if not may_change:
             columns.append(current_history(kind))
-        self._select = sa.select(*columns).where(is_durable(kind)).with_for_update(read=True)
+        self._select = sa.select(*columns).with_for_update(read=True)
 
     def hold(self, connection: Connection) -> None:
-        """Let nobody take the storage until the end of the transaction.  Raises `Fenced` and `LostTail`."""
-        epoch, *others = connection.execute(self._select).one()
+        """Let nobody take the storage until the end of the transaction.  Raises `Fenced`, `LostTail` and `Unavailable`."""
+        epoch, flushes, *others = connection.execute(self._select).one()
         if epoch != self.epoch:
             raise Fenced("another node has taken over the storage in the database")
         if self.history is not None and others[0] != self.history:
             raise LostTail("another server of the database has taken over, and may lack acknowledged writes")
+        if not flushes:
+            raise Unavailable(DOES_NOT_FLUSH)
 
 
 class Taken(NamedTuple):
@@ -131,7 +136,7 @@ def enter(connection: Connection, database: Database, taken: Taken, *, may_chang
     tables, kind = database.tables, database.kind
     owner = tables.owner
     columns = owner.c.epoch, owner.c.name, owner.c.address, owner.c.history
-    *found, before = connection.execute(sa.select(*columns).where(is_durable(kind)).with_for_update()).one()
+    *found, before = connection.execute(sa.select(*columns).with_for_update()).one()
     if Taken(*found) != taken:
         raise Fenced("another node has taken over the storage in the database")
     now = read_history(connection, database)

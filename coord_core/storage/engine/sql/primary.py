@@ -16,7 +16,7 @@ _TARGET = "target_session_attrs"
 #: How long a server has to answer if the operator has set no `connect_timeout`, or 0 for no limit, in seconds.
 _ANSWER_S = 5.0
 #: In a standby server, or if the operator has set `default_transaction_read_only`.
-_IS_READ_ONLY = "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only') = 'on'"
+_IS_READ_ONLY = "SELECT pg_catalog.pg_is_in_recovery() OR pg_catalog.current_setting('transaction_read_only') = 'on'"
 
 
 def connect(driver: Any, arguments: Mapping[str, Any]) -> Any:
@@ -50,18 +50,22 @@ def _is_read_only(connection: Any, timeout_s: float) -> bool:
     try:
         connection.autocommit = True
         found: bool = connection.execute(_IS_READ_ONLY).fetchone()[0]
-        connection.autocommit = False
     finally:
         timer.cancel()
     return found
 
 
+def fileno_of(connection: Any) -> int:
+    """Return the socket of a connection of psycopg or PyMySQL."""
+    fileno: int = connection.fileno() if hasattr(connection, "fileno") else connection._sock.fileno()
+    return fileno
+
+
 def hang_up(connection: Any) -> None:
     """Let the work that waits for an answer on this connection of a driver fail.  May be called from any thread."""
-    with suppress(Exception):  # it is closed already; each driver has its own errors
-        fileno = connection.fileno() if hasattr(connection, "fileno") else connection._sock.fileno()
-        with socket.socket(fileno=os.dup(fileno)) as copy:
-            copy.shutdown(socket.SHUT_RDWR)
+    # It may be closed already; each driver has its own errors.
+    with suppress(Exception), socket.socket(fileno=os.dup(fileno_of(connection))) as copy:
+        copy.shutdown(socket.SHUT_RDWR)
 
 
 def _places(arguments: Mapping[str, Any]) -> Iterator[dict[str, Any]]:

@@ -44,11 +44,11 @@ class DatabaseTransactions:
             if self._closing.is_set():
                 link.close()  # it may have been opened after `close`
 
-    def in_transaction(self, link: DatabaseLink, work: Callable[[Connection], T], *, alone: bool = False) -> T:
-        """Do the work in a transaction.  Raises `Unavailable` if the database does not answer.  `alone`: see `transaction`."""
+    def in_transaction(self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
+        """Do the work in a transaction.  Raises `Unavailable` if the database does not answer."""
 
         def transaction() -> T:
-            with link.transaction(alone=alone) as connection:
+            with link.transaction() as connection:
                 return work(connection)
 
         return self.once(link, transaction)
@@ -108,6 +108,9 @@ _WRONG_OF_MYSQL = frozenset({1054, 1064, 1146})
 _DENIED_OF_MYSQL = frozenset({1044, 1142, 1227})
 #: The user has too many connections or statements for now.  Their SQLSTATE is that of a syntax error.
 _LIMITS_OF_MYSQL = frozenset({1203, 1226})
+_READ_ONLY, _READ_ONLY_OF_MYSQL = "25006", frozenset({1290, 1792, 1836})
+#: Parts of messages without such a code.  They only choose the advice.
+_STANDBY = ("read-only", "hot standby", "recovery is in progress")
 
 _OPTION = "correct the options in the engine's URL"
 #: A part of the message of the server or the driver, and what to do.  At a connection, libpq has no code.  A server may use another
@@ -148,10 +151,10 @@ def explain(error: BaseException, options: EngineOptions) -> CoordError:
         )
     if "does not exist" in text and code is None:
         return _invalid(f"the database refuses the connection ({text}): create it, or correct the engine's URL")
-    if "read-only" in text or "hot standby" in text or "recovery is in progress" in text:
+    if code == _READ_ONLY or number in _READ_ONLY_OF_MYSQL or any(part in text for part in _STANDBY):
         return Unavailable(
-            f"the database is a standby server that accepts no writes ({text}). coord uses it when it becomes the primary. To find "
-            "the primary at once, name all servers in the engine's URL"
+            f"the database is a standby server that accepts no writes ({text}), or read_only or default_transaction_read_only is "
+            "on. coord uses it when it accepts writes. To find the primary at once, name all servers in the engine's URL"
         )
     return Unavailable(f"the database does not answer: {text}")
 

@@ -1,8 +1,8 @@
-"""Checks that a database keeps what coord relies on, before a node uses it."""
+"""Checks the settings that coord relies on and that a connection cannot set.  `database` sets the others."""
 
 import logging
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy import func
@@ -11,49 +11,85 @@ from sqlalchemy.exc import DBAPIError
 
 from coord_core.errors import InvalidConfig
 from coord_core.storage.engine.sql.database import Database
-from coord_core.storage.engine.sql.fence import current_history
+from coord_core.storage.engine.sql.fence import DOES_NOT_FLUSH, FLUSHES, current_history
 from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.replicas import faults, standby_names
 from coord_core.storage.engine.sql.tables import Tables
+from coord_core.storage.log_rows import ROW_BYTES_MAX
 
 log = logging.getLogger("coord.server")
 
-
-def check_settings(connection: Connection, database: Database, options: EngineOptions) -> None:
-    """Raises `InvalidConfig`."""
-    if database.kind == "postgresql":
-        _check_isolation(connection, options)
-        database.shows_history = _shows_history(connection)
-        if not database.shows_history and options.replication != "synchronous":
-            raise _invalid(
-                "the database does not tell whether another server has taken over. If a failover of the database never loses an "
-                "acknowledged write, as with Amazon Aurora, add coord_replication=synchronous to the engine's URL"
-            )
-        if options.replication is None:
-            _check_undeclared(connection)
-    else:
-        _check_mysql(connection, database.tables, options)
+_LOSS = "Otherwise a crash loses locks that coord has granted"
+#: A row of the log may double in a statement, and may have one large entry more.
+_PACKET_BYTES_MIN = 4 * ROW_BYTES_MAX
 
 
-def _check_isolation(connection: Connection, options: EngineOptions) -> None:
-    isolation = _setting(connection, "default_transaction_isolation")
-    if isolation != "read committed":
-        raise _invalid(
-            f"the database has default_transaction_isolation = {isolation!r}, and coord needs 'read committed'. Run: "
-            f"ALTER ROLE \"{options.url.username}\" SET default_transaction_isolation = 'read committed'"
-        )
+class Fault(NamedTuple):
+    """What is wrong with the database, and what to do."""
+
+    text: str
+    #: No node starts with it.
+    is_fatal: bool = False
 
 
-def _check_undeclared(connection: Connection) -> None:
-    is_synchronous = bool(_setting(connection, "synchronous_standby_names"))
-    if not is_synchronous and standby_names(connection):
-        raise _undeclared("synchronous_standby_names is empty")
-    if is_synchronous:
-        log.warning(
+class SettingsCheck:
+    """Checks the settings when a node starts, and again while it owns the storage: the operator may change them at any time."""
+
+    def __init__(self, database: Database, options: EngineOptions) -> None:
+        self._database, self._options = database, options
+        # As the log says.
+        self._known: list[Fault] = []
+
+    def at_start(self, connection: Connection) -> None:
+        """Raises `InvalidConfig`."""
+        database = self._database
+        if database.kind == "postgresql":
+            database.shows_history = _shows_history(connection)
+            if not database.shows_history and self._options.replication != "synchronous":
+                raise _invalid(
+                    "the database does not tell whether another server has taken over. If a failover of the database never loses "
+                    "an acknowledged write, as with Amazon Aurora, add coord_replication=synchronous to the engine's URL"
+                )
+        found = self._find(connection)
+        if any(fault.is_fatal for fault in found):
+            texts = [fault.text for fault in found]  # the operator wants to read all at once
+            raise InvalidConfig(". Also, ".join(texts), faults=texts)
+        self._warn(found)
+
+    def again(self, connection: Connection) -> None:
+        """Log each fault that is new."""
+        self._warn(self._find(connection))
+
+    def _find(self, connection: Connection) -> list[Fault]:
+        is_declared = self._options.replication is not None
+        if self._database.kind == "postgresql":
+            found = [*_faults_of_postgresql(connection, is_declared=is_declared)]
+        else:
+            found = [*_faults_of_mysql(connection, self._database.tables, is_declared=is_declared)]
+        if self._options.replication == "synchronous":
+            found += map(Fault, faults(connection))
+        return found
+
+    def _warn(self, found: list[Fault]) -> None:
+        for fault in found:
+            if fault not in self._known:
+                log.warning("%s", fault.text)
+        self._known = found
+
+
+def _faults_of_postgresql(connection: Connection, *, is_declared: bool) -> Iterator[Fault]:
+    if _setting(connection, "fsync") == "off":  # not fatal: a service with its own storage may not need it
+        yield Fault(f"the database does not write each transaction to disk: set fsync = on. {_LOSS}")
+    if is_declared:
+        return
+    if _setting(connection, "synchronous_standby_names"):
+        yield Fault(
             "the database replicates synchronously, but the engine's URL does not say so. So coord must suppose that a failover "
             "of the database loses writes, and ends all sessions then. Add coord_replication=synchronous to the URL if only "
             "synchronous standby servers can take over"
         )
+    elif standby_names(connection):
+        yield _undeclared("synchronous_standby_names is empty")
 
 
 def _shows_history(connection: Connection) -> bool:
@@ -62,54 +98,60 @@ def _shows_history(connection: Connection) -> bool:
         with connection.begin_nested():
             connection.execute(sa.select(current_history("postgresql"), sa.text("system_identifier FROM pg_control_system()")))
     except DBAPIError as error:
-        if connection.invalidated or "recovery is in progress" in str(error.orig):
+        is_canceled = getattr(error.orig, "sqlstate", None) == "57014"
+        if connection.invalidated or is_canceled or connection.execute(sa.select(func.pg_is_in_recovery())).scalar_one():
             raise
         return False
     return True
 
 
-def _check_mysql(connection: Connection, tables: Tables, options: EngineOptions) -> None:
+def _faults_of_mysql(connection: Connection, tables: Tables, *, is_declared: bool) -> Iterator[Fault]:
     variables = {name: str(value) for name, value in connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all()}
-    found = [*_faults_of_mysql(variables)]
-    if variables.get("log_bin") == "ON" and variables.get("sync_binlog") != "1":
-        # After a crash, the server undoes transactions that are missing there.
-        lossy = "the database does not write its binary log to disk with each transaction: set sync_binlog = 1"
-        if sa.inspect(connection).has_table(tables.owner.name):
-            log.warning("%s. If it crashes before, locks that coord has granted are lost", lossy)  # earlier releases accepted it
-        else:
-            found.append(lossy)
-    if found and options.replication == "synchronous":
-        found += faults(connection)  # the operator wants to read all at once
-    if found:
-        raise InvalidConfig(". Also, ".join(found), faults=found)
-    _check_undeclared_mysql(connection, options, variables)
-
-
-def _faults_of_mysql(variables: Mapping[str, str]) -> Iterator[str]:
-    if variables.get("innodb_flush_log_at_trx_commit") not in ("1", "3"):
-        yield "the database does not write each transaction to disk: set innodb_flush_log_at_trx_commit = 1"
-    if variables.get("default_storage_engine") != "InnoDB":
-        yield "the database makes tables without transactions: set default_storage_engine = InnoDB"
+    engines = _storage_engines(connection, tables)
+    if not connection.execute(sa.text(f"SELECT {FLUSHES}")).scalar_one():
+        yield Fault(DOES_NOT_FLUSH, is_fatal=True)
+    for name, engine in engines.items():
+        if engine != "InnoDB":
+            yield Fault(
+                f"the table {name} has no transactions with {engine}: run ALTER TABLE {name} ENGINE = InnoDB", is_fatal=True
+            )
     if variables.get("wsrep_on") == "ON" or variables.get("group_replication_single_primary_mode") == "OFF":
-        yield (
+        yield Fault(
             "the database is a cluster in which several servers accept writes. A row lock holds on one of them only, so two nodes "
-            "could own coord's data. Use a database with one primary"
+            "could own coord's data. Use a database with one primary",
+            is_fatal=True,
         )
-
-
-def _check_undeclared_mysql(connection: Connection, options: EngineOptions, variables: Mapping[str, str]) -> None:
-    found = connection.execute(sa.text("SHOW GLOBAL STATUS LIKE 'Slaves_connected'")).one_or_none()
+    if variables.get("log_bin") == "ON" and variables.get("sync_binlog") != "1":
+        # After a crash, the server undoes transactions that are missing there.  Earlier releases formed clusters with it.
+        lossy = f"the database does not write its binary log to disk with each transaction: set sync_binlog = 1. {_LOSS}"
+        yield Fault(lossy, is_fatal=tables.owner.name not in engines)
+    if int(variables["max_allowed_packet"]) < _PACKET_BYTES_MIN:
+        yield Fault(
+            f"the database refuses large writes, and then the cluster stops: set max_allowed_packet = {_PACKET_BYTES_MIN} or more"
+        )
     is_synchronous = "ON" in (variables.get("rpl_semi_sync_master_enabled"), variables.get("rpl_semi_sync_source_enabled"))
-    if options.replication is None and found is not None and int(found[1]) and not is_synchronous:
-        raise _undeclared("semi-synchronous replication is off")
+    if not is_declared and not is_synchronous:
+        replicas = connection.execute(sa.text("SHOW GLOBAL STATUS LIKE 'Slaves_connected'")).one_or_none()
+        if replicas is not None and int(replicas[1]):
+            yield _undeclared("semi-synchronous replication is off")
 
 
-def _undeclared(why: str) -> InvalidConfig:
-    return _invalid(
+def _storage_engines(connection: Connection, tables: Tables) -> dict[str, str]:
+    """Return the storage engine of each of coord's tables that exists in MySQL."""
+    found = sa.text(
+        "SELECT table_name, engine FROM information_schema.tables WHERE table_schema = database() AND table_name IN :names"
+    )
+    names: sa.BindParameter[Any] = sa.bindparam("names", [*tables.metadata.tables], expanding=True)
+    return {name: engine for name, engine in connection.execute(found.bindparams(names))}  # noqa: C416
+
+
+def _undeclared(why: str) -> Fault:
+    return Fault(
         f"the database has standby servers that replicate asynchronously ({why}). If one of them takes over, the last writes are "
         "lost, and with them locks that coord has granted. Either make the replication synchronous, and add "
         "coord_replication=synchronous to the engine's URL. Or add coord_replication=asynchronous: after a failover of the "
-        "database, coord then ends all sessions, and grants no lock until the old ones are over"
+        "database, coord then ends all sessions, and grants no lock until the old ones are over",
+        is_fatal=True,
     )
 
 

@@ -1,6 +1,5 @@
 """`SharedStorage` in a SQL database: who owns it, and the calls of the owner."""
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -18,13 +17,12 @@ from coord_core.storage.engine.loading import Loaded, corrupt, follow, load, loa
 from coord_core.storage.engine.owner_calls import OwnerCalls
 from coord_core.storage.engine.rows import empty_log, founding_row, pack
 from coord_core.storage.engine.sql.database import Database, DatabaseLink, end_stalled
-from coord_core.storage.engine.sql.fence import LOST, OwnerFence, Taken, clock, enter, is_durable, need_not_be_durable, read_history
+from coord_core.storage.engine.sql.fence import LOST, OwnerFence, Taken, clock, enter, need_not_be_durable, read_history
 from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.reader import SqlReader
-from coord_core.storage.engine.sql.replicas import faults
 from coord_core.storage.engine.sql.retrying import DatabaseTransactions
 from coord_core.storage.engine.sql.schema import bring_up_to_date
-from coord_core.storage.engine.sql.settings import check_settings, measure
+from coord_core.storage.engine.sql.settings import SettingsCheck, measure
 from coord_core.storage.engine.sql.writer import FastPath, Writer
 from coord_core.storage.log_rows import DamagedRow
 from coord_core.storage.record_reader import read_records
@@ -33,16 +31,14 @@ from coord_core.storage.shared import FollowedSnapshot, Following, LogPosition, 
 from coord_core.storage.snapshots import Chunk, Staging, chunk_crc
 from coord_core.types import LogIndex, TopicNumber
 
-log = logging.getLogger("coord.server")
-
 T = TypeVar("T")
 
 #: Chunks of old snapshots, and rows of old records, that an idle owner deletes at a time.
 IDLE_ROWS = 16
 #: Pause between two measurements of the tables.
 MEASURE_EVERY_S = 60.0
-#: Pause between two checks of the replication's settings.
-CHECK_EVERY_S = 60.0
+#: Pause between two checks of the database's settings.
+CHECK_EVERY_S = 10.0
 
 #: After another server of the database has taken over, the owner gets this time to give back what that server lacks.
 GIVE_BACK_S = 10.0
@@ -61,7 +57,8 @@ class SqlStorage(OwnerCalls):
         self._is_fast = database.kind == "postgresql" and not portable
         self._may_change = options.replication == "synchronous"
         # Each is for one thread: the writer's, the reader's, and those that call `observe` and `beat`.
-        self._link, self._reader, self._observer, self._beater = (DatabaseLink(database) for _ in range(4))
+        self._link = DatabaseLink(database, replicated=self._may_change)
+        self._reader, self._observer, self._beater = (DatabaseLink(database) for _ in range(3))
         # For what takes several statements that must see the same state: those of the owner and of a standby.
         self._snapshots, self._follower = (DatabaseLink(database, "REPEATABLE READ") for _ in range(2))
         self._transactions = DatabaseTransactions(database, options)
@@ -76,13 +73,11 @@ class SqlStorage(OwnerCalls):
         self._fast_path: FastPath | None = None
         self._size_bytes = 0
         self._measure_at = self._check_at = 0.0
-        # What is wrong with the replication, as the log says.
-        self._faults: list[str] = []
+        self._settings = SettingsCheck(database, options)
         # The first look at the present history of the server, in seconds of the monotonic clock.
         self._histories: dict[str, float] = {}
         try:
-            self._once(self._link, lambda connection: check_settings(connection, database, options))
-            self._once(self._link, self._check_replication)
+            self._once(self._link, self._settings.at_start)
             self._once(self._link, lambda connection: bring_up_to_date(database, connection))
         except BaseException:
             self.close()
@@ -95,8 +90,8 @@ class SqlStorage(OwnerCalls):
         cluster = sa.select(founding.c.cluster_id).scalar_subquery()
         columns = owner.c.epoch, owner.c.name, owner.c.address, beat.c.number, cluster
         found = sa.select(*columns).where(owner.c.id == beat.c.id)
-        epoch, name, address, number, cluster_id = self._once(
-            self._observer, lambda connection: connection.execute(found).one(), alone=True
+        [(epoch, name, address, number, cluster_id)] = self._transactions.once(
+            self._observer, lambda: self._observer.run_short(found)
         )
         return Ownership(epoch, name, address, number, cluster_id or "")
 
@@ -108,8 +103,8 @@ class SqlStorage(OwnerCalls):
             if seen.name and name != seen.name:
                 self._let_give_back(connection)
             end_stalled(connection, self._tables)
-            is_same = owner.c.epoch == seen.epoch, is_durable(self._kind)
-            if connection.execute(sa.update(owner).where(*is_same).values(epoch=epoch, name=name, address=address)).rowcount == 0:
+            is_same = owner.c.epoch == seen.epoch
+            if connection.execute(sa.update(owner).where(is_same).values(epoch=epoch, name=name, address=address)).rowcount == 0:
                 return False
             connection.execute(sa.update(beat).values(epoch=epoch))
             return True
@@ -142,11 +137,11 @@ class SqlStorage(OwnerCalls):
         is_own = beat.c.epoch == self._epoch, need_not_be_durable(self._kind)
         work = sa.update(beat).where(*is_own).values(number=beat.c.number + 1, time=now)
         if self._epoch:
-            self._once(self._beater, lambda connection: connection.execute(work), alone=True)
+            self._transactions.once(self._beater, lambda: self._beater.run_short(work))
             # Not in `idle`, which a busy owner never calls.
-            if self._may_change and time.monotonic() >= self._check_at:
+            if time.monotonic() >= self._check_at:
                 self._check_at = time.monotonic() + CHECK_EVERY_S
-                self._once(self._beater, self._check_replication)
+                self._once(self._beater, self._settings.again)
 
     def read_snapshot(self) -> FollowedSnapshot | None:
         found = self._once(self._follower, lambda connection: load_snapshot(SqlReader(connection, self._tables), has_chunks=True))
@@ -296,14 +291,6 @@ class SqlStorage(OwnerCalls):
         self._once(self._link, lambda connection: writer.clean_up(connection, IDLE_ROWS))
         writer.cleaned_up()
         return 0.0
-
-    def _check_replication(self, connection: Connection) -> None:
-        """Warn if it is declared to be synchronous, and the settings say otherwise.  The operator may change them at any time."""
-        found = faults(connection) if self._may_change else []
-        for fault in found:
-            if fault not in self._faults:
-                log.warning("%s", fault)
-        self._faults = found
 
     def size_bytes(self) -> int:
         """Return the size of the tables, as of the last measurement."""

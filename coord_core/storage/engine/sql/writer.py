@@ -198,7 +198,7 @@ class Writer:
         Raises `Fenced` if another node has taken the storage.
         """
         owner = self._tables.owner
-        found_owner = sa.select(owner.c.epoch, owner.c.history).where(is_durable(self._fence.kind)).with_for_update()
+        found_owner = sa.select(owner.c.epoch, owner.c.history).with_for_update()
         epoch, history = connection.execute(found_owner).one()
         if epoch > self._fence.epoch or history != self._fence.whole_history:
             raise Fenced("another node has taken over the storage in the database")
@@ -266,7 +266,7 @@ class FastPath:
         self._link = link
         self._fence = (fence.epoch,) if fence.history is None else (fence.epoch, fence.history)
         names = ("fence_epoch", "fence_history")[: len(self._fence)]
-        is_owner = [owner.c.epoch == sa.bindparam("fence_epoch"), is_durable("postgresql")]
+        is_owner = [owner.c.epoch == sa.bindparam("fence_epoch"), is_durable()]
         if fence.history is not None:
             is_owner.insert(1, current_history("postgresql") == sa.bindparam("fence_history"))
         last = sa.select(_ONE).where(log.c.seq == sa.bindparam("last_seq"), log.c.chain == sa.bindparam("last_chain")).exists()
