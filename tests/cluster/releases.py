@@ -1,5 +1,6 @@
-"""The next release: a copy of this one with one more operation, one more field of an operation, and one more field of a result.
+"""Other releases for tests: an earlier one from the history of git, and the next one.
 
+The next release is a copy of this one with one more operation, one more field of an operation, and one more field of a result.
 They belong to the next version of the machine.  `listed=False`: somebody forgot to name them in the table of versions.
 """
 
@@ -12,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from coord_core.machine import VERSION_MAX
 
@@ -75,7 +78,13 @@ class Release:
 
     def node(self, *flags: str) -> Sequence[str]:
         """Return the command of a node, for `Nodes.commands`."""
-        return ["env", f"PYTHONPATH={self.path}", "PYTHONSAFEPATH=1", sys.executable, "-m", "coord_core.cli.main", "server", *flags]
+        return self.coord("server", *flags)
+
+    def coord(self, *words: str) -> Sequence[str]:
+        return self.python("-m", "coord_core.cli.main", *words)
+
+    def python(self, *words: str) -> Sequence[str]:
+        return ["env", f"PYTHONPATH={self.path}", "PYTHONSAFEPATH=1", sys.executable, *words]
 
     def use(self, url: str) -> list[dict[str, Any]]:
         """Call the new operation, the new field, and what there was before, as a client of this release."""
@@ -84,6 +93,17 @@ class Release:
             [sys.executable, "-c", _CLIENT, url], env=environment, stdout=subprocess.PIPE, text=True, timeout=60, check=True
         )
         return [json.loads(line) for line in said.stdout.splitlines()]
+
+
+def released(commit: str, to: Path) -> Release:
+    """Unpack the release of a commit into a new directory.  Skips the test in a copy of the sources without that history."""
+    git = ["git", "-C", str(ROOT)]
+    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
+        pytest.skip(f"needs git, and the commit {commit}: run `git fetch --unshallow`")
+    archive = subprocess.run([*git, "archive", commit, "coord_core", "migrations"], stdout=subprocess.PIPE, check=True).stdout
+    to.mkdir()
+    subprocess.run(["tar", "-x", "-C", str(to)], input=archive, check=True)
+    return Release(to)
 
 
 def next_release(to: Path, *, listed: bool = True) -> Release:

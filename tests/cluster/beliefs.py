@@ -1,0 +1,122 @@
+"""What clients believed that they held, and when; and programs that hold things over HTTP.
+
+All times are of `time.monotonic`, which the processes of one machine share.
+"""
+
+import http.client
+import itertools
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from tests.cli.running import PATIENCE_S, written
+
+_RENEW_S = 0.3
+
+
+@dataclass(slots=True)
+class Belief:
+    who: str
+    path: str
+    token: int
+    start: float
+    #: Infinite while it lasts.
+    end: float = math.inf
+    #: When an operator first tried to take it away.
+    disturbed: float = math.inf
+
+
+def read_beliefs(log: Path) -> list[Belief]:
+    """Return them in the order of their starts.  An event is a "start", an "end" or a "disturb", with who, path, token and at."""
+    events = sorted(written(log), key=lambda event: event["at"])
+    found = {
+        (each["who"], each["path"], each["token"]): Belief(each["who"], each["path"], each["token"], each["at"])
+        for each in events
+        if each["event"] == "start"
+    }
+    disturbed = {(each["path"], each["token"]): each["at"] for each in reversed(events) if each["event"] == "disturb"}
+    for each in events:
+        if each["event"] == "end":
+            found[each["who"], each["path"], each["token"]].end = each["at"]
+    for belief in found.values():
+        belief.disturbed = disturbed.get((belief.path, belief.token), math.inf)
+    return list(found.values())
+
+
+def conflicts(beliefs: Iterable[Belief], *, broken: str) -> Iterator[tuple[Belief, Belief]]:
+    """Yield each two beliefs of which the one with the greater token starts before the other ends, or is broken at `broken`."""
+    for earlier, later in itertools.combinations(sorted(beliefs, key=lambda belief: belief.token), 2):
+        if earlier.path == later.path:
+            end = min(earlier.end, earlier.disturbed) if earlier.path == broken else earlier.end
+            if later.start < end:
+                yield earlier, later
+
+
+class HttpHolder:
+    """A program that takes one thing again and again, and renews it.
+
+    It believes for as long as the last answer allows, even after a refusal, because that refusal could have been lost.
+    """
+
+    def __init__(self, who: str, kind: str, path: str, ttl_s: int, console: Callable[[], str], log: Path) -> None:
+        """`kind`: "locks" or "elections".  `console`: returns the address for the next request."""
+        self._who, self._kind, self._path, self._ttl_s, self._console, self._log = who, kind, path, ttl_s, console, log
+        #: The consoles that have renewed a lease.
+        self.renewed_at: set[str] = set()
+        #: Answers that no program should get.
+        self.surprises: list[object] = []
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopping.set()
+        self._thread.join(PATIENCE_S)
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            began = time.monotonic()
+            status, held = self._request("POST", self._console(), ttl=self._ttl_s, wait=10, label=self._who)
+            if status != 200:
+                self._stopping.wait(_RENEW_S)
+            elif (now := time.monotonic()) < began + held["valid_for"]:
+                self._note("start", held["token"], now)
+                self._hold(held, began + held["valid_for"])
+
+    def _hold(self, held: dict[str, Any], end: float) -> None:
+        while time.monotonic() < end:
+            if self._stopping.wait(_RENEW_S):
+                break
+            began, console = time.monotonic(), self._console()
+            status, renewed = self._request("PUT", console, lease=held["lease"])
+            if status == 410:
+                break
+            if status == 200 and time.monotonic() < end:
+                end = max(end, began + renewed["valid_for"])
+                self.renewed_at.add(console)
+        self._note("end", held["token"], end)
+
+    def _request(self, method: str, console: str, **options: object) -> tuple[int, Any]:
+        """The status 0 means that the console has not answered."""
+        connection = http.client.HTTPConnection(console, timeout=PATIENCE_S)
+        try:
+            connection.request(method, f"/api/v1/{self._kind}{self._path}?{urlencode(options)}")
+            response = connection.getresponse()
+            status, body = response.status, response.read()
+        except (OSError, http.client.HTTPException):
+            return 0, None
+        finally:
+            connection.close()
+        if status not in (200, 410, 423, 503, 504):
+            self.surprises.append((method, self._path, status, body))
+        return status, json.loads(body) if status == 200 else None
+
+    def _note(self, event: str, token: int, at: float) -> None:
+        with self._log.open("a") as log:
+            log.write(json.dumps({"event": event, "who": self._who, "path": self._path, "token": token, "at": at}) + "\n")

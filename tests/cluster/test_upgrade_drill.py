@@ -1,0 +1,173 @@
+"""An upgrade from release 0.3.0, node by node and of the console, while operators transfer, kill and break.
+
+Clients of both releases and programs that use HTTP compete for four things, and operators of both releases keep taking these away.
+The clients also hold things that nobody disturbs.
+"""
+
+import math
+import subprocess
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from coord_core.machine import VERSION_MAX
+from coord_core.server.ports import reserve
+from tests.cli.running import until
+from tests.cluster.beliefs import Belief, HttpHolder, conflicts, read_beliefs
+from tests.cluster.nodes import PATIENCE_S, Nodes
+from tests.cluster.releases import ROOT, Release, released
+
+OLD_COMMIT, OLD_VERSION = "88bb08f0", 3
+NEW = Release(ROOT)
+#: By path: who competes for it.
+CONTESTED = {
+    "/transferred": ("old", "new", "http"),
+    "/killed": ("old", "new", "http"),
+    "/killed/detached": ("old", "new"),
+    "/broken": ("old", "new", "http"),
+}
+HTTP_KINDS = {"/transferred": "elections", "/killed": "locks", "/broken": "locks"}
+
+
+class Drill:
+    def __init__(self, nodes: Nodes, stack: ExitStack) -> None:
+        self._nodes, self._stack = nodes, stack
+        self._log = nodes.directory / "beliefs.jsonl"
+        self._believers: list[subprocess.Popen[bytes]] = []
+        self.http: list[HttpHolder] = []
+        #: The address to which programs send their next request.
+        self.console = ""
+        self._console_process: subprocess.Popen[bytes] | None = None
+
+    def beliefs(self) -> list[Belief]:
+        assert [believer.poll() for believer in self._believers] == [None] * len(self._believers), "a client has failed"
+        return read_beliefs(self._log)
+
+    def undisturbed(self) -> list[Belief]:
+        return [belief for belief in self.beliefs() if belief.path.startswith("/steady")]
+
+    def start_believer(self, name: str, release: Release) -> None:
+        command = release.python(str(Path(__file__).with_name("believer.py")), self._nodes.url(), name, str(self._log))
+        self._believers.append(self._nodes.run_client("clients", command, stdin=subprocess.PIPE))
+
+    def start_http(self, kind: str, path: str, ttl_s: int) -> HttpHolder:
+        self.http.append(HttpHolder("http", kind, path, ttl_s, lambda: self.console, self._log))
+        self._stack.callback(self.http[-1].stop)
+        return self.http[-1]
+
+    def replace_console(self, release: Release, name: str) -> list[HttpHolder]:
+        """Let all programs use a new console, and stop the former one.  Return two more programs, which nobody disturbs."""
+        address = f"127.0.0.1:{self._stack.enter_context(reserve('127.0.0.1')).getsockname()[1]}"
+        process = self._nodes.run_client("clients", release.coord("--url", self._nodes.url(), "console", "--listen", address))
+
+        def answers() -> bool:
+            assert process.poll() is None, "the console has ended"
+            with suppress(OSError), urllib.request.urlopen(f"http://{address}/livez", timeout=PATIENCE_S):
+                return True
+            return False
+
+        until(answers, PATIENCE_S, "the console")
+        self.console = address
+        if self._console_process is not None:
+            self._console_process.terminate()
+        self._console_process = process
+        return [self.start_http(kind, f"/steady/{name}-console/{kind}", 60) for kind in ("locks", "elections")]
+
+    def restart(self, name: str, release: Release) -> None:
+        self._nodes.stop(name)
+        self._nodes.wait_leader(self._nodes.rest(name))
+        self._nodes.commands[name] = release.node()
+        self._nodes.start(name)
+        until(lambda: (one := self._nodes.status([name])[name]) and one.applied_index, PATIENCE_S, f"the start of {name}")
+
+    def wait_for_a_round(self) -> None:
+        """Wait until an operator has disturbed each competitor for each thing, and another one has got it."""
+        since, end = time.monotonic(), time.monotonic() + PATIENCE_S
+        while True:
+            beliefs = self.beliefs()
+            newest = {path: max((each.token for each in beliefs if each.path == path), default=0) for path in CONTESTED}
+            done = {
+                (each.path, each.who)
+                for each in beliefs
+                if since < each.disturbed < math.inf and each.end < math.inf and each.token < newest[each.path]
+            }
+            missing = [(path, who) for path, competitors in CONTESTED.items() for who in competitors if (path, who) not in done]
+            if not missing:
+                return
+            assert time.monotonic() < end, f"these were not replaced: {missing}; the last beliefs: {beliefs[-12:]}"
+            time.sleep(0.2)
+
+    def versions(self) -> set[int | None]:
+        return {one and one.machine_version for one in self._nodes.status().values()}
+
+
+@contextmanager
+def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
+    # The nodes and consoles end first, so that no request over HTTP keeps waiting.
+    with ExitStack() as stack, Nodes(3, directory, network="proxy") as nodes:
+        nodes.commands = {name: old.node() for name in nodes.names}
+        nodes.start_all()
+        yield nodes, Drill(nodes, stack)
+
+
+@pytest.mark.xdist_group("cluster")
+@pytest.mark.parametrize("console", [pytest.param("first", marks=pytest.mark.more), pytest.param("last", marks=pytest.mark.slow)])
+def test_no_two_clients_believe_at_once_during_an_upgrade(tmp_path: Path, console: str) -> None:
+    """`console`: whether it is upgraded before the nodes, or after them."""
+    old = released(OLD_COMMIT, tmp_path / "old")
+    with running(old, tmp_path) as (nodes, drill):
+        drill.start_believer("old", old)
+        drill.start_believer("new", NEW)
+        steady = drill.replace_console(old, "old")
+        for path, kind in HTTP_KINDS.items():
+            drill.start_http(kind, path, 2)
+        until(lambda: len(drill.undisturbed()) == 8, PATIENCE_S, "the holders that nobody disturbs")
+        if console == "first":
+            steady += drill.replace_console(NEW, "new")
+
+        # An old leader with a new follower.
+        last = nodes.wait_leader()
+        first, second = nodes.rest(last)
+        drill.restart(first, NEW)
+        drill.wait_for_a_round()
+
+        # A new leader with an old follower.
+        drill.restart(second, NEW)
+        drill.restart(last, old)
+        drill.wait_for_a_round()
+        until(lambda: drill.versions() == {OLD_VERSION}, PATIENCE_S, "the old version of the machine")
+
+        drill.restart(last, NEW)
+        until(lambda: drill.versions() == {VERSION_MAX}, PATIENCE_S, "the new version of the machine")
+        drill.wait_for_a_round()
+        if console == "last":
+            steady += drill.replace_console(NEW, "new")
+            drill.wait_for_a_round()
+        for holder in steady:
+            holder.renewed_at.clear()
+        until(lambda: all(holder.renewed_at == {drill.console} for holder in steady), PATIENCE_S, "renewals at the new console")
+
+        with nodes.connect() as client:
+            held = {row.path for row in client.list_locks("/steady").rows}
+        undisturbed, now = drill.undisturbed(), time.monotonic()
+        assert [belief for belief in undisturbed if belief.end < math.inf] == []
+        assert len(undisturbed) == 10
+        assert held >= {belief.path for belief in undisturbed if "election" not in belief.path}
+        # The log has the end of a belief only afterwards.
+        until(lambda: all(each.end < math.inf for each in drill.beliefs() if each.path in CONTESTED and each.start < now))
+        ended = [belief for belief in drill.beliefs() if belief.start < now]
+        assert [*conflicts(ended, broken="/broken")] == []
+        assert [holder.surprises for holder in drill.http if holder.surprises] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "disturbed", "start", "is_conflict"),
+    [("/killed", 1, 3, False), ("/killed", 1, 1.5, True), ("/broken", 1, 1.5, False), ("/broken", 1.8, 1.5, True)],
+)
+def test_only_a_break_excuses_two_beliefs(path: str, disturbed: float, start: float, is_conflict: bool) -> None:
+    beliefs = [Belief("old", path, 1, 0, 2, disturbed), Belief("new", path, 2, start)]
+    assert bool([*conflicts(beliefs, broken="/broken")]) == is_conflict
