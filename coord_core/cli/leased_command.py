@@ -6,13 +6,15 @@ It forwards signals, extends the guard's deadline (`guard`) while the lease is r
 
 import asyncio
 import contextlib
+import os
 import signal
+import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from coord_core.cli.child import FORWARDED, Child
-from coord_core.cli.client import client_of, run
+from coord_core.cli.client import client_and_target, run
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.guard import Act, CommandGuard
 from coord_core.cli.lease_times import EndTimes, OutageNotes
@@ -30,10 +32,18 @@ RENEWALS_A_TTL = 30
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
-def _end_session(settings: Settings, session: int) -> None:
-    """Release what a killed process has held: its session would only end after its TTL."""
-    client = client_of(settings)
-    run(client, client.end_session(session, force=True))  # its command has ended
+def _end_session(settings: Settings, pid: int, session: int) -> None:
+    """Release what the killed process `pid` has held: its session would only end after its TTL."""
+    client, target = client_and_target(settings)
+
+    async def end() -> None:
+        # The cluster may have been formed anew, and have another session with this number.
+        for row in (await client.list_sessions(limit=1, after=session - 1)).rows:
+            owner = None if row.owner is None else (row.owner.host, row.owner.pid)
+            if row.session == session and owner == (target.url.machine or socket.gethostname(), pid):
+                await client.end_session(session, force=True)  # its command has ended
+
+    run(client, end())
 
 
 @contextlib.contextmanager
@@ -44,7 +54,7 @@ def command_and_guard(settings: Settings, words: Sequence[str]) -> Iterator[tupl
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # inherited as ignored, children could not be waited for
     child = Child(words)
-    guard = CommandGuard(child.pid, partial(_end_session, settings))
+    guard = CommandGuard(child.pid, partial(_end_session, settings, os.getpid()))
     try:
         yield child, guard
     finally:

@@ -279,6 +279,7 @@ class Core:
             owner=self._owner,
             token=resolver.tokens()[0],
             ttl_ms=url.ttl_ms,
+            cluster_id=url.cluster_id,
             session_id=self._session_id,
             detached=self._detached,
             request_timeout_ms=url.timeout_ms,

@@ -66,6 +66,8 @@ class ClientUrl:
     embedded: bool = False
     #: Shown as the host of this process to people who ask who holds a lock; "": the machine's name.  No part of the text.
     machine: str = ""
+    #: Nodes of other clusters are refused; "": the first node that answers decides.  No part of the text.
+    cluster_id: str = ""
 
     def __copy__(self) -> "ClientUrl":
         return self

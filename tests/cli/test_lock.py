@@ -17,6 +17,8 @@ import pytest
 
 import coord_core
 from coord_core.cli.exits import Exit
+from coord_core.cli.leased_command import _end_session
+from coord_core.cli.settings import Settings
 from tests.cli.running import COORD, PATIENCE_S, Dev, answered_in_time, coord, is_running, until
 
 StartDev = Callable[..., Dev]
@@ -324,3 +326,14 @@ def test_command_whose_lock_is_broken_continues_and_coord_says_so(cluster: Dev) 
         assert end.endswith(": it hangs\n")
         assert "released when the session ends" not in end
         assert process.wait() == 128 + signal.SIGTERM
+
+
+def test_guard_ends_no_session_of_another_process(cluster: Dev) -> None:
+    """In a cluster that was formed anew, the number of the killed process's session belongs to somebody else."""
+    with coord_core.connect(cluster.url) as client:
+        client.wait_connected()
+        session = client.session.session_id
+        _end_session(Settings(url=cluster.url), os.getpid() + 1, session)
+        assert client.session_lease_left_ms(session) is not None
+        _end_session(Settings(url=cluster.url), os.getpid(), session)
+        assert client.session_lease_left_ms(session) is None

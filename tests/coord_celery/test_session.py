@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from coord_celery.worker.session import WorkerSession
-from coord_celery.worker.shared_state import LeaseFence
+from coord_celery.worker.shared_state import LeaseFence, SharedState
 
 from coord_core import errors
 
@@ -68,3 +68,12 @@ def test_worker_that_cannot_raise_lock_lost_in_its_tasks_logs_that_once(caplog: 
         session.add_fence(fence, "user_id=7")
     (record,) = caplog.records
     assert record.message.startswith('on_lost="raise" has no effect in the pools threads and solo')
+
+
+def test_worker_takes_no_session_number_twice_and_names_its_cluster(tmp_path):
+    """Otherwise it would close the attachment of a former child in a new cluster, where another child has this number."""
+    shared_state = SharedState.create(tmp_path, margin_ns=1)
+    session = WorkerSession(SimpleNamespace(cluster=None), shared_state)  # type: ignore[arg-type]
+    views = [SimpleNamespace(session_id=number, cluster_id=name) for number, name in ((OLD, "old"), (OLD, "new"), (NEW, "new"))]
+    assert [session._adopt(SimpleNamespace(session=view)) for view in views] == [True, False, True]
+    assert (shared_state.is_of_cluster("old"), shared_state.is_of_cluster("new")) == (False, True)

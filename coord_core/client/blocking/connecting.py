@@ -1,10 +1,11 @@
 """`connect` and `attach`: make a blocking client."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
-from coord_core.client.arguments import whole
+from coord_core.client.arguments import text, whole
 from coord_core.client.blocking.client import Client
-from coord_core.client.url import hides_url
+from coord_core.client.url import ClientUrl, hides_url, parse_url
 
 
 @hides_url
@@ -31,7 +32,7 @@ def connect(url: str, *, label: str = "") -> Client:
 
 
 @hides_url
-def attach(url: str, session_id: int, lease: Callable[[], float | None], *, label: str = "") -> Client:
+def attach(url: str, session_id: int, lease: Callable[[], float | None], *, label: str = "", cluster_id: str = "") -> Client:
     """Return a client that uses a session which another process keeps alive.
 
         url = "coord://h1,h2,h3/app"
@@ -57,9 +58,12 @@ def attach(url: str, session_id: int, lease: Callable[[], float | None], *, labe
             this client holds nothing. It is lost for good when the cluster confirms that, or
             when the last known deadline passes.
         label: Shown to people who ask who holds a lock. Default: the name of the program.
+        cluster_id: The parent's `client.session.cluster_id`. With it, the client refuses other
+            clusters, which may have a session with the same number.
 
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
         InvalidRequest: `session_id` is not the number of a session.
     """
-    return Client(url, label=label, session_id=whole("session_id", session_id, 1), lease=lease)
+    parsed = replace(url if isinstance(url, ClientUrl) else parse_url(url), cluster_id=text("cluster_id", cluster_id))
+    return Client(parsed, label=label, session_id=whole("session_id", session_id, 1), lease=lease)

@@ -215,6 +215,8 @@ class PoolChildConnection:
         client = Client(self.settings.cluster, session_id=session, lease=lambda: self._lease_end(session))
         try:
             client.wait_connected(timeout=ATTACH_TIMEOUT_S)
+            if not self._shared_state.is_of_cluster(client.session.cluster_id):
+                raise errors.Unavailable("coord_url leads to another cluster than the one that has the session of this worker")
             self._close_previous(client, session)
         except errors.CoordError:
             client.close(0)

@@ -40,6 +40,8 @@ class WorkerSession:
         self._client: Client | None = None
         #: The session that the children use.  Their locks end with it.
         self._session_id = 0
+        #: All that it has had.  A cluster that was formed anew uses the same numbers again, but the children must tell them apart.
+        self._session_ids: set[int] = set()
         #: Set when the session was lost, and when the worker stops.
         self._changed = threading.Event()
         self._stopping = False
@@ -107,9 +109,12 @@ class WorkerSession:
             client = self._open()
             if client is None:
                 continue
+            if not self._adopt(client):
+                self._close(client)
+                continue
             self._changed.clear()
             client.session.on_state_change(lambda *_: self._changed.set())
-            session_id = self._session_id = client.session.session_id or 0
+            session_id = self._session_id
             self._client = client
             self._trouble = ("", 0.0)
             logger.info("session %d with coord is open: tasks that need a lock can run", session_id)
@@ -120,6 +125,17 @@ class WorkerSession:
                 self._raise_lost()
                 self._wait_for_fenced()
             self._close(client)
+
+    def _adopt(self, client: Client) -> bool:
+        """Make the client's session that of the worker.  Return False if the children could take it for an earlier one."""
+        session_id = client.session.session_id
+        if session_id is None or session_id in self._session_ids:
+            return False
+        self._session_ids.add(session_id)
+        self._session_id = session_id
+        if self._shared_state is not None:
+            self._shared_state.publish_cluster(client.session.cluster_id)
+        return True
 
     def _open(self) -> Client | None:
         client = Client(self.settings.cluster)

@@ -25,6 +25,7 @@ import fcntl
 import mmap
 import os
 import sys
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
@@ -51,6 +52,8 @@ class _Header(IntEnum):
     SLOTS_USED = 5
     #: The end of the lease on the wall clock.
     LEASE_END_ON_WALL_NS = 6
+    #: A checksum of the id of the session's cluster.  0: unknown.
+    CLUSTER = 7
     LENGTH = 8
 
 
@@ -161,6 +164,14 @@ class SharedState:
             words[_Header.SESSION] = session
         words[_Header.LEASE_END_ON_WALL_NS] = on_wall_clock_ns(end_ns)  # write it before the end, because readers use both
         words[_Header.LEASE_END_NS] = end_ns
+
+    def publish_cluster(self, cluster_id: str) -> None:
+        """Main process: write the cluster of a new session, before its first lease."""
+        self._words[_Header.CLUSTER] = zlib.crc32(cluster_id.encode())
+
+    def is_of_cluster(self, cluster_id: str) -> bool:
+        """Return whether the session may be one of this cluster.  Other clusters have sessions with the same number."""
+        return self._words[_Header.CLUSTER] in (0, zlib.crc32(cluster_id.encode()))
 
     def claim(self) -> "Slot":
         """Child: claim a free slot for the calling process."""
