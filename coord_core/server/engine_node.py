@@ -31,7 +31,7 @@ from coord_core.server.member_node import MemberNode
 from coord_core.server.owner import OwnerNode, founding
 from coord_core.server.progress import STARTING, Progress
 from coord_core.server.recovery_places import check_complete
-from coord_core.server.renewal import renew_cluster
+from coord_core.server.renewal import UNLIMITED_WAIT_S_MIN, WAIT_S_MIN, renew_cluster
 from coord_core.server.standby import Standby
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.api import Restored
@@ -192,7 +192,8 @@ class EngineNode:
         except LostTail:
             if not isinstance(shared, RenewableStorage):
                 raise
-            await self._when_up(lambda: renew_cluster(self.storage, shared))
+            wait_s_min = WAIT_S_MIN if is_asynchronous(self._url) else UNLIMITED_WAIT_S_MIN
+            await self._when_up(lambda: renew_cluster(self.storage, shared, wait_s_min=wait_s_min))
         return await self._load_cluster(standby, shared)
 
     async def _load_cluster(self, standby: Standby, shared: SharedStorage) -> tuple[Restored, WarmStart | None]:

@@ -33,6 +33,9 @@ log = logging.getLogger("coord.server")
 
 #: The wait for the leases of sessions that the database has lost.
 WAIT_S_MIN = ASYNCHRONOUS_LEASE_MS_MAX / 1000
+#: The same if leases have no limit, because the database was not expected to lose writes.  It covers the default TTLs, of which
+#: that of HTTP leases is the longest.
+UNLIMITED_WAIT_S_MIN = 30.0
 #: Rows that are encoded in one step.
 _ITEMS = 10_000
 #: Records that are written in one step.
