@@ -124,6 +124,7 @@ ARGUMENTS: dict[str, tuple[Any, Kind]] = {
     "burst": (1, WHOLE),
     "callback": (print, FUNCTION),
     "candidate": (1, WHOLE),
+    "cluster_id": ("", TEXT),
     "commit": (True, SWITCH),
     "concurrency": (1, WHOLE),
     "consistency": (coord_core.Consistency.ASYNCHRONOUS, CHOICE),

@@ -32,7 +32,9 @@ def connect(url: str, *, label: str = "") -> Client:
 
 
 @hides_url
-def attach(url: str, session_id: int, lease: Callable[[], float | None], *, label: str = "", cluster_id: str = "") -> Client:
+def attach(
+    url: str | ClientUrl, session_id: int, lease: Callable[[], float | None], *, label: str = "", cluster_id: str = ""
+) -> Client:
     """Return a client that uses a session which another process keeps alive.
 
         url = "coord://h1,h2,h3/app"

@@ -59,6 +59,7 @@ from coord_core.errors import (
     PermissionDenied,
     RetryableError,
     SessionClosed,
+    Superseded,
     Unavailable,
     WrongType,
 )
@@ -235,6 +236,8 @@ class Leases:
             sent_s, token = await self.keep_alive(lease.session, lease.attachment, kind, path, ANSWER_S)
         except SessionClosed:  # This client was closed, not the lease.
             raise
+        except Superseded:  # A lease has one attempt and one process, so only `Machine.retire` does this.
+            raise LeaseLost("the database of the cluster has lost writes; send DELETE when the work has stopped") from None
         except LostError as error:
             raise LeaseLost(error.message) from None
         if token is None or token not in (0, lease.token):  # a leader that was replaced can lead again, under another token
