@@ -114,9 +114,9 @@ def test_long_lease_keeps_what_it_holds_closed_under_a_new_token(kind: str) -> N
     take(holder)
     log.open().hold("/other")
     first = renew(log)
+    assert log.machine.session_ids() == [holder.session]
     assert token_of(log) > first
     assert held_ms(log, holder) == LONG_MS - WAIT_MS
-    assert log.machine.session_ids() == [holder.session]
     assert isinstance(holder.acquire("/more"), Failed)
     rival = log.open()
     assert isinstance(rival.acquire("/other", 0), Granted)

@@ -83,7 +83,7 @@ async def test_id_has_no_effect_on_the_session_of_a_python_program(nodes: Nodes,
         for attachment in (session, 0, 1):
             made_up = Lease(session, attachment, 15_000, grant.token, _subject("lock", "/x"))
             assert await use(console, "lock", made_up) in ((410, 204), (404, 404))
-        assert (await observer.lock("/x").holder()).token == grant.token
+        assert await observer.lock("/x").is_held(grant.token)
 
 
 def test_console_of_an_earlier_release_reads_a_new_id():
