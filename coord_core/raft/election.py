@@ -41,8 +41,8 @@ def tick(state: State) -> None:
             return
     if not state.is_promotable:
         return
-    backoff = 1 if state.role is RaftRole.PRE_CANDIDATE else state.backoff
-    if state.election_elapsed >= state.timeout_drawn * backoff:
+    backs_off = state.backoff > 1 and state.role is not RaftRole.PRE_CANDIDATE
+    if state.election_elapsed >= (state.backoff_drawn if backs_off else state.timeout_drawn):
         state.election_elapsed = 0
         start_campaign(state)
     elif state.role is RaftRole.CANDIDATE and state.election_elapsed % state.timeout_drawn == 0:

@@ -79,6 +79,8 @@ def _reset(state: State, term: Term) -> None:
     state.election_elapsed = state.heartbeat_elapsed = state.campaign_countdown = state.ask_again_ticks = 0
     timeout = state.config.election_timeout_ticks
     state.timeout_drawn = state.rng.randrange(timeout, 2 * timeout)
+    if state.backoff > 1:
+        state.backoff_drawn = state.rng.randrange(state.backoff * timeout, 2 * state.backoff * timeout)
     state.transferee = NO_NODE
     state.votes, state.pre_votes = {}, {}
     state.pending_membership = state.leading_from = NO_INDEX

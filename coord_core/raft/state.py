@@ -74,6 +74,8 @@ class State:
     timeout_drawn: int = 0
     #: The factor for election timeouts.  It doubles with each term in which nothing is committed, and is 1 again after a commit.
     backoff: int = 1
+    #: While `backoff` is above 1: the longer timeout, from [t, 2t) times `backoff`.
+    backoff_drawn: int = 0
     #: Ticks since this node has stored `term`.  None: an entry of the term is committed, or the term is too old to count as a
     #: failed election, or this node has started in it.
     election_ticks: int | None = None

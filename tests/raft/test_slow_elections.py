@@ -1,0 +1,188 @@
+"""Elections when writes or round trips take longer than the election timeout, and when they are fast again."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from coord_core.raft.messages import RaftMessage, VoteReply, VoteRequest
+from coord_core.raft.state import BACKOFF_MAX, FORGET_AFTER_TIMEOUTS, RaftRole
+from coord_core.types import NodeId
+from tests.raft.cluster import Cluster
+
+TIMEOUT = 6
+
+
+class SlowCluster(Cluster):
+    """Writes and messages take ticks."""
+
+    def __init__(self, size: int, seed: int = 0) -> None:
+        super().__init__(size, seed=seed)
+        self.write_ticks: dict[int, int] = {}
+        self.message_ticks = 0
+        self.now = 0
+        self._written_at: dict[int, int] = {}
+        self._under_way: list[tuple[int, RaftMessage]] = []
+
+    def run(self, ticks: int, until: Callable[[], object] = lambda: False) -> bool:
+        """Let at most `ticks` pass; return whether the condition has become true."""
+        for _ in range(ticks):
+            self.slow_disks = {node for node, slowness in self.write_ticks.items() if slowness}
+            self.now += 1
+            running = [node for node in self.servers if node not in self.down]
+            for node in running:
+                self[node].tick()
+            while self._move(running):
+                pass
+            if until():
+                return True
+        return False
+
+    def _move(self, running: list[int]) -> int:
+        moved = sum(len(self.pump(node)) for node in running)
+        for node in running:
+            if self.servers[node].unsynced and self._written_at.setdefault(node, self.now + self.write_ticks[node]) <= self.now:
+                del self._written_at[node]
+                moved += self.sync(node)
+        self._under_way += [(self.now + self.message_ticks, message) for message in self.network]
+        self.network = [message for due, message in self._under_way if due <= self.now]
+        self._under_way = [each for each in self._under_way if each[0] > self.now]
+        return moved + self.deliver()
+
+    def is_led(self) -> bool:
+        return (leader := self.leader()) is not None and leader.own_term_committed
+
+    def kill_leader(self, *, is_noticed: bool = True) -> None:
+        leader = self.leader()
+        assert leader is not None
+        self.crash(leader.node_id)
+        for node in self.servers.keys() - self.down if is_noticed else ():
+            self[node].leader_lost()
+
+    def backoffs(self) -> set[int]:
+        return {self[node]._state.backoff for node in self.servers.keys() - self.down}
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_majority_elects_a_leader_that_stays_however_slow_it_is(seed: int) -> None:
+    """From the start, and after the death of the leader with the smallest majority."""
+    rng = random.Random(seed)
+    size = rng.choice((1, 3, 3, 5, 5))
+    cluster = SlowCluster(size, seed)
+    slowest = rng.choice((4, 8, 16, 50))
+    cluster.write_ticks = {node: rng.choice((0, slowest, slowest, rng.randint(1, slowest))) for node in cluster.servers}
+    cluster.message_ticks = rng.choice((0, 0, 2, 4, 10))
+    bound = 20 * TIMEOUT + 12 * slowest + 80 * cluster.message_ticks
+    assert cluster.run(bound, cluster.is_led)
+    if size > 1:
+        cluster.kill_leader(is_noticed=rng.random() < 0.5)
+        if size == 5:
+            cluster.crash(rng.choice(sorted(cluster.servers.keys() - cluster.down)))
+        assert cluster.run(bound, cluster.is_led)
+    term = cluster.leader().term
+    cluster.run(slowest + 4 * cluster.message_ticks + 3 * TIMEOUT)
+    assert cluster.is_led()
+    assert (cluster.leader().term, cluster.backoffs()) == (term, {1})
+
+
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize(("candidate", "voters"), [(50, 50), (50, 0), (0, 50)])
+def test_slow_disks_alone_cost_no_further_term(size: int, candidate: int, voters: int) -> None:
+    """With five nodes, one voter is fast: it times out first, and must not start another election."""
+    cluster = SlowCluster(size)
+    term = cluster.elect(1).term
+    cluster.write_ticks = {2: candidate, 3: voters, 4: 0}
+    cluster.crash(5)
+    cluster.kill_leader()
+    assert cluster.run(200, cluster.is_led)
+    assert cluster.leader().term == term + 1
+
+
+def test_new_leader_waits_for_answers_as_long_as_for_its_votes() -> None:
+    """Check quorum would depose it before the first heartbeat is answered.  Afterwards, it has the configured timeout."""
+    cluster = SlowCluster(3)
+    term = cluster.elect(1).term
+    cluster.message_ticks = 3 * TIMEOUT
+    cluster.write_ticks = {}
+    cluster.crash(1)
+    cluster[3].forget_leader()
+    cluster[3].disk_hangs(True)  # so that it does not campaign
+    assert cluster.run(200, cluster.is_led)
+    assert cluster.leader().term == term + 1
+    cluster.run(TIMEOUT)
+    cluster.crash(3)
+    assert cluster.run(cluster.message_ticks + 2 * TIMEOUT, lambda: cluster.leader() is None)
+
+
+def test_late_votes_do_not_count_after_a_restart_or_for_a_former_leader() -> None:
+    """It has voted for itself in that term, too.  But it may have led it, and would give an index to a second entry."""
+    for end in (lambda cluster: cluster.restart(1), lambda cluster: None):
+        cluster = Cluster(3)
+        votes: list[RaftMessage] = []
+        cluster.watchers.append(votes.append)
+        cluster.elect(1)
+        cluster.cut()
+        end(cluster)
+        cluster.tick(5 * TIMEOUT, 1)
+        assert cluster.role(1) is RaftRole.PRE_CANDIDATE
+        late = [vote for vote in votes if isinstance(vote, VoteReply) and not vote.pre_vote]
+        assert len(late) == 2
+        for vote in late:
+            cluster[1].step(vote)
+        assert cluster.role(1) is RaftRole.PRE_CANDIDATE
+
+
+def failing_elections() -> SlowCluster:
+    """Return a cluster in which every election has failed for a long time, and still does."""
+    cluster = SlowCluster(3)
+    cluster.losses.append(lambda message: isinstance(message, VoteReply) and not message.pre_vote)
+    assert cluster.run(1_000, lambda: cluster.backoffs() == {BACKOFF_MAX})
+    return cluster
+
+
+def test_timeout_grows_to_a_limit_and_shrinks_with_the_first_commit() -> None:
+    """The candidate repeats its request meanwhile, so nobody waits for the long timeout when the votes arrive again."""
+    cluster = failing_elections()
+    term = cluster[1].term
+    cluster.run(3 * BACKOFF_MAX * TIMEOUT)
+    assert 1 <= cluster[1].term - term <= 3
+    assert cluster.backoffs() == {BACKOFF_MAX}
+    cluster.heal()
+    assert cluster.run(2 * TIMEOUT, cluster.is_led)
+    cluster.run(2)
+    assert cluster.backoffs() == {1}
+
+
+@pytest.mark.parametrize("has_failed_before", [False, True])
+def test_a_long_partition_delays_no_election(has_failed_before: bool) -> None:
+    cluster = failing_elections() if has_failed_before else SlowCluster(3)
+    cluster.cut()
+    cluster.run(FORGET_AFTER_TIMEOUTS * TIMEOUT + 1)
+    assert cluster.backoffs() == {1}
+    cluster.heal()
+    assert cluster.run(2 * TIMEOUT, cluster.is_led)
+    cluster.kill_leader()
+    assert cluster.run(1, cluster.is_led)
+
+
+def test_timers_stand_still_while_the_vote_is_stored() -> None:
+    cluster = SlowCluster(3)
+    sent: list[RaftMessage] = []
+    cluster.watchers.append(sent.append)
+    cluster.write_ticks = {1: 100}
+    cluster.cut([1, 2])
+    cluster[2].disk_hangs(True)  # so that it does not campaign
+    assert cluster.run(200, lambda: cluster.leader() is not None)
+    assert [each.pre_vote for each in sent if isinstance(each, VoteRequest) and (each.sender, each.to) == (1, 2)] == [True, False]
+
+
+@pytest.mark.parametrize("extra_ticks", [0, 5, 60])
+def test_transfer_ends_after_the_timeout_and_the_extra_time(extra_ticks: int) -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    cluster.crash(2)
+    leader.transfer(NodeId(2), extra_ticks)
+    cluster.tick(TIMEOUT + extra_ticks // TIMEOUT * TIMEOUT - 1)
+    assert leader.transferee == 2
+    cluster.tick(1)
+    assert (leader.transferee, leader.role) == (0, RaftRole.LEADER)
