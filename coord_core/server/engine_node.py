@@ -34,6 +34,7 @@ from coord_core.server.recovery_places import check_complete
 from coord_core.server.renewal import UNLIMITED_WAIT_S_MIN, WAIT_S_MIN, renew_cluster
 from coord_core.server.standby import Standby
 from coord_core.server.storage_thread import StorageThread
+from coord_core.server.takeover import Silence
 from coord_core.storage.api import Restored
 from coord_core.storage.engine import is_asynchronous, name_of
 from coord_core.storage.shared import Ownership, RenewableStorage, SharedStorage
@@ -67,6 +68,7 @@ class EngineNode:
         self._owned = Ownership()
         self._fenced = asyncio.Event()
         self._problems = LogLimiter()
+        self._silence = Silence()
         self._running: asyncio.Task[None] | None = None
         self._opening: asyncio.Task[SharedStorage] | None = None
 
@@ -86,7 +88,7 @@ class EngineNode:
         version = min(parts.config.hold_version or VERSION_MAX, VERSION_MAX)
         addresses = parts.listeners.peer_address, parts.listeners.client_address
         self._own = PeerIdentity(parts.config.name, secrets.token_hex(16), *addresses, 0, False, version, VERSION_MAX)
-        self._standby = Standby(parts, self._own, self.storage, self._engine)
+        self._standby = Standby(parts, self._own, self.storage, self._engine, self._silence)
         # If the database is away, the node waits for it, and tells clients so.  Other errors do not pass by themselves, and end the
         # start.
         with suppress(Unavailable, TimeoutError):
@@ -161,7 +163,7 @@ class EngineNode:
         writes, self.storage = self.storage.writes, StorageThread(asyncio.get_running_loop())
         self.storage.writes = writes
         self._shared, self._owned = None, Ownership()
-        self._owner, self._standby = None, Standby(self._parts, self._own, self.storage, self._engine)
+        self._owner, self._standby = None, Standby(self._parts, self._own, self.storage, self._engine, self._silence)
         self._fenced.set()
 
     # --- the storage --------------------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from coord_core.server.owner_watch import OwnerWatch
 from coord_core.server.progress import Progress
 from coord_core.server.standby_clients import StandbyClients
 from coord_core.server.storage_thread import StorageThread
-from coord_core.server.takeover import Takeover
+from coord_core.server.takeover import Silence, Takeover
 from coord_core.storage.shared import Ownership, SharedStorage
 
 #: If the storage has not answered for this time, the node could not take over.  The owner counts in the same way.
@@ -27,12 +27,12 @@ SLOW_S = HANGS_AFTER_MS / 1000
 class Standby:
     """Tells clients who the owner is, and watches the owner."""
 
-    def __init__(self, parts: NodeParts, own: PeerIdentity, storage: StorageThread, engine: str) -> None:
+    def __init__(self, parts: NodeParts, own: PeerIdentity, storage: StorageThread, engine: str, silence: Silence) -> None:
         """`engine`: the name of the database, for the status."""
         self._follower = LogFollower(own.name, storage)
         self._clients = StandbyClients(own, parts.config.limits, parts.credentials, self._follower, engine, self.hangs_s)
         self._watch = OwnerWatch(own, parts.credentials, parts.config.limits, self)
-        self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._saw)
+        self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._saw, silence)
         self._following: asyncio.Task[None] | None = None
         self._parts = parts
         self._engine = engine

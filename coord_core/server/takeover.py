@@ -1,8 +1,8 @@
 """Decides when a standby takes over the shared storage: `Takeover`.
 
-It does so if nobody owns the storage, if the owner's process has ended (`owner_watch`), or if the owner has not beaten for 2 s.
-Clocks and connections only decide when a node tries.  The storage decides which node succeeds, and that the former owner can write
-nothing more (`storage.shared`).
+It does so if nobody owns the storage, if the owner's process has ended (`owner_watch`), or if the owner has not beaten for 2 s, or
+longer on a slow database.  Clocks and connections only decide when a node tries.  The storage decides which node succeeds, and that
+the former owner can write nothing more (`storage.shared`).
 """
 
 import asyncio
@@ -24,6 +24,9 @@ LOOK_EVERY_S = 0.5
 COUNTED_S_MAX = 0.75
 #: After this time without a beat, the owner has failed.
 SILENCE_S_MAX = 2.0
+#: A beat is a write.  So the owner gets the time of this many writes in addition, up to a limit.
+SLOW_WRITES = 3
+SLOW_S_MAX = 60.0
 
 
 class Silence:
@@ -31,11 +34,23 @@ class Silence:
 
     Only looks that succeed count: if the storage is away, nobody can beat.  A long pause between two looks counts as a short one,
     because this process was paused, and perhaps the owner, too.  They may run on one overloaded machine.
+
+    If the database is slow, so are the beats, and nodes would take it from each other in circles.  So a node estimates the time of
+    a write, from the gaps between beats and from its own takeovers.  It keeps this object while it is the owner.
     """
 
     def __init__(self) -> None:
         self._seen: tuple[int, int] | None = None
-        self._silent_s = self._looked_at = 0.0
+        self._silent_s = self._looked_at = self._write_s = 0.0
+
+    @property
+    def limit_s(self) -> float:
+        """After this time without a beat, the owner has failed."""
+        return SILENCE_S_MAX + min(SLOW_WRITES * self._write_s, SLOW_S_MAX)
+
+    def wrote(self, seconds: float) -> None:
+        """An attempt of this node to take over took this time."""
+        self._write_s = max(self._write_s, seconds)
 
     def looked(self, owner: Ownership, began: float, ended: float) -> float:
         """Return for how long the beat has been the same.  `began`, `ended`: of the look that has returned `owner`."""
@@ -43,6 +58,9 @@ class Silence:
         if seen == self._seen:
             self._silent_s += min(began - self._looked_at, COUNTED_S_MAX)
         else:
+            if self._seen is not None and owner.epoch == self._seen[0]:
+                # On a fast database, the owner is silent for at most half of the limit.
+                self._write_s = max(self._write_s / 2, self._silent_s - SILENCE_S_MAX / 2)
             self._seen, self._silent_s = seen, 0.0
         self._looked_at = ended
         return self._silent_s
@@ -56,15 +74,21 @@ class Takeover:
     """Watches the storage until this node owns it."""
 
     def __init__(
-        self, name: str, address: str, storage: StorageThread, watch: OwnerWatch, seen: Callable[[Ownership], None]
+        self,
+        name: str,
+        address: str,
+        storage: StorageThread,
+        watch: OwnerWatch,
+        seen: Callable[[Ownership], None],
+        silence: Silence | None = None,
     ) -> None:
-        """`seen` is called after each look, with the present owner."""
+        """`seen` is called after each look, with the present owner.  `silence`: from the last time that this node stood by."""
         self._name = name
         self._address = address
         self._storage = storage
         self._watch = watch
         self._seen = seen
-        self._silence = Silence()
+        self._silence = silence or Silence()
         self._problems = LogLimiter()
         self._woken = asyncio.Event()
         #: When the storage last answered, in seconds of the loop's clock.
@@ -104,13 +128,16 @@ class Takeover:
             reason = "nobody owns the storage"
         elif self._watch.has_ended:
             reason = f"the process of {owner.name} at {owner.address} has ended"
-        elif silent_s >= SILENCE_S_MAX:
+        elif silent_s >= self._silence.limit_s:
             # `coord recover` has no address.
             who = f"{owner.name} at {owner.address}" if owner.address else owner.name
             reason = f"{who} has not shown for {silent_s:.1f} s that it works"
         else:
             return None
-        if not await self._storage.run(lambda: shared.take(owner, self._name, self._address)):
+        began = time.monotonic()
+        is_taken = await self._storage.run(lambda: shared.take(owner, self._name, self._address))
+        self._silence.wrote(time.monotonic() - began)
+        if not is_taken:
             self.wake()  # another node has taken it: look who
             return None
         log.info("node %s takes over: %s", self._name, reason)

@@ -366,6 +366,20 @@ def test_silence_hardly_counts_while_the_standby_was_paused() -> None:
     assert [silence.looked(owner, now, now) for now in (0.0, 10.0, 20.0, 30.0)] == [0.0, 0.75, 1.5, 2.25]
 
 
+@pytest.mark.parametrize("write_s", [0.0, 0.4, 1.0, 1.5, 2.5, 5.0, 15.0])
+def test_slow_beats_are_no_reason_for_another_takeover(write_s: float) -> None:
+    """The node has seen at its own takeover how slow the database is.  When it is fast again, the limit is 2 s again."""
+    silence, owner, now = takeover.Silence(), Ownership(1, "a", "h:1"), 0.0
+    silence.wrote(write_s)
+    for gap_s in (engine_node.BEAT_EVERY_S + write_s, engine_node.BEAT_EVERY_S):
+        for _ in range(20):
+            owner, until_s = replace(owner, beat=owner.beat + 1), now + gap_s
+            while now < until_s:
+                assert silence.looked(owner, now, now) < silence.limit_s
+                now += takeover.LOOK_EVERY_S
+    assert silence.limit_s == pytest.approx(takeover.SILENCE_S_MAX, abs=0.01)
+
+
 async def test_node_waits_for_a_database_that_is_away(nodes: Nodes, engine: SharedMemory) -> None:
     """It listens and says so.  Kubernetes would only restart it again and again."""
     engine.set_up(False)
