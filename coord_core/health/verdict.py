@@ -53,6 +53,7 @@ class FindingKind(StrEnum):
     DOWN = "node_down"
     UNREACHED = "node_unreached"
     DISK_HANGS = "disk_hangs"
+    DISK_SLOW = "disk_slow"
     DISK_LOW = "disk_low"
     DISK_FULL = "disk_full"
     NO_STATE = "no_state"
@@ -456,6 +457,19 @@ def _disks(facts: _Facts) -> Iterator[Finding]:
             yield Finding(f"its disk is full: {_free(status)}", to_do, WARNING, FindingKind.DISK_FULL, name)
 
 
+def _slow_disks(facts: _Facts) -> Iterator[Finding]:
+    """Yield nodes whose writes are slow all the time.  They still count as working: the cluster can elect a leader with them."""
+    # What a node says of itself is newer than what the leader has heard.
+    asked = {status.node for status in facts.answered}
+    slow = {name: ms for each in facts.answered for name, ms in each.slow_disks.items() if name == each.node or name not in asked}
+    disk = "database" if facts.engine else "disk"
+    to_do = f"Check the load of {facts.engine}" if facts.engine else "Check the load and the I/O limits of its volume"
+    for name, ms in sorted(slow.items()):
+        if name not in facts.hung and name not in facts.down:
+            what = f"its {disk} is slow: a write takes {show_duration(ms / 1000)}, so commands and a failover may take seconds"
+            yield Finding(what, to_do, WARNING, FindingKind.DISK_SLOW, name)
+
+
 def _free(status: NodeStatus) -> str:
     needed = f", {mebibytes(status.disk_needed_bytes)} needed" if status.disk_needed_bytes >= 0 else ""
     return f"{mebibytes(status.disk_free_bytes)} free{needed}"
@@ -541,6 +555,7 @@ _CHECKS: tuple[Callable[[_Facts], Iterator[Finding]], ...] = (
     _down,
     _unreached,
     _disks,
+    _slow_disks,
     _states,
     _lost_entries,
     _no_spare,

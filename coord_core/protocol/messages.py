@@ -325,6 +325,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     unused_files: str = ""
     #: The oldest first, if they were asked for.
     samples: tuple[Sample, ...] = ()
+    #: By name: the members with slow disks, and the milliseconds of a write.  This node, and from a leader also the others.
+    slow_disks: dict[str, int] = {}
 
     @property
     def votes(self) -> bool:

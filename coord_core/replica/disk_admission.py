@@ -32,8 +32,9 @@ from coord_core.replica.health_reports import STALE_TICKS, ClusterHealth
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.types import NodeId
 
-#: The shortest pause between two attempts to hand over, in ticks and in election timeouts.  During an attempt, which may take one
-#: election timeout, all commands wait.  After each attempt the pause doubles, up to HAND_OVER_PAUSES_MAX times the first one.
+#: The shortest pause between two attempts to hand over, in ticks and in the times that an attempt may take: an election timeout,
+#: and more for a slow disk.  During an attempt, all commands wait.  After each one the pause doubles, up to HAND_OVER_PAUSES_MAX
+#: times the first one.
 HAND_OVER_TICKS = 40
 HAND_OVER_TIMEOUTS = 4
 HAND_OVER_PAUSES_MAX = 16
@@ -179,11 +180,12 @@ class DiskAdmission:
         )
         if best is None or best[0] >= health.usable_space.level:
             return
-        least = max(HAND_OVER_TICKS, HAND_OVER_TIMEOUTS * self._raft.election_timeout_ticks)
+        extra_ticks = health.transfer_ticks(best[2])
+        least = max(HAND_OVER_TICKS, HAND_OVER_TIMEOUTS * (self._raft.election_timeout_ticks + extra_ticks))
         self._pause_ticks = min(max(2 * self._pause_ticks, least), HAND_OVER_PAUSES_MAX * least)
         self._hand_over_at = health.ticks + self._pause_ticks
         try:
-            self._raft.transfer(best[2])
+            self._raft.transfer(best[2], extra_ticks)
         except RaftRefused:
             # The next attempt comes after the pause.
             return

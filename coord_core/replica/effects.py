@@ -1,7 +1,7 @@
 """What a replica returns to its driver: the work to carry out after a turn, and the node's status."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -87,6 +87,8 @@ class ReplicaStatus:
     hung_disks: tuple[NodeId, ...] = ()
     #: Nodes with little disk space: this node, and on a leader the nodes that report it.
     low_disks: tuple[NodeId, ...] = ()
+    #: Nodes with slow disks, and the milliseconds of a write: this node, and on a leader the nodes that report it.
+    slow_disks: Mapping[NodeId, int] = field(default_factory=dict)
     #: On a leader: nodes that need its snapshot, because its log does not have the entries that they lack.
     copying: tuple[NodeId, ...] = ()
     #: Whether this node gets a snapshot from its leader.

@@ -119,6 +119,14 @@ class DiskAnswers:
 
 
 @dataclass(frozen=True, slots=True)
+class DiskSpeedChanged:
+    """This node's disk has become slow, or is not slow any more."""
+
+    is_slow: bool
+    write_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class CommandsRefused:
     """This leader refuses new commands, because too many disks are full or hang."""
 
@@ -212,6 +220,7 @@ Fact: TypeAlias = (
     | StateReplaced
     | MachineLoaded
     | DiskSpaceChanged
+    | DiskSpeedChanged
     | DiskHangs
     | DiskAnswers
     | CommandsRefused

@@ -16,7 +16,7 @@ from coord_core.raft.node import RaftNode
 from coord_core.raft.state import RaftRole
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.facts import DiskSpaceChanged, Fact
-from coord_core.replica.hung_disk import HungDiskDetector
+from coord_core.replica.hung_disk import HANGS_AFTER_MS_MAX, HungDiskDetector
 from coord_core.replica.work import Work
 from coord_core.storage.disk_space import UNMEASURED, DiskSpace, SpaceLevel
 from coord_core.types import LogIndex, NodeId, Term
@@ -24,6 +24,10 @@ from coord_core.types import LogIndex, NodeId, Term
 #: A report is repeated after this many ticks.  After three missing reports, the last one is stale.
 REPEAT_TICKS = 20
 STALE_TICKS = 3 * REPEAT_TICKS
+
+#: The writes of a node that takes over: the one under way, the remaining entries, and its vote.  Each may wait for a write of
+#: another kind, and take longer than usual.
+TRANSFER_WRITES = 8
 
 #: (index, hash of the state at that index).
 StateHash = tuple[LogIndex, int]
@@ -70,6 +74,9 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     overruled: tuple[NodeId, ...] = ()
     #: The entries that the majority has lost, for as long as the sender has its copy of them (`loss_reports`).
     lost: LostEntries | None = None
+    #: The usual time for a write to the sender's disk, in whole ticks, and whether that disk is slow (`hung_disk`).
+    write_ms: int = 0
+    disk_is_slow: bool = False
 
 
 @dataclass(slots=True)
@@ -80,6 +87,8 @@ class PeerHealth:
     #: Whether its disk does not answer.  Then `space` is FULL.
     hangs: bool = False
     lacks_state: bool = False
+    write_ms: int = 0
+    is_slow: bool = False
     age_ticks: int = 0
 
     @property
@@ -98,6 +107,7 @@ class ClusterHealth:
     def __init__(self, raft: RaftNode, config: ReplicaConfig, work: Work) -> None:
         self._raft = raft
         self._work = work
+        self._tick_ms = config.tick_ms
         #: The free space on this node's disk; and whether the disk answers.
         self.space: DiskSpace = UNMEASURED
         self.disk = HungDiskDetector(config)
@@ -149,6 +159,16 @@ class ClusterHealth:
         heard = self.others.get(node)
         return heard is not None and not (heard.is_stale or heard.hangs) and heard.space.level is not SpaceLevel.AMPLE
 
+    def slow_disks(self) -> dict[NodeId, int]:
+        """Return the nodes with slow disks, and the milliseconds of a write.  A follower knows this only of its own."""
+        others = {node: heard.write_ms for node, heard in self.others.items() if heard.is_slow and not heard.is_stale}
+        return others | ({self._raft.node_id: self.disk.write_ms} if self.disk.is_slow else {})
+
+    def transfer_ticks(self, node: NodeId) -> int:
+        """Return the time that a node's disk needs for a transfer of leadership to it."""
+        heard = self.others.get(node)
+        return 0 if heard is None else min(TRANSFER_WRITES * heard.write_ms, HANGS_AFTER_MS_MAX) // self._tick_ms
+
     def why_not_lead(self, node: NodeId) -> str:
         """Return why another node cannot lead, as far as this leader knows; empty if it can."""
         if self.hangs(node):
@@ -189,6 +209,9 @@ class ClusterHealth:
             heard.age_ticks += 1
         if self.ticks % REPEAT_TICKS == 0:
             self.changed()
+        if (speed := self.disk.tick_speed()) is not None:
+            self.note(speed)
+            self.changed()
         if (news := self.disk.tick(self._raft.unstored_bytes)) is not None:
             self.note(news)
             self._raft.disk_hangs(self.disk.hangs)
@@ -209,7 +232,9 @@ class ClusterHealth:
             self.changed()
         level = SpaceLevel(min(max(message.level, SpaceLevel.AMPLE), SpaceLevel.FULL))
         space = DiskSpace(level, message.free_bytes, message.needed_bytes)
-        self.others[message.sender] = PeerHealth(space, message.disk_hangs, message.lacks_state)
+        self.others[message.sender] = PeerHealth(
+            space, message.disk_hangs, message.lacks_state, message.write_ms, message.disk_is_slow
+        )
         return True
 
     # --- a turn ------------------------------------------------------------------------------------------------------------------
@@ -248,6 +273,8 @@ class ClusterHealth:
             acknowledged=self.acknowledged,
             overruled=self.overruled,
             lost=self.lost,
+            write_ms=self.disk.write_ms,
+            disk_is_slow=self.disk.is_slow,
         )
 
     def take_facts(self) -> list[Fact]:

@@ -295,7 +295,7 @@ class Membership:
         """Transfer leadership to another voter.  Raises `NotLeaderError`, `TransferRefused`."""
         if to != self._raft.node_id and (fault := self._health.why_not_lead(to)):
             raise TransferRefused(f"{self._name(to)} cannot lead: {fault}", to=to)
-        self._raft.transfer(to)
+        self._raft.transfer(to, self._health.transfer_ticks(to))
 
     def _hand_over(self, origin: Origin, to: NodeId) -> ServerMessage | None:
         """Transfer leadership for a client, which is redirected to the new leader afterwards."""

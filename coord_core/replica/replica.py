@@ -237,6 +237,7 @@ class Replica:
             disk_hangs_ms=self._health.disk.hangs_ms,
             hung_disks=tuple(filter(self._health.hangs, self._membership.members)),
             low_disks=tuple(filter(self._health.is_low, self._membership.members)),
+            slow_disks=self._health.slow_disks(),
             copying=tuple(peer.node_id for peer in self._raft.progress() if peer.state is ProgressState.SNAPSHOT),
             is_copying=self._snapshots.is_receiving,
             contradicts_leader=self._raft.forgotten is not None,
@@ -379,7 +380,7 @@ class Replica:
         """The write of `Effects.persist` is durable.  Return whether a turn must follow."""
         self._awaits_write = False
         self._acknowledges = self._raft.role is not RaftRole.LEADER
-        self._health.disk.answered()
+        self._health.disk.written(has_entries=ack.last_index > self._raft.durable_index)
         self._raft.persisted(ack)
         self._records.stored("persist")
         self._proposals.stored()
@@ -410,7 +411,7 @@ class Replica:
 
     def staged(self) -> None:
         """The write of `Effects.stage` is durable."""
-        self._health.disk.answered()
+        self._health.disk.written()
         self._records.stored("stage")
         self._snapshots.staged()
         if (adopted := self._snapshots.adopted()) is not None:
@@ -418,7 +419,7 @@ class Replica:
 
     def probed(self) -> bool:
         """The write for `Effects.probes_disk` is done.  Return whether a turn must follow: no."""
-        self._health.disk.answered()
+        self._health.disk.written()
         return False
 
     def disk_space_changed(self, space: DiskSpace) -> None:

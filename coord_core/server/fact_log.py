@@ -11,6 +11,7 @@ from coord_core.replica import (
     DiskAnswers,
     DiskHangs,
     DiskSpaceChanged,
+    DiskSpeedChanged,
     Fact,
     LeaderReady,
     LogFills,
@@ -45,7 +46,7 @@ _ROOM = {"ample": "has enough disk space again", "low": "is low on disk space", 
 #: Level and text.
 _Line: TypeAlias = tuple[int, str]
 _OfSnapshots: TypeAlias = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
-_OfDisks: TypeAlias = DiskSpaceChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsTaken
+_OfDisks: TypeAlias = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsTaken
 _OfCluster: TypeAlias = RoleChanged | LeaderReady | SessionsEnded | Stalled | StatesDiffer | LogFills | VersionRaised
 
 
@@ -152,6 +153,11 @@ def _disk_line(fact: _OfDisks, status: ReplicaStatus) -> _Line:
         case DiskSpaceChanged(room, free_bytes):
             level = logging.INFO if room == "ample" else logging.ERROR
             return level, f"{_ROOM[room]}: {free_bytes / (1024 * 1024):.1f} MiB free"
+        case DiskSpeedChanged(is_slow, write_ms):
+            disk = "database" if status.shares_storage else "disk"
+            if is_slow:
+                return logging.WARNING, f"has a slow {disk}: a write takes {write_ms / 1000:.1f} s"
+            return logging.INFO, f"has a fast {disk} again"
         case DiskHangs(silent_ms) if status.shares_storage:
             return (
                 logging.ERROR,

@@ -243,6 +243,7 @@ class MemberNode:
             epoch=known.epoch,
             connections_max=self._clients.limits.client_connections_max,
             low_disks=names_of(known.low_disks),
+            slow_disks={each.name: known.slow_disks[each.node_id] for each in known.members if each.node_id in known.slow_disks},
             copying=names_of(known.copying),
             lag=lag_of(known),
             lost=known.lost,

@@ -1,7 +1,7 @@
 """`python -m tests.cluster.pausing_node FLAGS...`: `coord server` on a disk that stands still when it is told to.
 
 When there is a file `DATA.pause` beside the data directory, the next write waits for the seconds in it before it does anything, and
-takes the file away then.
+takes the file away then.  While there is a file `DATA.slow`, every write waits for the seconds in that one.
 """
 
 import functools
@@ -23,11 +23,14 @@ class PausingStorage(SqliteStorage):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self._order = _order(directory)
+        self._slowness = directory.with_suffix(".slow")
 
     def write(self, batch: Batch) -> None:
         if self._order.exists():
             time.sleep(float(self._order.read_text()))
             self._order.unlink()
+        if self._slowness.exists():
+            time.sleep(float(self._slowness.read_text()))
         super().write(batch)
 
 
@@ -36,6 +39,13 @@ def pause(data: Path, seconds: float) -> Path:
     draft = data.with_suffix(".draft")
     draft.write_text(str(seconds))
     return draft.rename(_order(data))
+
+
+def slow_down(data: Path, seconds: float) -> None:
+    """Let every write to the disk under `data` take this time."""
+    draft = data.with_suffix(".draft")
+    draft.write_text(str(seconds))
+    draft.rename(data.with_suffix(".slow"))
 
 
 def _order(data: Path) -> Path:

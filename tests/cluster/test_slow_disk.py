@@ -2,9 +2,10 @@
 
 import pytest
 
+from coord_core.health.verdict import FindingKind, judge
 from tests.cli.running import until
 from tests.cluster.nodes import PATIENCE_S, Nodes
-from tests.cluster.pausing_node import COMMAND, pause
+from tests.cluster.pausing_node import COMMAND, pause, slow_down
 from tests.cluster.writing import Writer
 
 pytestmark = pytest.mark.xdist_group("cluster")
@@ -65,4 +66,31 @@ def test_a_leader_whose_disk_never_answers_again_hands_over_and_can_be_stopped()
                 assert nodes.stop(name) == 0
                 assert "stops without closing its database" in nodes.log(name)
                 writer.wait_more(50)
+            writer.check()
+
+
+@pytest.mark.more
+def test_disks_that_stay_slow_are_named_and_elect_a_leader():
+    """The two writes of an election take longer than the longest election timeout."""
+    with Nodes(3) as nodes:
+        nodes.commands = dict.fromkeys(nodes.names, COMMAND)
+        nodes.start_all()
+        with nodes.connect() as client:
+            with Writer(client) as writer:
+                writer.wait_more()
+                for name in nodes.names:
+                    slow_down(nodes.data(name), 0.4)
+
+                def named() -> set[str]:
+                    return {finding.node for finding in judge(client.status()).of_kind(FindingKind.DISK_SLOW)}
+
+                until(lambda: named() == set(nodes.names), PATIENCE_S, "warnings about all disks")
+                name = nodes.wait_leader()
+                nodes.kill(name)
+                until(lambda: nodes.leader() in nodes.rest(name), PATIENCE_S, "another leader")
+                writer.wait_more(2)
+                for other in nodes.rest(name):
+                    assert "has a slow disk" in nodes.log(other)
+                    slow_down(nodes.data(other), 0)
+                until(lambda: not named(), PATIENCE_S, "the end of the warnings")
             writer.check()

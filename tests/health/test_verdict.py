@@ -107,6 +107,20 @@ def test_a_disk_that_does_not_answer_is_named() -> None:
     ]
 
 
+def test_a_slow_disk_is_a_warning_and_the_node_still_counts() -> None:
+    """The leader knows it from reports.  If the node itself was asked, its answer counts."""
+    leader = said("n1", slow_disks={"n2": 900, "n3": 900})
+    found = verdict(leader, said("n2", slow_disks={"n2": 400}), said("n3"))
+    assert texts(found) == [
+        "n2: its disk is slow: a write takes 0.4 s, so commands and a failover may take seconds.  "
+        "Check the load and the I/O limits of its volume"
+    ]
+    assert (found.tolerates, found.findings[0].level, found.findings[0].kind) == (1, WARNING, FindingKind.DISK_SLOW)
+    assert [finding.node for finding in judge_own(own("n1", slow_disks={"n2": 900})).findings] == ["n2"]
+    hung = verdict(said("n1"), said("n2", slow_disks={"n2": 400}, disk_hangs_ms=9_000), said("n3"))
+    assert not hung.of_kind(FindingKind.DISK_SLOW)
+
+
 def test_disks_that_fill_up_are_named_with_what_they_need() -> None:
     """A storage that does not measure has no trouble."""
     low = said("n1", disk="low", disk_free_bytes=3 * MIB, disk_needed_bytes=82 * MIB)
