@@ -88,6 +88,14 @@ groups:
         annotations:
           summary: "The disk or the database of {{ $labels.instance }} is slow: one of a hundred writes takes {{ $value }} s or longer"
 
+      - alert: CoordDiskStaysSlow
+        expr: max by (job, about) (coord_findings{kind="disk_slow"}) > 0
+        for: 1m
+        annotations:
+          summary: >-
+            Each write to the disk or the database of {{ $labels.about }} takes 0.2 s or longer, so commands and a failover may take
+            seconds: check its load and its I/O limits
+
       - alert: CoordMessagesMissed
         expr: max by (job, topic, group) (delta(coord_topic_missed_messages[15m])) > 0
         annotations:
