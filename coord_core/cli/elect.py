@@ -138,7 +138,9 @@ async def _run(options: ElectOptions, child: Child, guard: CommandGuard) -> int:
 
         notes = OutageNotes(child.words[0], options.settings.note)
         lost = f"this process no longer leads {options.path}"
-        lease = CommandLease(client, leads, lost, guard, notes, options.kill_after, is_replaced=lambda: candidacy.is_leaving)
+        lease = CommandLease(
+            client, leads, lost, guard, notes, options.kill_after, why_revoked=lambda: lost if candidacy.is_leaving else ""
+        )
         with signals.going_to(child.send):
             code = await run_under_lease(lease, child, environment)
         await _resign(options, candidacy)

@@ -168,11 +168,11 @@ class CommandLease:
         notes: OutageNotes,
         kill_after: float | None = None,
         *,
-        is_replaced: Callable[[], bool] = lambda: False,
+        why_revoked: Callable[[], str] = lambda: "",
     ) -> None:
         """`is_held`: whether the lock (or leadership, or membership) is still held, as far as this process knows.
 
-        `is_replaced`: whether it is not, but another process waits until the command has ended.
+        `why_revoked`: the error message if an operator has taken it away, so that the command has time to end; otherwise empty.
         `loss`: the error message if it is lost.  `kill_after`: seconds from SIGTERM to SIGKILL; None: a part of the TTL.
         """
         from coord_core.client.session.effects import SessionState
@@ -183,11 +183,10 @@ class CommandLease:
         self._loss_before = self._session.loss
         self._connected = SessionState.CONNECTED
         self._is_held = is_held
-        self._is_replaced = is_replaced
+        self._why_revoked = why_revoked
+        self._revoked = ""
         # When the command is killed, according to the last lease.
         self._kill_at = 0.0
-        # The same, if others wait until the command has ended.
-        self._replaced_until: float | None = None
         self._notes = notes
         ttl = self._session.ttl
         self._times = EndTimes.of(ttl, kill_after)
@@ -199,13 +198,12 @@ class CommandLease:
         if deadline is None or not self._is_held():
             deadline = 0.0
         kill_at = deadline - self._times.kill_before
+        self._revoked = self._revoked or self._why_revoked()
         if deadline:
             self._kill_at = kill_at
-        elif self._replaced_until is not None or self._is_replaced():
-            self._replaced_until = kill_at = self._replaced_until or clock() + self._times.kill_after
-        elif self._lost_by.get("by") == "operator":
-            # The cluster does not renew the lease any more, but waits for its end.
-            self._replaced_until = kill_at = min(self._kill_at, clock() + self._times.kill_after)
+        elif self._revoked or self._lost_by.get("by") == "operator":
+            # The cluster waits no longer than the last lease under which this process was the holder.
+            self._kill_at = kill_at = min(self._kill_at, clock() + self._times.kill_after)
         self.guard.hold_until(kill_at, self._times.kill_after)
         if deadline:
             self._notes.look(
@@ -233,7 +231,7 @@ class CommandLease:
             return f"an operator has ended session {details['session']}"
         if "session" in details and "by" not in details:  # the cluster says so, and the lease had not ended
             return f"session {details['session']} was ended, for example by `coord sessions kill --force`"
-        return self.loss
+        return self._revoked or self.loss
 
 
 @contextlib.contextmanager

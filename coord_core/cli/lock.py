@@ -154,15 +154,15 @@ async def _run(options: LockOptions, child: Child, guard: CommandGuard) -> int:
             grant = await _get(options, client, handle)
         environment = {"COORD_LOCK_NAME": options.path, "COORD_FENCING_TOKEN": str(grant.token), **target.environment()}
         loss = f"the lease of {options.path} could not be renewed in time"
-        lease = CommandLease(
-            client, grant.is_held_locally, loss, guard, OutageNotes(child.words[0], options.settings.note), options.kill_after
-        )
-        watching = asyncio.create_task(_notice_break(options, grant, child.words[0], client.session.ttl))
-        try:
-            with signals.going_to(child.send):
-                code = await run_under_lease(lease, child, environment)
-        finally:
-            watching.cancel()
+
+        def why_revoked() -> str:
+            broken = grant.broken()
+            return "" if broken is None else f'an operator has broken {options.path}, and gave the reason "{broken.reason}"'
+
+        notes = OutageNotes(child.words[0], options.settings.note)
+        lease = CommandLease(client, grant.is_held_locally, loss, guard, notes, options.kill_after, why_revoked=why_revoked)
+        with signals.going_to(child.send):
+            code = await run_under_lease(lease, child, environment)
         await _release(options, handle)
     return code
 
@@ -292,22 +292,6 @@ def _queue(client: "AsyncClient", waiters: "Sequence[LockParty | SemaphoreParty]
 
 
 # --- while the command runs, and after it ----------------------------------------------------------------------------------------
-
-
-async def _notice_break(options: LockOptions, grant: "AsyncGrant", command: str, interval: float) -> None:
-    """Print a line if an operator breaks the lock.  The lease still runs then, so the command continues."""
-    while True:
-        await asyncio.sleep(interval)
-        try:
-            await grant.check()
-        except LockLost:
-            if grant.is_held_locally():
-                options.settings.note(
-                    f"coord: an operator has broken {options.path}: {command} goes on, but another process can get the lock"
-                )
-            return
-        except CoordError:
-            pass  # no answer: ask again
 
 
 async def _release(options: LockOptions, handle: "Handle") -> None:

@@ -146,18 +146,19 @@ def why(settings: Settings, name: str) -> None:
     "--token", type=click.IntRange(1), required=True, help="Fencing token of the present holder: a number, from `coord locks show`."
 )
 @click.option("--reason", required=True, help="Reason, for the former holder and for the leader's log.")
+@click.option("--wait", is_flag=True, help="Free the lock only when its holder has stopped, or when the holder's lease has ended.")
 @output_option
 @pass_settings
-def break_lock(settings: Settings, name: str, token: int, reason: str) -> None:
+def break_lock(settings: Settings, name: str, token: int, reason: str, wait: bool) -> None:
     """Take the lock NAME away from its holder.
 
-    The first waiter gets the lock at once.  The former holder is not stopped: make sure that it has ended, or that the systems it
-    writes to check the fencing token.  A lock that is closed is opened.
+    The holder learns of it with its next keep-alive.  Without --wait, the first waiter gets the lock at once: make sure that the
+    holder has ended, or that the systems it writes to check the fencing token.  A lock that is closed is opened.
 
     Exit codes: 5 nobody holds the lock; 6 it is held under another token, so look again.
     """
     client = client_of(settings)
-    broken: LockBroken = run(client, _break(client, name, token, reason))
+    broken: LockBroken = run(client, _break(client, name, token, reason, wait=wait))
     if settings.output in ("json", "jsonl"):
         write_json(
             {"name": name, "token": token, "holder": owner_text(broken.holder), "by": owner_text(broken.by), "reason": reason}
@@ -183,10 +184,10 @@ async def _look(client: "AsyncClient", path: str, named: int) -> "tuple[AnyLockS
     return await look_at_lock(client, path, named)
 
 
-async def _break(client: "AsyncClient", path: str, token: int, reason: str) -> "LockBroken":
+async def _break(client: "AsyncClient", path: str, token: int, reason: str, *, wait: bool) -> "LockBroken":
     lock = client.lock(path)
     try:
-        return await lock.break_(token, reason)
+        return await lock.break_(token, reason, wait=wait)
     except NotHolder:
         state = await client.lock_state(path, 0)
         last = state.holder or state.closed

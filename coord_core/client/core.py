@@ -32,6 +32,7 @@ from coord_core.client.view import SessionView
 from coord_core.errors import InvalidRequest, SessionClosed, Unavailable
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockInfo, LockState
+from coord_core.protocol.revocations import Revocation
 from coord_core.types import FencingToken, SessionId, TopicNumber
 
 #: How long `close` waits for the cluster to confirm; a session that could not be closed expires by itself.
@@ -231,6 +232,11 @@ class Core:
         driver.refresh_lease()
         return driver.session.believes_held(self._url.namespace + path, token, clock_ms())
 
+    def revocation(self, path: str, token: int) -> Revocation | None:
+        """Return how a grant or an epoch was taken away; None if this process knows nothing of that.  `path`: of its handle."""
+        driver = self._driver
+        return None if driver is None else driver.session.revocation(self._url.namespace + path, token)
+
     def lease_left_ms(self) -> int | None:
         """Return how long an answer about what the session holds is of use; None: it has no lease."""
         deadline_ms = self.driver().session.lease_deadline_ms
@@ -286,6 +292,7 @@ class Core:
         )
         driver = Driver(config, self._tls(), self._lease, resolver)
         driver.on_state = self._announce
+        driver.on_revocation.append(self._announce_revocation)
         self.session.bind(driver.session)
         return driver
 
@@ -294,6 +301,12 @@ class Core:
             self.reads_writes.clear()
         for listener in self.session.listeners():
             self.callbacks.submit(functools.partial(listener, change.state))
+
+    def _announce_revocation(self, revocation: Revocation) -> None:
+        if revocation.broken is not None:
+            _log.warning("%s; stop the work that needs it", revocation.broken.describe())
+            for listener in self.session.break_listeners():
+                self.callbacks.submit(functools.partial(listener, revocation.broken))
 
 
 def _program() -> str:

@@ -1,7 +1,7 @@
 """`client.session`: what a program can see of its session, from any thread."""
 
 from collections.abc import Callable
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from coord_core.client.arguments import function
 from coord_core.client.runtime import clocks
@@ -9,7 +9,10 @@ from coord_core.client.runtime.told_lease import told_s
 from coord_core.client.session.session import ClientSession, SessionState
 from coord_core.client.token import refuse_pickling
 from coord_core.errors import LostError
+from coord_core.protocol.locks import LockBroken
 from coord_core.types import AttachmentId, SessionId
+
+T = TypeVar("T")
 
 
 class SessionView:
@@ -29,6 +32,7 @@ class SessionView:
         self._ttl_ms = ttl_ms
         self._session: ClientSession | None = None
         self._listeners: dict[object, Callable[[SessionState], object]] = {}
+        self._break_listeners: dict[object, Callable[[LockBroken], object]] = {}
 
     def __reduce__(self) -> NoReturn:
         refuse_pickling()
@@ -87,13 +91,24 @@ class SessionView:
         Returns:
             A function that stops the calls.
         """
-        key = object()
-        self._listeners[key] = function("callback", callback)
+        return _listen(self._listeners, function("callback", callback))
 
-        def end() -> None:
-            self._listeners.pop(key, None)
+    def on_lock_broken(self, callback: Callable[[LockBroken], object]) -> Callable[[], None]:
+        """Call `callback(broken)` when an operator has broken a lock that this process holds.
 
-        return end
+            def stop_work(broken):
+                print(broken.path, "is lost, token", broken.token, "reason:", broken.reason)
+
+            stop = client.session.on_lock_broken(stop_work)
+
+        The client learns of it with its next keep-alive. The callback runs on the same thread as
+        those of `on_state_change`. `broken.path` includes the namespace. Release the lock when
+        the work has stopped: the next holder may wait for that.
+
+        Returns:
+            A function that stops the calls.
+        """
+        return _listen(self._break_listeners, function("callback", callback))
 
     def bind(self, session: ClientSession) -> None:
         """Show this session from now on (for the client itself)."""
@@ -101,3 +116,17 @@ class SessionView:
 
     def listeners(self) -> tuple[Callable[[SessionState], object], ...]:
         return tuple(self._listeners.values())
+
+    def break_listeners(self) -> tuple[Callable[[LockBroken], object], ...]:
+        return tuple(self._break_listeners.values())
+
+
+def _listen(listeners: dict[object, T], callback: T) -> Callable[[], None]:
+    """Add a callback; return a function that removes it."""
+    key = object()
+    listeners[key] = callback
+
+    def end() -> None:
+        listeners.pop(key, None)
+
+    return end

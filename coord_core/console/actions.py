@@ -85,7 +85,7 @@ async def break_lock(visit: Visit) -> Proposal:
     first_waiter = owner_in_sentence(state.waiters[0].owner) if state.waiters else ""
     parked, _ = await parked_for(visit.client, name, 0)
     if first_waiter:
-        following = f"{first_waiter} gets the lock at once."
+        following = f"{first_waiter} gets the lock then."
     elif parked:
         following = f"The next of {plural(sum(each.waiting for each in parked), 'parked task')} starts then."
     else:
@@ -95,16 +95,17 @@ async def break_lock(visit: Visit) -> Proposal:
     else:
         question = f"Break the lock {name}?"
         first = (
-            f"{who} loses the lock, but is not stopped. Make sure that it has ended, or that the systems it writes to check the "
-            "fencing token. Otherwise two programs work at the same time."
+            f"{who} loses the lock, and learns of it with its next keep-alive. Wait for it, unless it has ended, or the systems it "
+            "writes to check the fencing token. Otherwise two programs work at the same time."
         )
 
-    async def act(_choices: Mapping[str, str], reason: str) -> None:
-        await visit.client.lock(name, label="console").break_(token, reason)
+    async def act(choices: Mapping[str, str], reason: str) -> None:
+        await visit.client.lock(name, label="console").break_(token, reason, wait=choices.get("when") == "wait")
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
     button = "Break the lock" if state.holder else "Open the lock"
-    return Proposal(question, (first, following), button, command, back, act, "LockBreak", name)
+    when = Choice("when", "When", {"": "At once", "wait": "When its holder has stopped, or its lease has ended"})
+    return Proposal(question, (first, following), button, command, back, act, "LockBreak", name, (when,) if state.holder else ())
 
 
 async def end_session(visit: Visit) -> Proposal:

@@ -105,7 +105,8 @@ def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> st
     if state.holder is None:
         return f"{name} is free: nobody holds it."
     holder = f"held by {_party(state.holder)}{_lease(lease_left_ms)}"
-    return f"{name} is {holder}; {_waiting(state.waiters_total, state.waiters)}."
+    breaking = "" if state.breaking is None else f'  An operator has asked the holder to stop: "{state.breaking.reason}".'
+    return f"{name} is {holder}; {_waiting(state.waiters_total, state.waiters)}.{breaking}"
 
 
 def explain_last_holder(last: "LastHolder") -> str:

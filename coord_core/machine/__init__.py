@@ -13,6 +13,7 @@ something from the log (an index, a request number, a path), or let the snapshot
 - `context`: the parts that all resources share, with the messages that each node stores beside the state.
 - `sessions`, `session_cleanup`: sessions and their attachments; frees what ended sessions held, if it is too much for one entry.
 - `detached_state`, `detached_sessions`: sessions that move from process to process.
+- `revocations`: locks and leaderships that were taken away from a process.
 - `request_window`: the stored answers, so that each request is applied once.
 - `resources`: the interface of a type of resource, and the list of all types.
 - `names`: paths and their resources.
@@ -42,6 +43,7 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 | sessions                                    | SESSIONS_MAX                  |         100,000 |
 | attachments of a session                    | ATTACHMENTS_PER_SESSION_MAX   |           1,024 |
 | attachments                                 | ATTACHMENTS_MAX               |         200,000 |
+| revocations of a session                    | REVOCATIONS_MAX               |           2,000 |
 | subscriptions, members, calls, claims of a detached session | OF_PROCESS_MAX |   1,000 |
 | bytes of a detached session's name, instance | DETACHED_NAME_, INSTANCE_BYTES_MAX | 512, 128   |
 | unanswered requests of an attachment        | WINDOW_REQUESTS_MAX           |           1,024 |
@@ -91,6 +93,7 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 Other limits refuse nothing, but leave something for later:
 
 - The last two rows drop old records.  A subscriber that has not read them gets the current state.
+- A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.
 - An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.
 - An entry changes about ENTRY_WORK_MAX (2,000) things besides those that its command names.  Later entries do the rest.
 - After OVERTAKEN_MAX (100) others, the waiter with an order that has waited longest is next (`sorted_waiters`).

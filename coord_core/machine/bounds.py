@@ -13,6 +13,11 @@ SESSIONS_MAX = 100_000
 ATTACHMENTS_PER_SESSION_MAX = 1_024
 ATTACHMENTS_MAX = 200_000
 
+#: The revocations of one session.  With this many, a transfer or a break that waits for the holder is refused.
+REVOCATIONS_MAX = 2_000
+#: With this many, a holder is not notified of a transfer or a break that does not wait.
+NOTICES_MAX = 1_000
+
 #: Operations that release something (`protocol.unions.FREEING`) are allowed beyond WINDOW_REQUESTS_MAX.  So a process can release a
 #: lock even if all its other requests wait for this lock.  Tombstones of cancelled requests count too.
 WINDOW_CONTROL_MAX = 2 * WINDOW_REQUESTS_MAX

@@ -5,6 +5,7 @@ from typing import Protocol
 
 from coord_core.machine.entry import CurrentEntry
 from coord_core.machine.names import Names
+from coord_core.machine.revocations import Revocations
 from coord_core.machine.sessions import Sessions
 from coord_core.machine.streams import Streams
 from coord_core.machine.timers import Timers
@@ -38,7 +39,7 @@ class MessageLogs(dict[TopicNumber, LogRange]):
 class Context:
     """The shared parts.  A resource keeps those that it uses."""
 
-    __slots__ = ("entry", "logs", "names", "sessions", "streams", "timers")
+    __slots__ = ("entry", "logs", "names", "revocations", "sessions", "streams", "timers")
 
     def __init__(self) -> None:
         #: The entry that is being applied.
@@ -46,6 +47,8 @@ class Context:
         #: Paths and their resources.
         self.names = Names()
         self.sessions = Sessions()
+        #: Locks and leaderships that were taken away.
+        self.revocations = Revocations(self.entry, self.sessions)
         #: Deadlines in cluster time.
         self.timers = Timers()
         #: The changes of resources, for subscribers.

@@ -82,7 +82,7 @@ class DetachedSessions:
         session = self._sessions.get(command.session)
         if session is None:
             return failures.session_expired(command.session)
-        attachment = next(iter(session.attachments.values()), None)
+        attachment = session.first
         detached = None if attachment is None else attachment.detached
         if attachment is None or detached is None:
             return failures.invalid("session", "is not detached: it ends with its process")
@@ -223,6 +223,8 @@ class DetachedSessions:
     def _take_up(self, command: OpenDetached, attachment: Attachment, detached: DetachedState) -> Result:
         session = self._sessions.get(attachment.session)
         assert session is not None, "the attachments of a line are alive"
+        if attachment.dismissed and command.actor not in detached.actors[:-1]:
+            return failures.detached_dismissed(detached.name)
         if detached.actors[-1] == command.actor and detached.is_attended:
             return self._opened(session, attachment, resumed=True)
         if command.actor in detached.actors:

@@ -7,8 +7,8 @@ Rules:
 - An election exists while it has a candidate, and then it also has a leader.
 - An epoch is the index of the entry that elected the leader.  No entry elects twice in one election: all candidates that end in
   an entry leave before another one is elected, and a transfer whose time is over elects after the entry's command (`elect_due`).
-- A leader that an operator replaces is *leaving* until it has stopped its work, or until its lease must be over.  It is still the
-  leader, so nobody else is, but it is shown with the number LEAVING, which tells its process to stop.
+- A leader that an operator replaces is *leaving* until it has stopped its work, or until its lease is over (`revocations`).  It is
+  still the leader, so nobody else is, but it is shown with the number LEAVING.  In version 3, a timer of one TTL ends this.
 - Each candidate is also a subscription with the same number, which ends with it.
 """
 
@@ -33,7 +33,7 @@ from coord_core.machine.sessions import Attachment
 from coord_core.machine.snapshot_format import decode
 from coord_core.machine.streams import StreamName
 from coord_core.machine.timers import Timer, TimerRow
-from coord_core.machine.versions import VERSION_LEAVING
+from coord_core.machine.versions import VERSION_LEAVING, VERSION_REVOCATIONS
 from coord_core.protocol.base import Owner
 from coord_core.protocol.elections import (
     LEAVING,
@@ -74,7 +74,7 @@ class Candidacy:
 
 
 class Election(Named):
-    __slots__ = ("leader", "leaving", "waiting")
+    __slots__ = ("is_revoked", "leader", "leaving", "waiting")
 
     kind: ClassVar[str] = "election"
 
@@ -82,8 +82,14 @@ class Election(Named):
         self.leader = leader
         #: The next one first.
         self.waiting: OrderedDict[CandidateId, Candidacy] = OrderedDict()
-        #: Fires when the next candidate leads although the leader has not said that it has stopped.  None: the leader may stay.
+        #: The next candidate waits until the leader has stopped.
+        self.is_revoked = False
+        #: The same in version 3: fires when the next candidate waits no longer.
         self.leaving: Timer | None = None
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.is_revoked or self.leaving is not None
 
     @property
     def tokens(self) -> HeldTokens:
@@ -113,6 +119,7 @@ class ElectionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The next one first.
     waiting: list[CandidacyRow]
     leaving: TimerRow | None = None
+    is_revoked: bool = False
 
 
 _decode = msgspec.msgpack.Decoder(list[ElectionRow]).decode
@@ -122,7 +129,7 @@ _ROW_BYTES = 48
 
 
 class Elections:
-    __slots__ = ("_candidacies", "_due", "_entry", "_names", "_sessions", "_streams", "_timers")
+    __slots__ = ("_candidacies", "_due", "_entry", "_names", "_revocations", "_sessions", "_streams", "_timers")
 
     named = Election
 
@@ -132,6 +139,7 @@ class Elections:
         self._names = context.names
         self._streams = context.streams
         self._timers = context.timers
+        self._revocations = context.revocations
         # The elections whose leaders' time to leave has ended in the current entry.
         self._due: list[str] = []
         # The candidates of each attachment that has any.
@@ -239,26 +247,50 @@ class Elections:
         to = operation.to or next(iter(election.waiting), None)
         if to == election.leader.id:
             return _DONE
-        if operation.force and election.leaving is not None and to is None:
-            self._replace_leader(election)
+        if operation.force and election.is_leaving and to is None:
+            self._replace_at_once(election, attachment)
             return _DONE
         if to is None or to not in election.waiting:
             return failures.invalid("to", f"{operation.path} has no {'other candidate' if to is None else f'candidate {to}'}")
+        holder = election.leader.attachment
+        has_stopped = not holder.alive or (holder is attachment and not operation.waits_for_caller)
+        waits = not operation.force and not has_stopped and self._entry.version >= VERSION_LEAVING
+        if waits and not election.is_leaving and (fault := self._revocations.check_room(holder)) is not None:
+            return fault
         election.waiting.move_to_end(to, last=False)
-        knows = election.leader.attachment is attachment or not election.leader.attachment.alive
-        if operation.force or knows or self._entry.version < VERSION_LEAVING:
-            self._replace_leader(election)
-        elif election.leaving is None:
+        if not waits:
+            self._replace_at_once(election, attachment)
+        elif not election.is_leaving:
             self._ask_to_leave(operation.path, election)
         return _DONE
 
     # --- a leader that is replaced -----------------------------------------------------------------------------------------------
 
     def _ask_to_leave(self, path: str, election: Election) -> None:
-        session = self._sessions.get(election.leader.attachment.session)
-        assert session is not None, "its attachment is alive"
-        election.leaving = self._timers.set(self._entry.time_ms + session.ttl_ms, partial(self._on_leaving_end, path))
+        leader = election.leader
+        if self._entry.version >= VERSION_REVOCATIONS:
+            election.is_revoked = True
+            self._revocations.add(leader.attachment, path, FencingToken(leader.epoch), waits=True)
+        else:
+            session = self._sessions.get(leader.attachment.session)
+            assert session is not None, "its attachment is alive"
+            election.leaving = self._timers.set(self._entry.time_ms + session.ttl_ms, partial(self._on_leaving_end, path))
         self._streams.emit(_stream(path), LeaderElected(self._shown_leader(election)))
+
+    def _replace_at_once(self, election: Election, caller: Attachment) -> None:
+        """Elect the next candidate now.  Notify the leader, unless this is its own report that it has stopped."""
+        former, epoch = election.leader, election.leader.epoch
+        is_report = election.is_leaving and former.attachment is caller
+        self._replace_leader(election)
+        if not is_report:
+            self._revocations.add(former.attachment, former.path, FencingToken(epoch), waits=False)
+
+    def end_transfer(self, path: str) -> None:
+        """Complete a transfer: the leader has not said that it has stopped, but can no longer believe that it leads."""
+        election = self._names.get(path)
+        assert type(election) is Election, "a revocation that waits ends with its leadership"
+        self._remove_ended(election)
+        self._replace_leader(election)
 
     def _on_leaving_end(self, path: str) -> None:
         election = self._names.get(path)  # it changes
@@ -299,6 +331,9 @@ class Elections:
 
     def _stay(self, election: Election) -> None:
         """The leader need not leave any more, or it has left."""
+        if election.is_revoked:
+            election.is_revoked = False
+            self._revocations.remove(election.leader.attachment, election.leader.path)
         if election.leaving is not None:
             self._timers.cancel(election.leaving)
             election.leaving = None
@@ -334,7 +369,7 @@ class Elections:
             self._leave(election, election.leader)
         # `elect_due` replaces it at the end of this entry.
         is_due = candidacy.path in self._due and candidacy.epoch < self._entry.index
-        leads = election.leader is candidacy and election.leaving is None and not is_due
+        leads = election.leader is candidacy and not election.is_leaving and not is_due
         return Entered(candidacy.id, candidacy.epoch if leads else _NO_EPOCH)
 
     def _leave(self, election: Election, candidacy: Candidacy) -> None:
@@ -424,7 +459,8 @@ class Elections:
     def row(self, path: str, election: Election) -> tuple[ElectionRow, int]:
         waiting = [_row(candidacy) for candidacy in election.waiting.values()]
         leaving = None if election.leaving is None else election.leaving.row()
-        return ElectionRow(path, _row(election.leader), waiting, leaving), len(path) + _ROW_BYTES * (1 + len(waiting))
+        row = ElectionRow(path, _row(election.leader), waiting, leaving, election.is_revoked)
+        return row, len(path) + _ROW_BYTES * (1 + len(waiting))
 
     def restore(self, rows: msgspec.Raw) -> int:
         found: list[ElectionRow] = decode(_decode, rows)
@@ -432,6 +468,7 @@ class Elections:
             election = Election(self._restored(row.path, row.leader))
             for waiting in row.waiting:
                 election.waiting[waiting.id] = self._restored(row.path, waiting)
+            election.is_revoked = row.is_revoked
             if row.leaving is not None:
                 election.leaving = self._timers.restore(row.leaving, partial(self._on_leaving_end, row.path))
             self._names.restore(row.path, election)
@@ -470,7 +507,7 @@ class Elections:
 
     def _shown_leader(self, election: Election) -> Candidate:
         leader = self._candidate(election.leader)
-        return leader if election.leaving is None else msgspec.structs.replace(leader, candidate=LEAVING)
+        return msgspec.structs.replace(leader, candidate=LEAVING) if election.is_leaving else leader
 
     def _candidate(self, candidacy: Candidacy) -> Candidate:
         attachment, since_ms = candidacy.attachment, self._entry.time_ms - candidacy.since_ms
@@ -511,6 +548,8 @@ def _epoch(candidacy: Candidacy) -> int:
 
 def _election_state(path: str, election: Election) -> tuple[Any, ...]:
     state = path, _candidacy_state(election.leader), [_candidacy_state(candidacy) for candidacy in election.waiting.values()]
+    if election.is_revoked:
+        return (*state, True)
     return state if election.leaving is None else (*state, election.leaving.row())
 
 

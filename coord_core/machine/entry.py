@@ -33,7 +33,9 @@ class EntryEffects(msgspec.Struct, gc=False):
     closed: list[SessionId] = []
     #: Whether to log and count the session in `closed` as expired.  False for one that only kept an answer (`KEEPS_ANSWER`).
     expired: bool = False
-    #: The sessions whose leases the leader must not renew any more.
+    #: The sessions whose revocations have changed.
+    revoked: list[SessionId] = []
+    #: Before VERSION_REVOCATIONS: the sessions that an operator ends.  Only the leader remembers that.
     dismissed: list[SessionId] = []
     #: The kind and path of the streams that got a record, in order, and the subscriptions that ended.
     emitted: list[tuple[str, str]] = []

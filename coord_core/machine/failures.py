@@ -7,6 +7,7 @@ misspelt.
 from coord_core import errors
 from coord_core.machine.bounds import DURATION_MS_MAX, HOST_BYTES_MAX, NUMBER_MAX
 from coord_core.protocol.base import LABEL_BYTES_MAX, PATH_BYTES_MAX, Owner
+from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.results import Failed
 from coord_core.types import AttachmentId, RequestNumber, SessionId
 
@@ -30,6 +31,16 @@ def session_expired(session: SessionId) -> Failed:
 def session_dismissed(session: SessionId) -> Failed:
     message = f"an operator has ended session {session}: stop the work that needs its locks"
     return refuse(errors.SessionExpired, message, session=session, by="operator")
+
+
+def lock_broken(session: SessionId, broken: LockBroken) -> Failed:
+    """For a client that knows no revocations: only the end of its session makes it stop."""
+    message = f"an operator has broken the lock {broken.path} ({broken.reason}), so session {session} ends: stop its work"
+    return refuse(errors.SessionExpired, message, session=session, by="operator")
+
+
+def detached_dismissed(name: str) -> Failed:
+    return refuse(errors.Busy, f"an operator is ending the detached session {name}; try again when its process has stopped")
 
 
 def session_closed(session: SessionId) -> Failed:

@@ -9,6 +9,7 @@ Rules:
 - A token is the index of the entry that granted the lock.  No entry grants a lock twice.  All waiters that end in an entry leave
   their queues before anything is released, so none of them gets a lock that it would lose at once.  Locks that a timer opened are
   granted at the end of the entry, after its command (`open_due`).
+- A break that waits leaves the lock with its holder, and revokes it (`revocations`).  Whatever ends that hold completes the break.
 - Owners are information for people.  Nothing here depends on them.
 """
 
@@ -100,6 +101,12 @@ class Lock(Queued):
         self.broken: LockBroken | None = None
 
     @property
+    def breaking(self) -> LockBroken | None:
+        """The break that waits for the present holder."""
+        broken = self.broken
+        return broken if broken is not None and self.holder is not None and broken.token == self.holder.token else None
+
+    @property
     def tokens(self) -> HeldTokens:
         return () if self.holder is None else (self.holder.token,)
 
@@ -139,7 +146,7 @@ _decode = msgspec.msgpack.Decoder(list[LockRow]).decode
 
 
 class Locks(Claims[Lock]):
-    __slots__ = ("_due", "_last_holders", "_streams")
+    __slots__ = ("_due", "_last_holders", "_revocations", "_streams")
 
     noun = "lock"
     named = Lock
@@ -147,6 +154,7 @@ class Locks(Claims[Lock]):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._streams = context.streams
+        self._revocations = context.revocations
         self._last_holders = LastHolders()
         # The locks that timers opened in the current entry.
         self._due: list[tuple[str, Closure]] = []
@@ -192,7 +200,8 @@ class Locks(Claims[Lock]):
         """Acquire for a detached session.  An earlier process or a lower attempt may hold the lock already, or wait for it."""
         holder = lock.holder
         places = [place for each in detached.attempts for place in self._inherited(self._waiting, claim, each)]
-        if holder is not None and holder.attachment is claim.attachment and holder.request <= detached.inherited:
+        is_own = holder is not None and holder.attachment is claim.attachment and holder.request <= detached.inherited
+        if holder is not None and is_own and lock.breaking is None:
             self._give_up(lock, places)
             self._renew(self._held, holder, claim)
             return Granted(holder.token)
@@ -201,7 +210,7 @@ class Locks(Claims[Lock]):
         )
         if holder is not None and predecessor is not None and (operation.fences or self._is_left(holder, predecessor)):
             self._give_up(lock, places)
-            self._last_holders.add(holder, self._entry.time_ms, "replaced")
+            self._hold_ends(lock, holder, "replaced")
             take(self._held, holder.attachment.id, holder.request)
             lock.holder = claim
             return self._grant(claim)
@@ -249,14 +258,34 @@ class Locks(Claims[Lock]):
         lock = _check_reason(operation.reason) or self._names.find(operation.path, Lock)
         if type(lock) is Failed:
             return lock
-        if lock is not None:
-            last = lock.holder or lock.closed
-            assert last is not None, "there is no free lock"
-            if last.token == operation.token:
-                lock.broken = broken = LockBroken(operation.path, last.token, last.owner, owner, operation.reason)
-                self._take_away(operation.path, lock)
-                return broken
-        return _not_holder(operation.path, operation.token, lock)
+        last = None if lock is None else lock.holder or lock.closed
+        if lock is None or last is None or last.token != operation.token:
+            return _not_holder(operation.path, operation.token, lock)
+        broken, holder = LockBroken(operation.path, last.token, last.owner, owner, operation.reason), lock.holder
+        if holder is None:
+            lock.broken = broken
+            # A replaced process is a holder, too, until its lease has ended.
+            if not (operation.waits and isinstance(last, Closure) and last.reason == "replaced"):
+                self._open(operation.path, lock)
+        elif not operation.waits:
+            lock.broken = broken
+            self._hold_ends(lock, holder, "broken")
+            self._give_back(lock, holder)
+            self._revocations.add(holder.attachment, holder.path, holder.token, waits=False, broken=broken)
+        elif lock.breaking is None:
+            fault = self._revocations.check_room(holder.attachment)
+            if fault is not None:
+                return fault
+            lock.broken = broken
+            self._revocations.add(holder.attachment, holder.path, holder.token, waits=True, broken=broken)
+        return broken
+
+    def end_break(self, path: str) -> None:
+        """Complete a break that waits: the holder has not released the lock, but can no longer believe that it holds it."""
+        lock = self._names.get(path)
+        assert type(lock) is Lock, "a revocation that waits ends with its hold"
+        assert lock.holder is not None
+        self._free(lock, lock.holder, "broken", "delay", lock.holder.delay_ms)
 
     # --- what happens to a lock --------------------------------------------------------------------------------------------------
 
@@ -285,7 +314,7 @@ class Locks(Claims[Lock]):
 
         Close the lock for `closed_ms`, or for as long as a replaced process may believe that it holds the lock.
         """
-        self._last_holders.add(claim, self._entry.time_ms, how)
+        self._hold_ends(lock, claim, how)
         if claim.attachment.detached is not None and (trusted_ms := self._trusted_ms(claim)) > closed_ms:
             reason, closed_ms = "replaced", trusted_ms
         if closed_ms:
@@ -297,12 +326,13 @@ class Locks(Claims[Lock]):
         detached = claim.attachment.detached
         return 0 if detached is None else detached.trusted_ms(claim.token, self._entry.time_ms)
 
-    def _take_away(self, path: str, lock: Lock) -> None:
-        if lock.holder is not None:
-            self._last_holders.add(lock.holder, self._entry.time_ms, "broken", lock.broken)
-            self._give_back(lock, lock.holder)
+    def _hold_ends(self, lock: Lock, claim: Claim, how: str) -> None:
+        """Note how the holder's claim ends.  If an operator has broken the lock, that is the reason."""
+        if lock.broken is None or lock.broken.token != claim.token:
+            self._last_holders.add(claim, self._entry.time_ms, how)
         else:
-            self._open(path, lock)
+            self._last_holders.add(claim, self._entry.time_ms, "broken", lock.broken)
+            self._revocations.remove(claim.attachment, claim.path)
 
     def _promote(self, path: str, lock: Lock) -> None:
         """Grant a lock to the first waiter, or remove the lock."""
@@ -440,7 +470,7 @@ class Locks(Claims[Lock]):
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._party(claim, order_of(lock, claim)) for claim in named)
         holder = None if lock.holder is None else self._party(lock.holder)
-        return LockState(holder, waiters, len(queue(lock)), self._closure(lock), last)
+        return LockState(holder, waiters, len(queue(lock)), self._closure(lock), last, lock.breaking)
 
     def _party(self, claim: Claim, order: float | None = None) -> LockParty:
         since_ms = self._entry.time_ms - claim.since_ms
@@ -476,9 +506,8 @@ def _not_holder(path: str, token: FencingToken, lock: Lock | None) -> Failed:
     if broken is None or broken.token != token:
         message = f"{path} is not held by this attachment under token {token}"
         return failures.refuse(errors.NotHolder, message, path=path, token=token)
-    by = f"{broken.by.host}:{broken.by.pid}" + (f" {broken.by.label}" if broken.by.label else "")
-    message = f"{path} was taken from token {token} by {by}: {broken.reason}"
-    return failures.refuse(errors.NotHolder, message, path=path, token=token, broken_by=by, reason=broken.reason)
+    by = broken.by.describe()
+    return failures.refuse(errors.NotHolder, broken.describe(), path=path, token=token, broken_by=by, reason=broken.reason)
 
 
 def _not_granted(reason: str, lock: Lock) -> NotGranted:

@@ -20,12 +20,13 @@ What the caller (the replica) must do:
 3. Propose a `Tick` when cluster time reaches `next_deadline_ms()`.  It may be in the past already, because one entry fires only a
    limited number of timers.
 4. Answer queries only after a majority has confirmed the leader (dissertation, 6.4).
-5. Propose `SetMachineVersion` only when every member knows that version (`versions`).
-6. Call `end_snapshot` when a snapshot is done or abandoned, and `tear_down` for a state machine that was replaced.
-7. Propose no command at an index that `lost_writes` has reserved.
+5. Propose `EndRevocation` when the last lease has ended that was granted before a revocation (`replica.revocations`).
+6. Propose `SetMachineVersion` only when every member knows that version (`versions`).
+7. Call `end_snapshot` when a snapshot is done or abandoned, and `tear_down` for a state machine that was replaced.
+8. Propose no command at an index that `lost_writes` has reserved.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
 from typing import Any, Self
 
@@ -60,7 +61,7 @@ from coord_core.machine.streams import RECORD, Streams
 from coord_core.machine.topics import Topics
 from coord_core.machine.transactions import Transactions
 from coord_core.machine.values import Value, Values
-from coord_core.machine.versions import VERSION_MAX, check_known
+from coord_core.machine.versions import VERSION_MAX, VERSION_REVOCATIONS, check_known
 from coord_core.protocol.commands import (
     KEEPS_ANSWER,
     WINDOW_FULL,
@@ -81,6 +82,7 @@ from coord_core.protocol.locks import LockList, LockRows, SessionList, SessionRo
 from coord_core.protocol.operations import Cancel
 from coord_core.protocol.queries import PathInfo, PathState, SessionInfo, SessionState
 from coord_core.protocol.results import AttachmentOpened, Done, Failed, NotGranted, SessionOpened
+from coord_core.protocol.revocations import EndRevocation, Revocation
 from coord_core.protocol.unions import FREEING, Answer, Call, Command, Query, Result
 from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId
 
@@ -100,7 +102,7 @@ class Machine:
     def __init__(self) -> None:
         context = Context()
         self._entry, self._timers, self._names = context.entry, context.timers, context.names
-        self._sessions, self._streams = context.sessions, context.streams
+        self._sessions, self._streams, self._revocations = context.sessions, context.streams, context.revocations
         #: The message logs that each node must store.  Read-only.
         self.logs = context.logs
         self._rolling = RollingHash()
@@ -154,7 +156,8 @@ class Machine:
             OpenAttachment: self._open_attachment,
             CloseAttachment: self._close_attachment,
             OpenDetached: self._detached_sessions.open,
-            HandOff: self._detached_sessions.hand_off,
+            HandOff: self._hand_off,
+            EndRevocation: self._end_revocation,
             Tick: self._tick,
             SetMachineVersion: self._set_version,
             RecordLostWrites: self._record_lost_writes,
@@ -268,6 +271,10 @@ class Machine:
         for claims in self._claimed:
             claims.replace_tokens(attachment, next_index)
         self._elections.replace_tokens(attachment, next_index)
+
+    def revocations(self, session: SessionId) -> Iterator[tuple[Attachment, Revocation]]:
+        """Yield what was taken away from the processes of a session: see `Revocations.of`."""
+        return self._revocations.of(session)
 
     def is_waiting(self, call: Call) -> bool:
         """Whether this call was applied before, and still waits for its answer: applying it again would change nothing.
@@ -397,13 +404,42 @@ class Machine:
     def _close_session(self, command: CloseSession) -> Result:
         session = self._sessions.get(command.session)
         if session is not None and command.gently and not self._detached_sessions.is_handed_off(session):
-            self._entry.effects.dismissed.append(session.id)
+            self._dismiss(session)
             return _DONE
         if session is not None:
             self._detached_sessions.closing(session, command.attachment, gently=command.gently)
         if session is not None and (not command.attachment or command.attachment in session.attachments):
             self._end_session(session, failures.session_closed(session.id))
         return _DONE
+
+    def _dismiss(self, session: Session) -> None:
+        """Let the lease of a session run out."""
+        first = session.first
+        if first is None or self._entry.version < VERSION_REVOCATIONS:
+            self._entry.effects.dismissed.append(session.id)
+        else:
+            self._before_change([first])
+            first.dismissed = True
+
+    def _hand_off(self, command: HandOff) -> Result:
+        session = self._sessions.get(command.session)
+        attachment = None if session is None else session.attachments.get(command.attachment)
+        if attachment is not None and attachment.dismissed and attachment.detached is not None:
+            self._close_session(CloseSession(command.session, command.attachment))  # its process has stopped
+            return failures.session_dismissed(command.session)
+        return self._detached_sessions.hand_off(command)
+
+    def _end_revocation(self, command: EndRevocation) -> None:
+        found = self._revocations.find(command.session, command.index)
+        if found is None:
+            return
+        holder, revocation = found
+        if not revocation.waits:
+            self._revocations.remove(holder, revocation.path)
+        elif revocation.broken is None:
+            self._elections.end_transfer(revocation.path)
+        else:
+            self._locks.end_break(revocation.path)
 
     def _expire_session(self, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
@@ -414,12 +450,12 @@ class Machine:
             self._end_session(session, failures.session_expired(session.id))
 
     def _end_session(self, session: Session, answer: Failed) -> None:
-        self._before_end(session.attachments.values())
+        self._before_change(session.attachments.values())
         self._detached_sessions.ended(session)
         self._session_cleanup.end(self._sessions.end(session), answer)
         self._entry.effects.closed.append(session.id)
 
-    def _before_end(self, attachments: Iterable[Attachment]) -> None:
+    def _before_change(self, attachments: Iterable[Attachment]) -> None:
         if self._entry.snapshot is not None:
             for attachment in attachments:
                 self._entry.snapshot.before_attachment(attachment)
@@ -439,9 +475,11 @@ class Machine:
         session = self._sessions.get(command.session)
         attachment = None if session is None else session.attachments.get(command.attachment)
         if attachment is not None and attachment.detached is not None:
+            if self._entry.version >= VERSION_REVOCATIONS:
+                return self._close_session(CloseSession(command.session, command.attachment))
             return failures.invalid("session", "is detached, and has one attachment: close the session")
         if session is not None and attachment is not None:
-            self._before_end([attachment])
+            self._before_change([attachment])
             answer = failures.attachment_closed(session.id, attachment.id)
             self._session_cleanup.end([self._sessions.detach(session, attachment)], answer)
         return _DONE
@@ -552,5 +590,6 @@ class Machine:
 
 
 def _view(session: Session) -> SessionView:
-    detached = next((attachment.detached for attachment in session.attachments.values()), None)
-    return SessionView(session.id, session.generation, session.ttl_ms, detached, session.lease_ms, session.lease_ms_max)
+    first = session.first
+    detached, dismissed = (None, False) if first is None else (first.detached, first.dismissed)
+    return SessionView(session.id, session.generation, session.ttl_ms, detached, session.lease_ms, session.lease_ms_max, dismissed)

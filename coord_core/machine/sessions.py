@@ -8,7 +8,7 @@ Rule: an attachment that has ended is never alive again, and its number, a log i
 """
 
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,6 +21,7 @@ from coord_core.machine.request_window import RequestWindow, WindowRow
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
 from coord_core.protocol.results import Failed
+from coord_core.protocol.revocations import Revocation
 from coord_core.types import AttachmentId, LogIndex, SessionId
 
 #: The kinds of rows in a snapshot.
@@ -35,6 +36,10 @@ _SHARDS = 64
 
 #: The approximate size of a row, without its answers.
 _ROW_BYTES = 48
+_REVOCATION_BYTES = 256
+
+#: Of most attachments.
+_NO_REVOCATIONS: Mapping[str, Revocation] = {}
 
 
 class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -55,6 +60,8 @@ class AttachmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: Owner
     window: WindowRow
     detached: DetachedRow | None = None
+    revocations: tuple[Revocation, ...] = ()
+    dismissed: bool = False
 
 
 class EndedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -88,7 +95,7 @@ class Ended:
 
 
 class Attachment:
-    __slots__ = ("alive", "detached", "ended", "id", "number", "owner", "session", "window", "written")
+    __slots__ = ("alive", "detached", "dismissed", "ended", "id", "number", "owner", "revocations", "session", "window", "written")
 
     def __init__(self, attachment: AttachmentId, session: SessionId, owner: Owner) -> None:
         #: Its number in this package.  Never changes.
@@ -100,6 +107,10 @@ class Attachment:
         self.session = session
         self.owner = owner
         self.window = RequestWindow()
+        #: By path, in the order of their indexes.  Only `revocations` changes them.
+        self.revocations = _NO_REVOCATIONS
+        #: An operator ends the session, so its lease is not renewed.  Set in its first attachment, because sessions never change.
+        self.dismissed = False
         #: Cleared before the resources handle the end, so that an ended attachment is granted nothing.
         self.alive = True
         #: Set while an ended attachment still holds or waits for something.  None: it is alive, or everything was freed at once.
@@ -115,7 +126,9 @@ class Attachment:
             how = ended.index, ended.time_ms, ended.answer, ended.waits
             return ENDED_ATTACHMENT, EndedRow(self.id, self.number, self.session, self.owner, *how, detached), _ROW_BYTES
         window, size = self.window.row()
-        return ATTACHMENT, AttachmentRow(self.id, self.session, self.owner, window, detached), size + _ROW_BYTES
+        revocations = tuple(self.revocations.values())
+        row = AttachmentRow(self.id, self.session, self.owner, window, detached, revocations, self.dismissed)
+        return ATTACHMENT, row, size + _ROW_BYTES + _REVOCATION_BYTES * len(revocations)
 
 
 class Session:
@@ -138,6 +151,11 @@ class Session:
         """The TTL as its clients are told: for how long they may believe in a lease."""
         return min(self.ttl_ms, self.lease_ms_max) if self.lease_ms_max > 0 else self.ttl_ms
 
+    @property
+    def first(self) -> Attachment | None:
+        """The oldest attachment.  A detached session has no other."""
+        return next(iter(self.attachments.values()), None)
+
     def row(self) -> tuple[SessionRow, int]:
         """Return it as a snapshot has it, and about how many bytes that is."""
         return SessionRow(self.id, self.generation, self.ttl_ms, self.token_name, self.lease_ms_max), _ROW_BYTES
@@ -155,6 +173,8 @@ class SessionView:
     #: See `Session`.
     lease_ms: int = 0
     lease_ms_max: int = 0
+    #: An operator ends it.
+    dismissed: bool = False
 
     @property
     def is_leased(self) -> bool:
@@ -237,6 +257,8 @@ class Sessions:
         session = self._sessions[row.session]
         attachment = Attachment(row.id, row.session, row.owner)
         attachment.window = RequestWindow.restored(row.window)
+        attachment.revocations = {revocation.path: revocation for revocation in row.revocations} or _NO_REVOCATIONS
+        attachment.dismissed = row.dismissed
         if row.detached is not None:
             attachment.number, attachment.detached = row.detached.number, DetachedState.restored(row.detached)
             # The row of the session may be older, from the time of another process.
@@ -286,5 +308,7 @@ def _attachment_state(attachment: Attachment) -> tuple[Any, ...]:
     window = attachment.window
     answers = sorted(window.answers.items(), key=lambda item: item[0])
     owner = msgspec.structs.astuple(attachment.owner)
-    state = (attachment.id, owner, window.forgotten.low_water, window.forgotten.ranges, answers)
+    state: tuple[Any, ...] = (attachment.id, owner, window.forgotten.low_water, window.forgotten.ranges, answers)
+    if attachment.revocations or attachment.dismissed:
+        state = (*state, list(attachment.revocations.values()), attachment.dismissed)
     return state if attachment.detached is None else (*state, msgspec.structs.astuple(attachment.detached.row(attachment.number)))

@@ -29,6 +29,8 @@ What each brought:
         a client can learn whether there was a value when it deleted it (`values`)
     4   the state records acknowledged writes that a majority has lost, and waiters get new tokens after that (`lost_writes`)
         the lease that a session's client is told can be shorter than its TTL (`sessions`)
+        a lock or a leadership that is taken away is revoked, and only the holder or the leader ends that (`revocations`)
+        a session remembers that an operator ends it, and a detached one ends with its attachment (`machine._close_session`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -64,6 +66,9 @@ VERSION_ATTEMPTS_PERMITS = 2
 
 #: From this version on, the next leader waits until the former one has stopped.
 VERSION_LEAVING = 3
+
+#: From this version on, the state has what operators take away from sessions.
+VERSION_REVOCATIONS = 4
 
 #: From this version on, only unfinished calls count against the limit of a group.
 VERSION_UNFINISHED_CALLS = 2

@@ -5,7 +5,7 @@
 - `locks`, `values`, `counters`, `semaphores`, `limiters`, `read_write`, `barriers`, `elections`, `groups`, `remote_calls`,
   `bus`, `topics`, `parking`: all records of one resource.
 - `commands`: sessions and the log itself.  `operations`, `results`, `queries`: what belongs to no single resource.
-- `streams`: subscriptions and announcements.
+- `streams`: subscriptions and announcements.  `revocations`: locks and leaderships that are taken away from a process.
 - `messages`: the messages between client and server.
 - `members`: the nodes of a cluster.
 - `introduced`, `versions`, `upgrade_errors`: which version of the state machine a record needs, and the errors during an upgrade.

@@ -48,3 +48,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pid: int
     #: Free text: a task id, a command line.  At most 512 bytes.
     label: str = ""
+
+    def describe(self) -> str:
+        """Return "host:pid label"."""
+        return f"{self.host}:{self.pid}" + (f" {self.label}" if self.label else "")

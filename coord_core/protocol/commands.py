@@ -5,6 +5,7 @@ import re
 import msgspec
 
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
+from coord_core.protocol.revocations import EndRevocation
 from coord_core.types import AttachmentId, NodeId, SessionId
 
 SESSION_TTL_MS_MIN = 500
@@ -65,7 +66,10 @@ class OpenAttachment(CommandStruct, frozen=True, tag=4):
 
 
 class CloseAttachment(CommandStruct, frozen=True, tag=5):
-    """Free what the attachment holds, and refuse its late commands.  Answers `Done`, also if there is no such attachment."""
+    """Free what the attachment holds, and refuse its late commands.  Answers `Done`, also if there is no such attachment.
+
+    A detached session has only one attachment, and is closed with it.  Before machine version 4, that is refused.
+    """
 
     session: SessionId
     attachment: AttachmentId
@@ -153,7 +157,7 @@ class ClearLostWrites(CommandStruct, frozen=True, tag=21):
 
 
 #: Commands that only the leader may propose.  A client that sends one is refused.
-LEADERS_OWN: frozenset[type] = frozenset({ExpireSession, Tick, SetMachineVersion, RecordLostWrites})
+LEADERS_OWN: frozenset[type] = frozenset({ExpireSession, EndRevocation, Tick, SetMachineVersion, RecordLostWrites})
 
 
 def leaders_part(command: msgspec.Struct) -> str:

@@ -48,9 +48,9 @@ class ElectionResign(OperationStruct, frozen=True, tag=13):
 class ElectionTransfer(OperationStruct, frozen=True, tag=14):
     """Let another candidate lead.  The former leader moves to the end of the queue.
 
-    First the leader learns that it leads no more: subscribers get a `LeaderElected` whose leader has the same epoch, and the
-    candidate number LEAVING.  The other candidate is elected when the leader has stopped its work, and says so with the same
-    operation and `force`, or after the TTL of its session.
+    First the leadership is revoked (`revocations`).  To make that known sooner, subscribers get a `LeaderElected` whose leader has
+    the same epoch, and the candidate number LEAVING.  The other candidate is elected when the leader has stopped its work, and says
+    so with the same operation and `force`, or when the last lease has ended that it got without knowing of this.
 
     Answers `Done`.  `NotHolder` if the leader has another epoch, and `InvalidRequest` if there is no such candidate.
     """
@@ -61,6 +61,8 @@ class ElectionTransfer(OperationStruct, frozen=True, tag=14):
     to: CandidateId
     #: Elect the other candidate at once.
     force: bool = False
+    #: Also wait if the leader itself sends this.  Without, it counts as stopped.
+    waits_for_caller: bool = False
 
 
 class Entered(ResultStruct, frozen=True, tag=11):

@@ -209,6 +209,9 @@ Vitals lost write_ms disk_is_slow
 LostEntries first last found_ms kept node
 OpenSession lease_ms_max
 OpenDetached lease_ms_max
+EndRevocation session index
+LockBreak waits
+ElectionTransfer waits_for_caller
 """
 
 INTRODUCED: Mapping[int, str] = {

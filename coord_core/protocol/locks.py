@@ -112,8 +112,8 @@ class Granted(ResultStruct, frozen=True, tag=5):
 class LockBreak(OperationStruct, frozen=True, tag=20):
     """Take a lock away from the holder with exactly this token, or open a lock that is closed after this holder.
 
-    For operators: the holder is not asked and may still believe that it holds the lock; only its token keeps it out.  The first
-    waiter has the lock from this entry on.  Answers `LockBroken`, or `NotHolder` where it is not held, or closed, under `token`.
+    For operators.  The holder learns of it with its next keep-alive (`revocations`).  The first waiter has the lock from this entry
+    on, unless it `waits`.  Answers `LockBroken` at once, or `NotHolder` where it is not held, or closed, under `token`.
     """
 
     path: str
@@ -121,6 +121,8 @@ class LockBreak(OperationStruct, frozen=True, tag=20):
     #: For the former holder and the leader's log.  1 to 512 bytes.
     reason: str
     owner: Owner
+    #: The holder keeps the lock until it releases it, or until the last lease has ended that it got without knowing of this.
+    waits: bool = False
 
 
 class LockBroken(ResultStruct, frozen=True, tag=20):
@@ -131,6 +133,10 @@ class LockBroken(ResultStruct, frozen=True, tag=20):
     #: The process that broke it, and the reason.
     by: Owner
     reason: str
+
+    def describe(self) -> str:
+        """Return a sentence for the former holder."""
+        return f"{self.path} was taken from token {self.token} by {self.by.describe()}: {self.reason}"
 
 
 class LockInfo(QueryStruct, frozen=True, tag=1):
@@ -148,6 +154,8 @@ class LockState(AnswerStruct, frozen=True, tag=101):
     closed: LockClosure | None = None
     #: The holder before the present one, if any.  Only in the answer to `LockInfo`.  None: the node does not know one.
     last: LastHolder | None = None
+    #: Set while an operator takes the lock away, and waits for the holder to stop.
+    breaking: LockBroken | None = None
 
 
 #: Values of `ListCursor.shard`.  Nodes of the first release take them for shard 0, and so list everything in their own order.

@@ -13,6 +13,7 @@ import msgspec
 
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.members import Member
+from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Answer, Command, Query, Record, Result
 from coord_core.types import AttachmentId, LogIndex, NodeId, SessionId, SubscriptionId
 
@@ -101,6 +102,8 @@ class Welcome(_Message, frozen=True, tag=2):
     machine_version: int = 0
     #: Why nobody can get a lock now, as far as this node knows.  Empty: it knows no reason.
     stopped_by: str = ""
+    #: The newest version of the machine that the node's release knows.  0: at most version 3.
+    known_version: int = 0
 
 
 class Refused(_Message, frozen=True, tag=3):
@@ -128,12 +131,21 @@ class SubmitCommand(Submit, frozen=True, tag=10):
     command: Command  # type: ignore[assignment]
 
 
+#: The generation in the keep-alive of an attached process.  Only nodes that know machine version 4 understand it.
+ATTACHED = 0
+
+
 class KeepAlive(_Message, frozen=True, tag=11):
     """Renew the session's lease.  Answered by `KeptAlive` after a quorum has confirmed the leader, or by `Reply(Failed)`."""
 
     seq: int
     session: SessionId
+    #: ATTACHED: renew nothing, because another process keeps the session alive.
     generation: int
+    #: Of the sender.  0: a client of an earlier release, which knows no revocations.
+    attachment: AttachmentId = AttachmentId(0)
+    #: The sender has processed its revocations up to this index.
+    acknowledged: LogIndex = LogIndex(0)
 
 
 class Ask(_Message, frozen=True, tag=12):
@@ -197,7 +209,10 @@ class KeptAlive(_Message, frozen=True, tag=21):
     """The lease is renewed.  It lasts `ttl_ms` from the moment when the client *sent* the keep-alive, by the client's clock."""
 
     seq: int
+    #: 0: the lease is not renewed, but the last one still runs.  A process of the session must first acknowledge a revocation.
     ttl_ms: int
+    #: The sender's revocations that it has not acknowledged, in the order of their indexes.
+    revocations: tuple[Revocation, ...] = ()
 
 
 class Told(_Message, frozen=True, tag=22):

@@ -25,6 +25,7 @@ from coord_core.protocol import (
     read_write,
     remote_calls,
     results,
+    revocations,
     semaphores,
     streams,
     topics,
@@ -280,5 +281,6 @@ Command: TypeAlias = (
     | commands.HandOff
     | commands.RecordLostWrites
     | commands.ClearLostWrites
+    | revocations.EndRevocation
     | Call
 )

@@ -13,6 +13,7 @@ The server's loop and the simulator use the same code.
 - `pending_requests`: which client waits for the answer to which command.
 - `reads`: rounds of confirmation by a majority, shared by reads, keep-alives and expiry checks.
 - `leader_state`: what only a leader has.  `leases`: how long each session lives, on the leader's clock.
+  `revocations`: renews no lease of a process that does not know yet what was taken away from it.
 - `notifications`: what clients get without asking.  `watches` sends changes to subscribers.
   `announcements` holds back answers until all subscribers have processed a change.
 - `record_buffer`: messages of topics on their way to the disk.  `fetches`: answers clients that read them.

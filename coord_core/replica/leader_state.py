@@ -19,15 +19,17 @@ from coord_core.access.rights import without_secrets
 from coord_core.machine import Machine, SessionView, failures
 from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.locks import ListedSession, SessionRows
-from coord_core.protocol.messages import KeptAlive, Reply, ServerMessage, Told
+from coord_core.protocol.messages import ATTACHED, KeptAlive, Reply, ServerMessage, Told
 from coord_core.protocol.parking import ParkingFetch
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import Failed
+from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import TopicFetch
 from coord_core.protocol.unions import Answer, Command, Query
 from coord_core.replica.fetches import Fetches
 from coord_core.replica.leases import Leases
 from coord_core.replica.reads import ExpiryCheck, Question, Reads, Renewal, WaitingRead
+from coord_core.replica.revocations import RevocationTracker
 from coord_core.replica.work import Work
 from coord_core.types import SessionId, Term
 
@@ -51,7 +53,9 @@ class LeaderState:
         "_holds",
         "_leases",
         "_machine",
+        "_overdue",
         "_reads",
+        "_revocations",
         "_since_ms",
         "_tick_under_way",
         "_unseen",
@@ -67,17 +71,20 @@ class LeaderState:
         self._reads = reads
         self._base_ms = machine.time_ms
         self._since_ms = now_ms
-        self._leases = Leases()
+        self._leases: Leases[SessionId] = Leases()
         # Detached sessions that no process has: their deadlines in cluster time.
-        self._holds = Leases()
+        self._holds: Leases[SessionId] = Leases()
+        self._revocations = RevocationTracker(machine)
+        #: The revocations that the next proposal ends.
+        self._overdue: list[EndRevocation] = []
         #: Sessions whose expiry a round has confirmed, until ExpireSession is applied.  Their keep-alives get no answer.
         self._expiring: set[SessionId] = set()
         #: Those of them that the next proposal expires.
         self._expired: list[SessionId] = []
         #: The generations for which the log has an ExpireSession that is not applied yet.
         self._ending: dict[SessionId, int] = {}
-        #: Sessions that an operator ends gently.  Their keep-alives are refused, and their leases run out.  A later leader does not
-        #: know them: their clients have given up by then, or the operator's client asks again.
+        #: Sessions that an operator ends, while the machine's version cannot store that (`SessionView.dismissed`).  A later leader
+        #: does not know them: their clients have given up by then, or the operator's client asks again.
         self._dismissed: set[SessionId] = set()
         self._tick_under_way = False
         #: Whether the log has a new machine version that is not applied yet.
@@ -100,12 +107,13 @@ class LeaderState:
         return bool(self._unseen)
 
     def check_expiries(self, lease_ms: int) -> None:
-        """Request a confirmed round for every lease that has ended."""
+        """Request a confirmed round for every lease that has ended, and find the revocations whose time is over."""
         if self._unseen:
             for session in self._unseen[-LEASES_A_TURN:]:
                 self._see(session)
             del self._unseen[-LEASES_A_TURN:]
             self._work.add(LeaderState)
+        self._overdue += self._revocations.due(lease_ms, EXPIRIES_A_TURN)
         for session in self._leases.due(lease_ms, EXPIRIES_A_TURN):
             deadline_ms = self._leases.deadline_ms(session)
             if deadline_ms is not None and not self._reads.add(ExpiryCheck(session, deadline_ms)):
@@ -114,7 +122,8 @@ class LeaderState:
     def own_commands(self, now_ms: int, version_known_to_all: int) -> list[Command]:
         """Return the commands that the leader itself adds to the log now."""
         expired, self._expired = self._expired, []
-        commands: list[Command] = []
+        commands: list[Command] = [*self._overdue]
+        self._overdue.clear()
         for session in expired:
             view = self._machine.session(session)
             # Another process may have taken it over meanwhile.  Then it has another generation, and a lease.
@@ -145,6 +154,8 @@ class LeaderState:
                 self._tick_under_way = False
             elif type(command) is SetMachineVersion:
                 self.raises_version = False
+            elif type(command) is EndRevocation:
+                self._revocations.retry(command)
             elif type(command) is ExpireSession:
                 self._expiring.discard(command.session)
                 self._ending.pop(command.session, None)
@@ -167,17 +178,38 @@ class LeaderState:
         self._leases.watch_again(session)
         return False
 
-    def renew(self, session: SessionId, generation: int, lease_ms: int) -> int | Failed:
-        """Renew a lease.  Return the TTL for its client, 0 if no answer may be given now, or why it is not renewed."""
+    def renew(self, renewal: Renewal, lease_ms: int) -> KeptAlive | Reply | None:
+        """Renew a lease, unless a revocation prevents that.  Return the answer; None if none may be given now."""
+        seq, session = renewal.origin[1], renewal.session
         view = self._see(session)
-        if view is not None and view.detached is not None and (view.detached.superseded or view.generation != generation):
-            return failures.superseded(view.detached.name, "attempt" if view.detached.superseded else "process")
-        if session in self._dismissed:
-            return failures.session_dismissed(session)
+        if view is None:
+            return Reply(seq, failures.session_expired(session))
+        if (refusal := self._refusal(view, renewal)) is not None:
+            return Reply(seq, refusal)
         if session in self._expiring:
-            return 0
-        ttl_ms = self._leases.renew(session, lease_ms) if view is not None and view.generation == generation else None
-        return failures.session_expired(session) if view is None or ttl_ms is None else view.lease_ms
+            return None
+        unknown, blocking = self._revocations.exchange(session, renewal.attachment, renewal.acknowledged)
+        if not renewal.attachment and (broken := next((each.broken for each in blocking if each.broken), None)) is not None:
+            # A client of an earlier release hears of a transfer through its subscription, but never of a break.
+            return Reply(seq, failures.lock_broken(session, broken))
+        if blocking or renewal.generation == ATTACHED:
+            return KeptAlive(seq, 0, tuple(unknown))
+        if self._leases.renew(session, lease_ms) is None:
+            return Reply(seq, failures.session_expired(session))
+        return KeptAlive(seq, view.lease_ms, tuple(unknown))
+
+    def _refusal(self, view: SessionView, renewal: Renewal) -> Failed | None:
+        """Return why the sender of a keep-alive has lost the session."""
+        if view.detached is not None and (view.detached.superseded or view.generation != renewal.generation):
+            return failures.superseded(view.detached.name, "attempt" if view.detached.superseded else "process")
+        if self._is_dismissed(view):
+            return failures.session_dismissed(view.session)
+        if renewal.generation not in (view.generation, ATTACHED):
+            return failures.session_expired(view.session)
+        return self._machine.why_gone(view.session, renewal.attachment) if renewal.attachment else None
+
+    def _is_dismissed(self, view: SessionView) -> bool:
+        return view.dismissed or view.session in self._dismissed
 
     def answer(self, items: Sequence[WaitingRead], fetches: Fetches, now_ms: int, lease_ms: int) -> list[tuple[int, ServerMessage]]:
         """Answer requests after a majority has confirmed this leader.  `fetches` answers those that read messages."""
@@ -191,12 +223,9 @@ class LeaderState:
                 case Question((connection, seq), query, rights):
                     answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)
                     answers.append((connection, Told(seq, without_secrets(rights, answer))))
-                case Renewal((connection, seq), session, generation):
-                    renewed = self.renew(session, generation, lease_ms)
-                    if isinstance(renewed, Failed):
-                        answers.append((connection, Reply(seq, renewed)))
-                    elif renewed:
-                        answers.append((connection, KeptAlive(seq, renewed)))
+                case Renewal((connection, _)):
+                    if (renewed := self.renew(item, lease_ms)) is not None:
+                        answers.append((connection, renewed))
                 case ExpiryCheck():
                     self.still_due(item)
         return answers
@@ -204,7 +233,8 @@ class LeaderState:
     def with_leases(self, query: Query, answer: Answer, lease_ms: int) -> Answer:
         """Add the remaining time of leases to an answer, because the machine does not know it."""
         if type(answer) is SessionState and type(query) is SessionInfo:
-            alive = answer.alive and query.session not in self._dismissed
+            view = self._machine.session(query.session)
+            alive = view is not None and not self._is_dismissed(view)
             return msgspec.structs.replace(answer, alive=alive, lease_left_ms=self._left_ms(query.session, lease_ms))
         if type(answer) is SessionRows:
             rows = tuple(self._with_lease(row, lease_ms) for row in answer.rows)
@@ -231,7 +261,7 @@ class LeaderState:
         """A session was opened, taken over or handed off.  An expiry that is under way was for its former lease."""
         view = self._machine.session(session)
         if view is not None and not self.is_ending(session):
-            self.closed(session)
+            self._forget_lease(session)
             self._begin(view, lease_ms)
 
     def is_ending(self, session: SessionId) -> bool:
@@ -247,7 +277,18 @@ class LeaderState:
         """Renew this lease no more."""
         self._dismissed.add(session)
 
+    def revoked(self, session: SessionId, lease_ms: int) -> None:
+        """The revocations of a session have changed."""
+        view = self._see(session)
+        if view is not None:
+            # A session that was handed off has no lease, but the work that it protects gets the same time to stop.
+            self._revocations.update(session, self._leases.deadline_ms(session) or lease_ms + view.ttl_ms)
+
     def closed(self, session: SessionId) -> None:
+        self._forget_lease(session)
+        self._revocations.update(session, 0)
+
+    def _forget_lease(self, session: SessionId) -> None:
         self._dismissed.discard(session)
         self._leases.end(session)
         self._holds.end(session)
@@ -262,6 +303,7 @@ class LeaderState:
         return view
 
     def _begin(self, view: SessionView, lease_ms: int) -> None:
+        self._revocations.update(view.session, lease_ms + view.ttl_ms)
         if view.detached is None or view.detached.held_until_ms is None:
             self._leases.grant(view.session, view.ttl_ms, lease_ms)
         else:

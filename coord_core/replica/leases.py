@@ -10,8 +10,9 @@ the time when a majority had confirmed it.
 """
 
 from heapq import heapify, heappop, heappush
+from typing import Generic, TypeVar
 
-from coord_core.types import SessionId
+Key = TypeVar("Key")
 
 #: A longer gap between turns is a stall.  There is a tick every 50 ms, so a healthy loop never has one.
 STALL_MS = 100
@@ -39,37 +40,37 @@ class LeaseClock:
         return now_ms - self._stalled_ms
 
 
-class Leases:
-    """The deadlines of sessions."""
+class Leases(Generic[Key]):
+    """The deadlines of sessions, or of other things that end with a lease."""
 
     __slots__ = ("_deadline", "_heap", "_ttl")
 
     def __init__(self) -> None:
-        self._deadline: dict[SessionId, int] = {}
-        self._ttl: dict[SessionId, int] = {}
+        self._deadline: dict[Key, int] = {}
+        self._ttl: dict[Key, int] = {}
         # (deadline, session).  If the lease was renewed meanwhile, the session is pushed again when this deadline comes.
-        self._heap: list[tuple[int, SessionId]] = []
+        self._heap: list[tuple[int, Key]] = []
 
-    def __contains__(self, session: SessionId) -> bool:
+    def __contains__(self, session: Key) -> bool:
         return session in self._deadline
 
     def __len__(self) -> int:
         return len(self._deadline)
 
-    def grant(self, session: SessionId, ttl_ms: int, now_ms: int) -> None:
+    def grant(self, session: Key, ttl_ms: int, now_ms: int) -> None:
         """Start a lease at `now_ms`."""
         self._ttl[session] = ttl_ms
         self._deadline[session] = now_ms + ttl_ms
         heappush(self._heap, (now_ms + ttl_ms, session))
 
-    def renew(self, session: SessionId, now_ms: int) -> int | None:
+    def renew(self, session: Key, now_ms: int) -> int | None:
         """Restart the lease.  Return its TTL, or None if there is no such session."""
         ttl_ms = self._ttl.get(session)
         if ttl_ms is not None:
             self._deadline[session] = now_ms + ttl_ms
         return ttl_ms
 
-    def end(self, session: SessionId) -> None:
+    def end(self, session: Key) -> None:
         self._ttl.pop(session, None)
         self._deadline.pop(session, None)
         # Most sessions are closed long before their lease ends.  Without this, the heap would keep them until then.
@@ -77,9 +78,9 @@ class Leases:
             self._heap = [item for item in self._heap if item[1] in self._deadline]
             heapify(self._heap)
 
-    def due(self, now_ms: int, most: int) -> list[SessionId]:
+    def due(self, now_ms: int, most: int) -> list[Key]:
         """Return up to `most` sessions whose lease has ended.  Each is returned once, until it is granted again."""
-        found: list[SessionId] = []
+        found: list[Key] = []
         while self._heap and self._heap[0][0] <= now_ms and len(found) < most:
             _, session = heappop(self._heap)
             deadline = self._deadline.get(session)
@@ -91,11 +92,11 @@ class Leases:
                 found.append(session)
         return found
 
-    def deadline_ms(self, session: SessionId) -> int | None:
+    def deadline_ms(self, session: Key) -> int | None:
         """Return when the session's lease ends, or None if it has none."""
         return self._deadline.get(session)
 
-    def watch_again(self, session: SessionId) -> None:
+    def watch_again(self, session: Key) -> None:
         """Let `due` return a session again, which was renewed after `due` had returned it."""
         deadline = self._deadline.get(session)
         if deadline is not None:

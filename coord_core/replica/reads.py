@@ -23,7 +23,7 @@ from coord_core.protocol.unions import Query
 from coord_core.protocol.values import ValueGet
 from coord_core.replica.pending_requests import Origin
 from coord_core.replica.work import Work
-from coord_core.types import LogIndex, SessionId
+from coord_core.types import AttachmentId, LogIndex, SessionId
 
 #: Limit for waiting items.  Over it, a request is refused with Busy.
 READS_MAX = 65_536
@@ -48,6 +48,8 @@ _COSTS: dict[type, int] = {
 }
 _COST_OF_OTHERS = 10
 
+_NO_ATTACHMENT, _NO_INDEX = AttachmentId(0), LogIndex(0)
+
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
@@ -57,6 +59,9 @@ class Renewal:
     session: SessionId
     generation: int
     rights: Rights = FULL_RIGHTS
+    #: See `KeepAlive`.
+    attachment: AttachmentId = _NO_ATTACHMENT
+    acknowledged: LogIndex = _NO_INDEX
 
 
 @dataclass(frozen=True, slots=True)

@@ -319,7 +319,7 @@ class Replica:
             if refused is not None:
                 self._answers.append((connection, refused))
         elif type(message) is KeepAlive:
-            self._queue_read(Renewal(origin, message.session, message.generation, rights))
+            self._queue_read(Renewal(origin, message.session, message.generation, rights, message.attachment, message.acknowledged))
         elif type(message) is Ask:
             self._queue_read(Question(origin, message.query, rights))
         elif type(message) is Administer:
@@ -819,6 +819,8 @@ class Replica:
                 self._notifications.emitted(applied)
             for session in done.leased:
                 leader_state.leased(session, lease_ms)
+            for session in done.revoked:
+                leader_state.revoked(session, lease_ms)
             for session in done.dismissed:
                 leader_state.dismiss(session)
             for session in done.closed:

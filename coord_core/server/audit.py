@@ -15,7 +15,6 @@ from datetime import UTC, datetime
 from typing import TypeAlias
 
 from coord_core.errors import AuthenticationFailed
-from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockBroken
 from coord_core.replica import MemberChanged, PermissionRefused, PermissionUsed
 from coord_core.wire.connection_limiter import source_of
@@ -140,7 +139,7 @@ class Audit:
             case PermissionUsed(connection, token, request, about):
                 self.note(AuditRecord("request taken", token, address_of(connection), request, _cut(about)))
             case LockBroken(path, _, _, by, reason):
-                self.note(AuditRecord("lock broken", about=repr(path), reason=reason, by=_named(by)))
+                self.note(AuditRecord("lock broken", about=repr(path), reason=reason, by=by.describe()))
             case MemberChanged(_, how, member):
                 self.note(AuditRecord(f"member {how}", address=member.peer_address, about=member.name))
 
@@ -154,9 +153,5 @@ def audit_line(broken: LockBroken) -> str:
 
     This line is older than the JSON records, and programs read it.
     """
-    by, holder = map(_named, (broken.by, broken.holder))
+    by, holder = broken.by.describe(), broken.holder.describe()
     return f"audit: lock {broken.path!r} broken, token {broken.token}, by {by!r}, from {holder!r}, reason {broken.reason!r}"
-
-
-def _named(owner: Owner) -> str:
-    return f"{owner.host}:{owner.pid} {owner.label}".rstrip()

@@ -195,7 +195,8 @@ class MemberNode:
         if to_member and all(member.node_id != self._own.node_id for member in members):
             # This node has joined, but has not applied the entry that adds it.
             members = (*members, self._own)
-        return Welcome(protocol_version, self.cluster_id, self._own.name, members, leader, known.machine_version, self._stopped_by)
+        name, version = self._own.name, known.machine_version
+        return Welcome(protocol_version, self.cluster_id, name, members, leader, version, self._stopped_by, VERSION_MAX)
 
     def status(self, seq: int = 0) -> NodeStatus:
         known, room = self._loop.status(), self._storage.room

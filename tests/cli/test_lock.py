@@ -311,21 +311,19 @@ def test_token_of_the_url_option_does_not_reach_the_command(cluster: Dev) -> Non
 
 
 @pytest.mark.more
-def test_command_whose_lock_is_broken_continues_and_coord_says_so(cluster: Dev) -> None:
-    with locking(cluster, "/broken/under", "sh", "-c", "echo $COORD_FENCING_TOKEN; exec sleep 600", ttl="6s") as process:
+@pytest.mark.parametrize("waits", [False, True], ids=["at once", "--wait"])
+def test_command_whose_lock_is_broken_is_stopped(cluster: Dev, tmp_path: Path, waits: bool) -> None:
+    """It gets SIGTERM first, and has time to clean up."""
+    name, ended = f"/broken/under/{waits}", tmp_path / "ended"
+    script = f"trap 'sleep 0.3; touch {ended}; exit' TERM; echo $COORD_FENCING_TOKEN; while :; do sleep 0.1; done"
+    with locking(cluster, name, "sh", "-c", script, ttl="9s") as process:
         (token,) = first_words(process)
-        words = ("--url", cluster.url, "locks", "break", "/broken/under", "--token", token, "--reason", "it hangs")
+        words = ("--url", cluster.url, "locks", "break", name, "--token", token, "--reason", "it hangs", *(["--wait"] * waits))
         assert coord(*words).returncode == 0
-        assert process.stderr is not None
-        assert process.stderr.readline() == (
-            "coord: an operator has broken /broken/under: sh goes on, but another process can get the lock\n"
-        )
-        process.terminate()
-        end = process.stderr.read()
-        assert end.startswith("coord: /broken/under was lost before it was released, so another process may have held it meanwhile")
-        assert end.endswith(": it hangs\n")
-        assert "released when the session ends" not in end
-        assert process.wait() == 128 + signal.SIGTERM
+        assert ended.exists() or not waits
+        assert process.wait() == Exit.LEASE_LOST
+        assert ended.exists()
+        assert f'an operator has broken {name}, and gave the reason "it hangs": the command was terminated' in process.stderr.read()
 
 
 def test_guard_ends_no_session_of_another_process(cluster: Dev) -> None:

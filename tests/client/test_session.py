@@ -360,7 +360,7 @@ def test_lost_connection_suspends_and_an_answered_keep_alive_reconnects() -> Non
     assert script.states[-1:] == [SessionState.SUSPENDED]
     assert script.session.believes_held("/lock", TOKEN, script.now_ms)
     (keep_alive,) = script.connect()
-    assert keep_alive == KeepAlive(1, SessionId(100), 1)
+    assert keep_alive == KeepAlive(1, SessionId(100), 1, 100)
     assert script.states[-1:] == [SessionState.SUSPENDED], "the node's word is not yet the quorum's"
     script.kept_alive(keep_alive)
     assert script.states[-1:] == [SessionState.CONNECTED]
@@ -1063,7 +1063,7 @@ def test_lease_of_another_session_is_renewed_on_this_connection() -> None:
     script.opened()
     call = script.session.renew(SessionId(7), 9, script.now_ms)
     (sent,) = script.take()
-    assert sent == KeepAlive(seq_of(sent), SessionId(7), 9)
+    assert sent == KeepAlive(seq_of(sent), SessionId(7), 9, 9)
     script.say(KeptAlive(seq_of(sent), 30_000))
     assert script.outcomes[call] == KeptAlive(seq_of(sent), 30_000)
     assert script.session.ttl_ms == TTL_MS

@@ -94,6 +94,17 @@ def test_time_limit_frees_the_lock(shop, name):
 
 
 @pytest.mark.more
+def test_broken_lock_is_raised_in_its_task_only(shop, name):
+    gate = shop.gate()
+    result, other = (shop.task("guarded_by_exception").delay(each, gate) for each in (name, f"{name}-other"))
+    shop.run_of(other.id)
+    shop.lock("guarded_by_exception", f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs")
+    with pytest.raises(LockLost, match="an operator has broken it"):
+        result.get(timeout=60)
+    shop.open_gate(gate)
+    other.get(timeout=60)
+
+
 def test_lost_lock_is_raised_in_the_task_that_asks_for_it(shop, name, cluster):
     """And in no other one: they are greenlets of one thread.  The session of the worker has not ended yet."""
     gate = shop.gate()

@@ -258,6 +258,21 @@ def test_broken_lock_is_the_next_ones_and_its_holder_is_told(shop, name):
         first.get(timeout=60)
 
 
+@pytest.mark.parametrize(
+    ("task_name", "error"), [("guarded", WorkerLostError), pytest.param("guarded_by_exception", LockLost, marks=pytest.mark.more)]
+)
+def test_task_whose_lock_is_broken_is_stopped_as_on_lost_says(shop, name, task_name, error):
+    """Other tasks of the worker keep their locks."""
+    gate = shop.gate()
+    result, other = shop.task(task_name).delay(name, gate), shop.task("guarded_regardless").delay(name, gate)
+    shop.run_of(other.id)
+    shop.lock(task_name, f'name="{name}"').break_(shop.run_of(result.id).token, "it hangs", wait=True)
+    with pytest.raises(error):
+        result.get(timeout=60)
+    shop.open_gate(gate)
+    other.get(timeout=60)
+
+
 def held_under(shop, task_name, name, label):
     """Hold a task's lock as another attempt of that task id would."""
     lock = shop.client.lock(f'/celery/singleton/tests.coord_celery.shop.{task_name}/name="{name}"/lock', label=label)

@@ -31,6 +31,7 @@ from coord_core.protocol.parking import ParkingFull
 from coord_core.protocol.ranges import RequestRanges
 from coord_core.protocol.remote_calls import WorkSubmit
 from coord_core.protocol.results import AttachmentOpened, DetachedOpened, Failed, NotGranted, SessionOpened
+from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import ClaimRefused
 from coord_core.protocol.unions import Call, Command, Operation
 from coord_core.protocol.values import ValueConflict
@@ -77,7 +78,7 @@ class Everything:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         #: The version to which the machine of this seed rises.
-        self.version = VERSION_MAX if seed % 2 else 1
+        self.version = VERSION_MAX if seed % 2 else (3, 1)[seed % 4 // 2]
         self.processes: list[Process] = []
         #: How often each type of operation and command was accepted.
         self.accepted: Counter[type] = Counter()
@@ -94,6 +95,8 @@ class Everything:
         self._accepted: defaultdict[type, deque[Accepted]] = defaultdict(lambda: deque(maxlen=40))
         # Requests that wait, by attachment and number.
         self._waiting: dict[tuple[int, int], tuple[Process, Operation, LogIndex]] = {}
+        # What the leader proposes when leases are over.
+        self._revoked: deque[EndRevocation] = deque(maxlen=20)
         self._time_ms = 0
 
     # --- what the clients send ---------------------------------------------------------------------------------------------------
@@ -120,6 +123,8 @@ class Everything:
             return self._end(draw.choice(self.processes))
         if chance > 0.965 - 0.01 * crowd:
             return draw.choice((Tick(), Tick(), Tick(), SetMachineVersion(self.version)))
+        if self._revoked and chance > 0.95 - 0.01 * crowd:
+            return self._revoked.popleft()
         return self._call()
 
     def _open(self) -> Command:
@@ -154,7 +159,7 @@ class Everything:
             return ExpireSession(oldest, self._leases.pop(oldest))
         chance = draw.random()
         if chance < 0.4:
-            return CloseSession(process.session, process.attachment if draw.random() < 0.3 else AttachmentId(0))
+            return CloseSession(process.session, process.attachment if draw.random() < 0.3 else AttachmentId(0), chance < 0.1)
         if chance < 0.6:
             return CloseAttachment(process.session, process.attachment)
         return ExpireSession(process.session, self._leases.get(process.session, 1) + draw.choice((0, 0, 0, 1)))
@@ -224,6 +229,8 @@ class Everything:
     def hear(self, index: LogIndex, command: Command, applied: Applied) -> None:
         """Let the clients hear of most of what was answered."""
         result = applied.result
+        if applied.effects is not None:
+            self._revoked.extend(EndRevocation(session, index) for session in applied.effects.revoked)
         if isinstance(command, Call):
             self._hear_call(index, command, applied)
         elif not isinstance(result, REFUSALS):

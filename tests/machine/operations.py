@@ -67,7 +67,7 @@ def _lock_release(it: "Everything") -> Asked:
 
 def _lock_break(it: "Everything") -> Asked:
     held = it.last(LockAcquire)
-    return it.anyone(), LockBreak(held.operation.path, held.answer.token, "it hangs", it.owner())
+    return it.anyone(), LockBreak(held.operation.path, held.answer.token, "it hangs", it.owner(), it.random.random() < 0.6)
 
 
 def _semaphore_acquire(it: "Everything") -> Asked:
@@ -180,7 +180,8 @@ def _election_transfer(it: "Everything") -> Asked:
     to: CandidateId = it.random.choice((CandidateId(0), CandidateId(0), other.answer.candidate))
     # A leader that replaces itself knows that.  Others ask it to stop first.
     process = leader.process if to else it.anyone()
-    return process, ElectionTransfer(leader.operation.path, leader.answer.epoch, to, it.random.random() < 0.3)
+    options = it.random.random() < 0.3, it.random.random() < 0.5
+    return process, ElectionTransfer(leader.operation.path, leader.answer.epoch, to, *options)
 
 
 def _group_join(it: "Everything") -> Asked:

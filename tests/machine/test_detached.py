@@ -755,7 +755,7 @@ def test_only_a_detached_session_is_handed_off_and_only_it_has_one_attachment() 
     assert code(process.hand_off()) == "InvalidRequest"
     assert code(log.apply(HandOff(SessionId(9_999), AttachmentId(9_999), 1_000)).result) == "SessionExpired"
     assert code(log.apply(OpenAttachment(worker.session, OWNER)).result) == "InvalidRequest"
-    assert code(log.apply(CloseAttachment(worker.session, worker.attachment)).result) == "InvalidRequest"
+    assert log.apply(CloseAttachment(worker.session, worker.attachment)).closed == [worker.session]
 
 
 def handed_off(log: Log) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coord_core.machine import elections
+from coord_core.machine import VERSION_MAX, elections
 from coord_core.machine import names as names_module
 from coord_core.protocol.elections import LEAVING, ElectionEnter, ElectionResign, ElectionTransfer, LeaderElected, LeaderGone
 from coord_core.protocol.operations import Cancel
@@ -14,8 +14,12 @@ from tests.machine.test_snapshot import restored, written
 
 
 @pytest.fixture
-def log() -> Log:
-    return Log()
+def log(request: pytest.FixtureRequest) -> Log:
+    return Log(version=getattr(request, "param", VERSION_MAX))
+
+
+#: In this version, a timer ends a transfer.  For later ones, see `test_revocations`.
+with_timer = pytest.mark.parametrize("log", [3], indirect=True)
 
 
 def leader(log: Log) -> tuple[int, int]:
@@ -143,6 +147,7 @@ def test_next_leader_is_elected_when_the_former_one_has_stopped(log: Log) -> Non
     assert [(one.candidate, one.epoch) for one in told] == [(LEAVING, first.epoch), (third.candidate, log.index)]
 
 
+@with_timer
 def test_leader_that_does_not_stop_is_replaced_after_its_ttl(log: Log) -> None:
     """Its lease is over by then, or its process was told long ago."""
     first, second = log.open(ttl_ms=10_000).enter(), log.open().enter()
@@ -165,6 +170,7 @@ def test_leader_leads_again_if_its_successor_has_gone(log: Log) -> None:
     assert leader(log) == (first.candidate, log.index)
 
 
+@with_timer
 def test_candidate_that_enters_when_the_time_to_leave_ends_is_elected_by_the_next_entry(log: Log) -> None:
     """Its answer has said that it waits, and its stream begins after that entry."""
     one, two, three = log.open(ttl_ms=10_000), log.open(), log.open()
@@ -178,6 +184,7 @@ def test_candidate_that_enters_when_the_time_to_leave_ends_is_elected_by_the_nex
     assert leader(log) == (third.candidate, log.index)
 
 
+@with_timer
 @pytest.mark.parametrize("forced", [False, True], ids=["its time ends", "an operator forces it"])
 def test_election_ends_with_a_leader_whose_session_has_ended_while_it_was_leaving(
     log: Log, monkeypatch: pytest.MonkeyPatch, forced: bool
@@ -199,6 +206,7 @@ def test_election_ends_with_a_leader_whose_session_has_ended_while_it_was_leavin
     log.wait(100)
 
 
+@with_timer
 def test_detached_session_that_takes_up_its_leadership_when_the_time_to_leave_ends_does_not_lead(log: Log) -> None:
     """The same entry elects the next candidate."""
     first = log.take_up(b"one").enter()

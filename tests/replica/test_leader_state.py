@@ -4,11 +4,12 @@ import pytest
 
 from coord_core.machine import Machine, SessionView
 from coord_core.protocol.commands import Attempt, CloseSession, ExpireSession, HandOff, OpenDetached, OpenSession
+from coord_core.protocol.messages import KeptAlive
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import DetachedOpened, Failed
 from coord_core.replica import leader_state as leader_state_module
 from coord_core.replica.leader_state import LeaderState
-from coord_core.replica.reads import ExpiryCheck, Reads, WaitingRead
+from coord_core.replica.reads import ExpiryCheck, Reads, Renewal, WaitingRead
 from coord_core.replica.work import Work
 from coord_core.types import AttachmentId, LogIndex, SessionId, Term
 from tests.replica.harness import OWNER
@@ -41,7 +42,7 @@ def test_a_check_does_not_end_a_lease_that_was_renewed_since_even_if_that_has_ru
     leading, reads = begun()
     leading.check_expiries(TTL_MS)
     number = reads.begin()
-    assert leading.renew(SESSION, 1, TTL_MS) == TTL_MS
+    assert leading.renew(Renewal((1, 1), SESSION, 1), TTL_MS) == KeptAlive(1, TTL_MS)
     [check] = confirmed(reads, number)
     assert isinstance(check, ExpiryCheck)
     assert not leading.still_due(check)
@@ -93,7 +94,7 @@ def test_who_takes_a_session_up_while_its_expiry_is_under_way_keeps_it_alive():
     assert leading.still_due(check)
     taken_up(machine, 2, b"b")
     leading.leased(session, TTL_MS)
-    assert leading.renew(session, 2, TTL_MS) == TTL_MS
+    assert leading.renew(Renewal((1, 1), session, 2), TTL_MS) == KeptAlive(1, TTL_MS)
     assert leading.own_commands(TTL_MS, 1) == [], "found dead before, proposed after"
 
 
@@ -106,7 +107,7 @@ def test_lease_is_not_renewed_for_a_process_before_or_a_superseded_attempt():
     for generation, by in ((1, "process"), (2, "attempt")):
         if by == "attempt":
             taken_up(machine, 3, b"c", attempt=2)
-        refused = leading.renew(session, generation, 0)
+        refused = leading.renew(Renewal((1, 1), session, generation), 0).result
         assert isinstance(refused, Failed)
         assert (refused.code, refused.details["by"]) == ("Superseded", by)
 
@@ -166,7 +167,7 @@ def test_what_happens_to_sessions_before_a_new_leader_looks_at_them_counts(monke
     leading, machine, reads = newly_leading(monkeypatch)
     detached = taken_up(machine, 11, b"a")
     leading.leased(detached, 5_000)
-    assert leading.renew(SessionId(1), 1, 5_400) == TTL_MS
+    assert leading.renew(Renewal((1, 1), SessionId(1), 1), 5_400) == KeptAlive(1, TTL_MS)
     machine.apply(LogIndex(12), 0, CloseSession(SessionId(2)))
     leading.closed(SessionId(2))
     machine.apply(LogIndex(13), 0, OpenSession(TTL_MS, OWNER))

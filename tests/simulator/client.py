@@ -7,11 +7,14 @@ from collections.abc import Callable, Hashable
 from dataclasses import replace
 from typing import TypeAlias
 
+import msgspec
+
 from coord_core.client.runtime import clocks
 from coord_core.client.runtime.told_lease import ToldLease, told_s
 from coord_core.client.session.session import LEASE_LOOK_MS, CallId, ClientSession, Outcome, SessionConfig, SessionState
 from coord_core.client.session.subscriptions import Delivery, SubscriptionEnded
-from coord_core.protocol.messages import ServerMessage
+from coord_core.protocol.messages import ClientMessage, KeepAlive, NotSubscribed, Records, Resync, ServerMessage, Welcome
+from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Command, Operation, Query
 from coord_core.types import LogIndex, SubscriptionId
 from coord_core.wire import codec
@@ -68,6 +71,12 @@ class ClientProcess(Process):
         self.on_event: Callable[[], None] = _nothing
         #: Called when the session is lost, but the process still runs.
         self.on_lost: Callable[[], None] = _nothing
+        #: Each is called when a lock or a leadership is taken away.
+        self.on_revocation: list[Callable[[Revocation], None]] = []
+        #: Whether it behaves like a client of release 0.3.0, which knows no revocations.
+        self.is_old = False
+        # The records that were pushed while they stall; None: they don't.
+        self._stalled: list[tuple[Connection, ServerMessage]] | None = None
         #: Called when the process ends.
         self.on_kill: list[Callable[[], None]] = []
 
@@ -79,7 +88,7 @@ class ClientProcess(Process):
         self._own_clock = clocks.Clock(*map(self.host.clock, Counts))
         self._told = None if self.config.session_id is None else ToldLease(self.config.session_id, self._own_clock)
         self._connection, self._alarm, self.finished = None, None, False
-        self._callers, self._sinks = {}, {}
+        self._callers, self._sinks, self.on_revocation = {}, {}, []
         rng = self.simulator.stream(f"session {self.name} life {self.life}")
         # A client starts with the addresses of the present nodes.
         config = replace(self.config, seeds=tuple(self._servers))
@@ -103,6 +112,16 @@ class ClientProcess(Process):
             connection = self._connection
             connection.close()
             self.arrive(self.connection_lost, connection)
+
+    def stall_pushes(self) -> None:
+        """Hold back the records of subscriptions, as a node does for a client that is behind.  All answers still arrive."""
+        self.note("gets no records")
+        self._stalled = self._stalled or []
+
+    def resume_pushes(self) -> None:
+        stalled, self._stalled = self._stalled or [], None
+        for connection, message in stalled:
+            self.arrive(self.answered, connection, message)
 
     def now_ms(self) -> int:
         return self._own_clock.now_ms()
@@ -152,7 +171,11 @@ class ClientProcess(Process):
             self.session.connection_failed(self._address, self.now_ms())
 
     def answered(self, connection: Connection, message: ServerMessage) -> None:
-        if connection is self._connection:
+        if self._stalled is not None and isinstance(message, Records | Resync | NotSubscribed):
+            self._stalled.append((connection, message))
+        elif connection is self._connection:
+            if self.is_old and type(message) is Welcome:
+                message = msgspec.structs.replace(message, known_version=0)
             self._renew_from_keeper()
             self.session.received(message, self.now_ms())
 
@@ -200,7 +223,7 @@ class ClientProcess(Process):
             self._dial(effects.connect_to)
         for message in effects.send:
             assert self._connection is not None, "a session sends only where it is connected"
-            self._connection.send(codec.decode_client(codec.encode(message)))
+            self._connection.send(codec.decode_client(codec.encode(self._as_sent(message))))
         for change in effects.states:
             self.note(f"is {change.state.value} (session {change.session_id})")
             if change.state is SessionState.LOST:
@@ -210,12 +233,20 @@ class ClientProcess(Process):
             then = self._callers.pop(call, None)
             if then is not None:
                 then(outcome)
+        for revocation in effects.revocations:
+            self.note(f"learns that {revocation.path} is revoked, token {revocation.token}")
+            for listener in self.on_revocation:
+                listener(revocation)
         for subscription, delivery in effects.deliveries:
             ended = isinstance(delivery, SubscriptionEnded)
             sink = self._sinks.pop(subscription, None) if ended else self._sinks.get(subscription)
             if sink is not None:
                 sink(delivery)
         return bool(effects.resolved or effects.deliveries) and self.up
+
+    def _as_sent(self, message: ClientMessage) -> ClientMessage:
+        is_cut = self.is_old and type(message) is KeepAlive
+        return KeepAlive(message.seq, message.session, message.generation) if is_cut else message
 
     def _dial(self, address: str) -> None:
         self._address = address

@@ -48,6 +48,7 @@ def check(machine: Machine) -> None:
     _check_windows(machine, attachments)
     _check_streams(machine, owners)
     _check_elections(machine, owners)
+    _check_revocations(machine, attachments)
     _check_groups(machine, owners)
     _check_topics(machine, owners)
     _check_parking(machine, owners)
@@ -245,6 +246,19 @@ def _check_elections(machine: Machine, attachments: dict[AttachmentId, Attachmen
             assert subscribed or not candidacy.attachment.alive, f"a candidate of {path} hears nothing"
             found[candidacy.id] = candidacy
     assert found == {number: candidacy for table in machine._elections._candidacies.values() for number, candidacy in table.items()}
+
+
+def _check_revocations(machine: Machine, attachments: dict[AttachmentId, Attachment]) -> None:
+    """Each holder for which the next one waits has a revocation, or nothing would end the wait; and no other one has."""
+    elections = [(path, it.leader.attachment, it.leader.epoch) for path, it in machine._elections.all() if it.is_revoked]
+    locks = [(path, it.holder.attachment, it.holder.token) for path, it in machine._locks.all() if it.holder and it.breaking]
+    waited_for = {(path, attachment.id, token) for path, attachment, token in (*elections, *locks) if attachment.alive}
+    revoked = set()
+    for attachment in attachments.values():
+        indexes = [revocation.index for revocation in attachment.revocations.values()]
+        assert indexes == sorted(set(indexes)), "an acknowledgement covers all earlier revocations"
+        revoked |= {(it.path, attachment.id, it.token) for it in attachment.revocations.values() if it.waits}
+    assert revoked == waited_for
 
 
 def _check_groups(machine: Machine, attachments: dict[AttachmentId, Attachment]) -> None:

@@ -389,6 +389,28 @@ LOST_HTTP_LEASES = replace(
     faults_us=8 * SECOND,
 )
 
+#: Operators take locks, leaderships and sessions away, while the holders get no records but their keep-alives pass.
+REVOCATIONS = replace(
+    SLOW_COMMITS,
+    kinds=("stalled pushes", "stalled pushes", "stalled pushes", "old client", "client cut", "client stop", "blink", "transfer"),
+    every_us=900 * MILLISECOND,
+    habits=Habits(
+        think_us_max=1_500 * MILLISECOND,
+        hold_us_max=6_000 * MILLISECOND,
+        locks=0.0,
+        paths=1,
+        ttl_ms=1_500,
+        pause_us_max=300 * MILLISECOND,
+        part_us_max=12 * SECOND,
+        claim_workers=0,
+        detached_jobs=1,
+        revocations=True,
+    ),
+    snapshots=SnapshotConfig(entries=40, trailing_entries=3, chunk_bytes=500),
+)
+#: The same, but the revocations take seconds to commit.
+SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("stalled pushes", "stalled pushes", "slow commits", "client isolate", "crash"))
+
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.
 DRAWN = {
@@ -421,6 +443,8 @@ NAMED_MIXES = {
     "slow disks": SLOW_DISKS,
     "slow network": SLOW_NETWORK,
     "slow database": SLOW_DATABASE,
+    "revocations": REVOCATIONS,
+    "slow revocations": SLOW_REVOCATIONS,
     "pauses": PAUSES,
     "orders": ORDERS,
     "takeovers": TAKEOVERS,

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, Protocol
 
 from coord_core.errors import NodeError, RetryableError, StateDiverged, StorageCorrupt
-from coord_core.machine import Machine
+from coord_core.machine import VERSION_MAX, Machine
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     Acknowledge,
@@ -305,7 +305,7 @@ class Node(Process):
 
     def _welcome(self) -> Welcome:
         identity, version = self.disk.bootstrap.identity, self.replica.status().machine_version
-        return Welcome(1, identity.cluster_id, self.name, self._members(), self._leader_address(), version)
+        return Welcome(1, identity.cluster_id, self.name, self._members(), self._leader_address(), version, "", VERSION_MAX)
 
     def _leader_address(self) -> str:
         leader = self.replica.status().leader

@@ -39,6 +39,8 @@ from tests.simulator.workloads.locks import (
     GROUPS,
     LOCKS,
     READ_WRITE,
+    REVOKED_LOCK,
+    REVOKED_SEMAPHORE,
     SEMAPHORES,
 )
 
@@ -333,14 +335,14 @@ class _Run:
             return ["no leader is ready"]
         query = leader.replica.machine.query
         states = [
-            *((path, _without_history(query(LockInfo(path)))) for path in (*LOCKS, *CLOSING_LOCKS, *DETACHED_LOCKS)),
+            *((path, _without_history(query(LockInfo(path)))) for path in (*LOCKS, *CLOSING_LOCKS, *DETACHED_LOCKS, REVOKED_LOCK)),
             *((path, query(ElectionInfo(path))) for path in ELECTIONS),
             *((path, query(GroupInfo(path))) for path in (*GROUPS, CALLED)),
             *((path, query(BarrierInfo(path))) for path, _ in BARRIERS),
             *((path, query(ReadWriteInfo(path))) for path in READ_WRITE),
         ]
         held = [f"{path} is held: {state}" for path, state in states if state not in _FREE]
-        for path in SEMAPHORES:
+        for path in (*SEMAPHORES, REVOKED_SEMAPHORE):
             permits = query(SemaphoreInfo(path))
             if not isinstance(permits, SemaphoreState) or permits.holders or permits.waiters:
                 held.append(f"{path} is held: {permits}")

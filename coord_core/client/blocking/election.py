@@ -39,7 +39,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
 
         Args:
             reports_end: After a transfer of the leadership, the next candidate leads only when
-                this process has called `stopped` or `resign`, or after the TTL of its session.
+                this process has called `stopped` or `resign`, or when its present lease ends.
                 False: as soon as this process knows that it does not lead any more.
 
         Raises:
@@ -191,8 +191,8 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """Make a waiting candidate the leader; the old leader goes to the end of the queue.
 
         The cluster asks the old leader to stop. It elects the new one when the work of the old
-        one has ended (the body of `lead`, or the listeners of `on_election`), or after the TTL
-        of its session. Returns when the new one leads.
+        one has ended (the body of `lead`, or the listeners of `on_election`), or when its present
+        lease ends. Returns when the new one leads.
 
         If the leader's own client calls this, the new one leads at once: end your work before.
 

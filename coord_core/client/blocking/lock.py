@@ -113,16 +113,19 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
     unlock = release
 
-    def break_(self, token: int, reason: str) -> LockBroken:
-        """Take the lock away from its holder, for operators; the next waiter gets it at once.
+    def break_(self, token: int, reason: str, *, wait: bool = False) -> LockBroken:
+        """Take the lock away from its holder, for operators.
 
-        The former holder is not notified and may continue to work. Only the fencing token keeps
-        its writes out, in stores that check tokens. A lock that is closed (`closure`) is
-        opened; pass the token of its last holder.
+        The holder learns of it with its next keep-alive: `is_held_locally` is False from then
+        on. Without `wait`, the next waiter gets the lock at once, so both may work for some
+        time. Only the fencing token keeps late writes out, in stores that check tokens. A lock
+        that is closed (`closure`) is opened; pass the token of its last holder.
 
         Args:
             token: The token under which the lock is held, from `holder()`.
             reason: Why; written to the leader's log and shown to the former holder.
+            wait: The next waiter gets the lock only when the holder has released it, or when
+                the holder's present lease has ended. Returns then.
 
         Returns:
             Who held the lock.
@@ -132,8 +135,9 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
             InvalidRequest, LimitExceeded: The reason is empty or too long.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
+            UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
-        return self._client.run(lambda: self._inner.break_(token, reason), finish=True)
+        return self._client.run(lambda: self._inner.break_(token, reason, wait=wait))
 
     def is_held(self, token: int) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.

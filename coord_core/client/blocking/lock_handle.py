@@ -11,6 +11,7 @@ from coord_core.client.blocking.bridge import Blocking, Bridge
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle
 from coord_core.client.runtime import callers
 from coord_core.client.runtime.with_statement import Hold, always_released, entering
+from coord_core.protocol.locks import LockBroken
 from coord_core.types import AttachmentId, FencingToken, SessionId
 
 
@@ -63,10 +64,19 @@ class Grant:
     def is_held_locally(self) -> bool:
         """Return whether this process may assume that it still holds the lock.
 
-        True until the lock is released here or the session's lease ends. Sends nothing. The
-        lease can end right after this call; protect writes with `token`.
+        True until the lock is released here, the session's lease ends, or the answer to a
+        keep-alive says that an operator has broken the lock. Sends nothing. The lease can end
+        right after this call; protect writes with `token`.
         """
         return self._inner.is_held_locally()
+
+    def broken(self) -> LockBroken | None:
+        """Return who has broken the lock and why; None if this process knows of no break.
+
+        The client learns of a break with its next keep-alive, and knows it until the lock is
+        released here. Sends nothing.
+        """
+        return self._inner.broken()
 
     def check(self) -> None:
         """Ask the cluster whether the lock is still held under this grant.

@@ -22,6 +22,7 @@ from coord_core.protocol.elections import (
     Entered,
     LeaderElected,
 )
+from coord_core.protocol.revocations import Revocation
 from coord_core.types import CandidateId, Epoch, LogIndex, SubscriptionId
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class AsyncCandidacy:
         self._client = client
         self._full_path = client.url.namespace + path
         self._epoch: Epoch | None = entered.epoch or None
+        self._listeners = client.driver().on_revocation
         # The program calls `stopped`, and the next candidate is elected only then.
         self._reports_end = reports_end
         # The epoch in which this candidate led, and in which another one waits for the end of its work.
@@ -64,6 +66,8 @@ class AsyncCandidacy:
         # entered.
         after = LogIndex(0) if client.is_detached else LogIndex(entered.candidate)
         self._feed = Feed(client.driver(), SubscriptionId(entered.candidate), after)
+        self._listeners.append(self._on_revocation)
+        self._drop_if_revoked()
         self._following = asyncio.get_running_loop().create_task(self._follow())
 
     def __repr__(self) -> str:
@@ -76,7 +80,9 @@ class AsyncCandidacy:
 
         None if it does not lead, as far as this process knows.
         """
-        return None if self._over is not None else self._epoch
+        epoch = self._epoch
+        # Another thread may ask before `_on_revocation` has run.
+        return None if epoch is None or self._over is not None or self._client.revocation(self.path, epoch) else epoch
 
     def is_leader_locally(self) -> bool:
         """Return whether this process may assume that it leads.
@@ -185,18 +191,39 @@ class AsyncCandidacy:
         elif leader is None or leader.epoch != self._leaving:
             self._leaving = None  # the cluster has elected another one, without waiting any longer
         self._epoch = leader.epoch if leader is not None and leader.candidate == self.candidate else None
+        self._drop_if_revoked()  # the answer to a keep-alive can overtake the record of the election
         if not self._reports_end:
             self._let_next_lead()
         self._changed.set()
 
+    def _on_revocation(self, revocation: Revocation) -> None:
+        if revocation.path == self._full_path and self._epoch is not None and self._epoch <= revocation.token:
+            self._leaving = self._epoch if revocation.waits else None
+            self._epoch = None
+            if not self._reports_end:
+                self._let_next_lead()
+            self._changed.set()
+
+    def _drop_if_revoked(self) -> None:
+        """Do not start to lead in an epoch that is over.  No work has started in it, so the next candidate need not wait."""
+        if self._epoch is not None and self._client.revocation(self.path, self._epoch) is not None:
+            epoch, self._epoch = self._epoch, None
+            if epoch != self._leaving:
+                self._report_stopped(epoch)
+
     def _let_next_lead(self) -> None:
         epoch, self._leaving = self._leaving, None
-        if epoch is not None and self._over is None:
+        if epoch is not None:
+            self._report_stopped(epoch)
+
+    def _report_stopped(self, epoch: Epoch) -> None:
+        if self._over is None:
             self._client.driver().tell(ElectionTransfer(self._full_path, epoch, CandidateId(0), force=True))
 
     def _end(self, error: LostError) -> None:
         if self._over is None:
             self._over = error
+            self._listeners.remove(self._on_revocation)
         self._changed.set()
 
     async def _change(self) -> None:

@@ -5,6 +5,7 @@ another candidate can be elected. Only the epoch protects what lies outside the 
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -32,6 +33,7 @@ from coord_core.errors import (
     CoordError,
     InvalidRequest,
     LostError,
+    NotHolder,
     OutcomeUnknown,
     RetryableError,
     SessionClosed,
@@ -49,8 +51,9 @@ from coord_core.protocol.elections import (
     LeaderElected,
     LeaderGone,
 )
+from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Answer, Change
-from coord_core.types import CandidateId, Epoch, LogIndex
+from coord_core.types import CandidateId, Epoch, FencingToken, LogIndex
 
 if TYPE_CHECKING:
     from coord_core.client.core import Core
@@ -114,7 +117,7 @@ class AsyncDistributedLeaderElection:
 
         Args:
             reports_end: After a transfer of the leadership, the next candidate leads only when
-                this process has called `stopped` or `resign`, or after the TTL of its session.
+                this process has called `stopped` or `resign`, or when its present lease ends.
                 False: as soon as this process knows that it does not lead any more.
 
         Raises:
@@ -286,8 +289,8 @@ class AsyncDistributedLeaderElection:
         """Make a waiting candidate the leader; the old leader goes to the end of the queue.
 
         The cluster asks the old leader to stop. It elects the new one when the work of the old
-        one has ended (the body of `lead`, or the listeners of `on_election`), or after the TTL
-        of its session. Returns when the new one leads.
+        one has ended (the body of `lead`, or the listeners of `on_election`), or when its present
+        lease ends. Returns when the new one leads.
 
         If the leader's own client calls this, the new one leads at once: end your work before.
 
@@ -310,20 +313,28 @@ class AsyncDistributedLeaderElection:
             if leader is None:
                 raise InvalidRequest(f"{self.path} has no candidates, so there is no leader to replace")
             during = leader.epoch
+        driver, at_once = self._client.driver(), switch("force", force)
         operation = ElectionTransfer(self._full_path, Epoch(during), to)
-        if switch("force", force):
-            try:
-                await self._client.driver().run(replace(operation, force=True), self._full_path)
-                return
-            except UnsupportedVersion:
-                pass  # nodes that do not know the option always transfer at once
-        await self._client.driver().run(operation, self._full_path)
-        while True:
-            try:
-                leader = await self.leader()
-            except RetryableError as error:
-                raise OutcomeUnknown(f"the leader of {self.path} was asked to stop, but: {error.message}") from error
-            if leader is None or leader.epoch != during or (to and leader.candidate == to):
+        try:
+            await driver.run(replace(operation, force=at_once, waits_for_caller=not at_once), self._full_path)
+        except UnsupportedVersion:  # nodes that do not know the option do not wait in its case
+            await driver.run(operation, self._full_path)
+        try:
+            if not at_once:
+                await self._await_successor(operation)
+        except RetryableError as error:
+            raise OutcomeUnknown(f"the leader of {self.path} was asked to stop, but: {error.message}") from error
+
+    async def _await_successor(self, transfer: ElectionTransfer) -> None:
+        """Wait until a transfer is complete.  If this client is the leader, it stops believing that before it says so."""
+        driver = self._client.driver()
+        while (leader := await self.leader()) is not None and leader.epoch == transfer.epoch:
+            if leader.candidate != LEAVING:
+                return  # the candidate leads already
+            if leader.attachment == driver.session.attachment_id:
+                driver.revoke(Revocation(LogIndex(0), self._full_path, FencingToken(leader.epoch), waits=False))
+                with contextlib.suppress(NotHolder):  # its work has ended first
+                    await driver.run(replace(transfer, to=CandidateId(0), force=True), self._full_path)
                 return
             await asyncio.sleep(_LOOK_S)
 

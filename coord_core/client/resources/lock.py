@@ -14,10 +14,10 @@ from coord_core.client import arguments
 from coord_core.client.arguments import Order, Seconds, length, listed, sort_key, switch, text, whole
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
+from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
-from coord_core.errors import CoordError, LockLost, NotHolder
+from coord_core.errors import CoordError, LockLost, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import (
     LockAcquire,
@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 __all__ = ["AsyncDistributedLock", "AsyncGrant"]
 
 KIND = "lock"
+
+#: How often `break_` looks whether the holder has stopped.
+_POLL_INTERVAL_S = 0.05
 
 
 @made_by("lock")
@@ -234,17 +237,19 @@ class AsyncDistributedLock(AsyncLockHandle):
 
     unlock = release
 
-    @finishes
-    async def break_(self, token: int, reason: str) -> LockBroken:
-        """Take the lock away from its holder, for operators; the next waiter gets it at once.
+    async def break_(self, token: int, reason: str, *, wait: bool = False) -> LockBroken:
+        """Take the lock away from its holder, for operators.
 
-        The former holder is not notified and may continue to work. Only the fencing token keeps
-        its writes out, in stores that check tokens. A lock that is closed (`closure`) is
-        opened; pass the token of its last holder.
+        The holder learns of it with its next keep-alive: `is_held_locally` is False from then
+        on. Without `wait`, the next waiter gets the lock at once, so both may work for some
+        time. Only the fencing token keeps late writes out, in stores that check tokens. A lock
+        that is closed (`closure`) is opened; pass the token of its last holder.
 
         Args:
             token: The token under which the lock is held, from `holder()`.
             reason: Why; written to the leader's log and shown to the former holder.
+            wait: The next waiter gets the lock only when the holder has released it, or when
+                the holder's present lease has ended. Returns then.
 
         Returns:
             Who held the lock.
@@ -254,14 +259,23 @@ class AsyncDistributedLock(AsyncLockHandle):
             InvalidRequest, LimitExceeded: The reason is empty or too long.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
+            UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
         number = FencingToken(whole("token", token))
-        operation = LockBreak(self._full_path, number, text("reason", reason), self._owner)
+        operation = LockBreak(self._full_path, number, text("reason", reason), self._owner, switch("wait", wait))
         try:
             broken: LockBroken = await self._client.driver().call(operation)[1]
         except NotHolder as error:  # its text is for the holder
             message = f"{self.path} is not held under token {number} now; holder() returns the present token"
             raise NotHolder(message, **error.details) from None
+        while operation.waits:
+            try:
+                state = await self._client.lock_state(self.path, 0)
+            except RetryableError as error:
+                raise OutcomeUnknown(f"the holder of {self.path} was asked to stop, but: {error.message}") from error
+            if not _is_still_with(state, number):
+                break
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return broken
 
     async def is_held(self, token: int) -> bool:
@@ -334,12 +348,18 @@ class AsyncDistributedLock(AsyncLockHandle):
     async def _ask_holder(self, token: FencingToken) -> LockParty | None:
         """Raises `LockLost` if the cluster knows that an operator has taken the lock from `token`."""
         state = await self._client.lock_state(self.path, 0, within_lease=True)
-        last = state.last
+        last, breaking = state.last, state.breaking
+        if breaking is not None and breaking.token == token:
+            raise broken_error(self.path, token, breaking.by, breaking.reason)
         if last is not None and last.token == token and last.broken_by is not None:
-            by = f"{last.broken_by.host}:{last.broken_by.pid} {last.broken_by.label}".rstrip()
-            message = f"{self.path} was taken from token {token} by {by}: {last.reason}"
-            raise LockLost(message, token=token, broken_by=by, reason=last.reason)
+            raise broken_error(self.path, token, last.broken_by, last.reason)
         return state.holder
+
+
+def _is_still_with(state: LockState, token: FencingToken) -> bool:
+    """Whether a process may still believe that it holds the lock under this token."""
+    last = state.closed if state.closed is not None and state.closed.reason == "replaced" else state.holder
+    return last is not None and last.token == token
 
 
 class HolderView:

@@ -36,7 +36,7 @@ from coord_core.errors import (
     error_from_wire,
 )
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import LockParty, LockRelease
+from coord_core.protocol.locks import LockBroken, LockParty, LockRelease
 from coord_core.protocol.operations import AcquireFor, ReleaseFor
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteParty, ReadWriteRelease
 from coord_core.protocol.results import NotGranted
@@ -99,10 +99,20 @@ class AsyncGrant:
     def is_held_locally(self) -> bool:
         """Return whether this process may assume that it still holds the lock.
 
-        True until the lock is released here or the session's lease ends. Sends nothing. The
-        lease can end right after this call; protect writes with `token`.
+        True until the lock is released here, the session's lease ends, or the answer to a
+        keep-alive says that an operator has broken the lock. Sends nothing. The lease can end
+        right after this call; protect writes with `token`.
         """
         return self._client.believes_held(self.path, self.token)
+
+    def broken(self) -> LockBroken | None:
+        """Return who has broken the lock and why; None if this process knows of no break.
+
+        The client learns of a break with its next keep-alive, and knows it until the lock is
+        released here. Sends nothing.
+        """
+        revocation = self._client.revocation(self.path, self.token)
+        return None if revocation is None else revocation.broken
 
     async def check(self) -> None:
         """Ask the cluster whether the lock is still held under this grant.
@@ -131,6 +141,8 @@ class AsyncGrant:
 
     def _check_locally(self) -> None:
         if not self.is_held_locally():
+            if (broken := self.broken()) is not None:
+                raise broken_error(self.path, self.token, broken.by, broken.reason)
             raise LockLost(f"{self.path} is not held any more: it was released, or the session's lease has ended", token=self.token)
 
 
@@ -577,6 +589,7 @@ class AsyncLockHandle(ABC):
             return True
         if not held.grant.is_held_locally():
             self._held.remove(held)
+            self._release_if_broken(held.grant.token)
             return True
         # A semaphore may have another permit, so it is not simply taken, unless the caller wants all its permits.
         may_have_more = isinstance(operation, SemaphoreAcquire) and operation.permits < operation.limit
@@ -585,9 +598,20 @@ class AsyncLockHandle(ABC):
             return False
         raise InvalidRequest(f"this handle already holds {self.path} in this thread or task: a second holder needs its own handle")
 
+    def _release_if_broken(self, token: FencingToken) -> LockBroken | None:
+        """Release a broken lock that no work needs, because the break may wait for that.  Return the break, if any."""
+        driver = self._client.driver()
+        revocation = driver.session.revocation(self._full_path, token)
+        if revocation is None:
+            return None
+        driver.tell(LockRelease(self._full_path, token))
+        return revocation.broken
+
     def _grant_of(self, result: Result, session: ClientSession) -> AsyncGrant | None:
         if type(result) in _HOLDING and session.session_id is not None and session.attachment_id is not None:
             token: FencingToken = result.token  # type: ignore[assignment, union-attr]
+            if not session.holds(self._full_path, token) and (broken := self._release_if_broken(token)) is not None:
+                raise broken_error(self.path, token, broken.by, broken.reason)
             return AsyncGrant(
                 self.path, token, session.session_id, session.attachment_id, self._client, self._ask_holder, self._leave_grant
             )
@@ -597,6 +621,12 @@ class AsyncLockHandle(ABC):
         # The grant and the loss of its session came in one turn of the loop: the lock is lost.
         session.check_usable()  # raises the reason if the client was closed
         raise LockLost(f"{self.path} was granted, but the session ended at the same moment")
+
+
+def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> LockLost:
+    """Return the error for the holder of a lock that an operator has broken."""
+    who = by.describe()
+    return LockLost(f"{path} was taken from token {token} by {who}: {reason}", token=token, broken_by=who, reason=reason)
 
 
 def _lost_while_waiting(error: OutcomeUnknown) -> CoordError:

@@ -35,6 +35,7 @@ from coord_core.protocol.groups import GroupLeave
 from coord_core.protocol.locks import Granted, LockRelease
 from coord_core.protocol.read_write import ReadWriteGranted, ReadWriteRelease
 from coord_core.protocol.remote_calls import WorkCancel, WorkScheduled
+from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.semaphores import PermitsGranted, SemaphoreRelease
 from coord_core.protocol.streams import Joined, Subscribed, Unsubscribe
 from coord_core.protocol.topics import Claimed
@@ -89,6 +90,8 @@ class Driver:
         # Seeded by the system: two clients must not draw the same delays.
         self.session = ClientSession(config, random.Random(), clock_ms())
         self.on_state: Callable[[StateChange], object] = _nothing
+        #: Each is called when a lock or a leadership is taken away from this process.
+        self.on_revocation: list[Callable[[Revocation], object]] = []
         self.connector = Connector(self.session, resolver, tls, self.flush, self._stir)
         #: Done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
@@ -198,6 +201,11 @@ class Driver:
         self.session.let_go(path, token)
         self._flush_soon()
 
+    def revoke(self, revocation: Revocation) -> None:
+        """Stop believing in a lock or a leadership, without waiting for the cluster to say so."""
+        self.session.revoke([revocation])
+        self.flush()
+
     def run_soon(self, job: Callable[[], object]) -> None:
         """Run `job` on the loop's thread, without waiting for it.
 
@@ -220,7 +228,7 @@ class Driver:
         elif got is None and not future.cancelled() and future.exception() is None:
             got = future.result()
         back = None if self.session.session_id is None else _release_for(path, got, release)
-        if isinstance(got, Holding) and not self.session.holds(path, got.token):
+        if isinstance(got, Holding) and not (self.session.holds(path, got.token) or self.session.revocation(path, got.token)):
             back = None  # It went with its session.
         if back is not None:
             self.session.call(back, clock_ms())
@@ -268,6 +276,9 @@ class Driver:
             self._resolve(effects.resolved)
         if effects.send and connector.connection is not None and connector.connection.transport is not None:
             connector.connection.transport.write(encode_messages(effects.send))
+        for revocation in effects.revocations:
+            for listener in tuple(self.on_revocation):
+                listener(revocation)
         for subscription, delivery in effects.deliveries:
             self._deliver(subscription, delivery)
         if effects.states or effects.finished:

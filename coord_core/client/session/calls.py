@@ -24,9 +24,10 @@ from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE
 from coord_core.errors import Busy, CoordError, LostError, OutcomeUnknown, Unavailable
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
+from coord_core.protocol.elections import ElectionEnter
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import KeptAlive
-from coord_core.protocol.operations import Cancel
+from coord_core.protocol.operations import AcquireFor, Cancel
 from coord_core.protocol.ranges import RequestRanges
 from coord_core.protocol.read_write import ReadWriteAcquire
 from coord_core.protocol.remote_calls import WorkCancel, WorkScheduled, WorkSubmit
@@ -126,6 +127,12 @@ class Calls:
         for request in self._open.values():
             if type(request.body) in _LOCKS:
                 yield request.body.path, request.caller  # type: ignore[union-attr]
+
+    def paths_requested(self) -> Iterator[str]:
+        """Yield the path of each call that asks for a lock or enters an election."""
+        for request in self._open.values():
+            if isinstance(request.body, LockAcquire | AcquireFor | ElectionEnter):
+                yield request.body.path
 
     # --- out ---------------------------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from coord_core.client.session.calls import Outcome
 from coord_core.client.session.requests import CallId
 from coord_core.client.session.subscriptions import Delivery
 from coord_core.protocol.messages import ClientMessage
+from coord_core.protocol.revocations import Revocation
 from coord_core.types import SessionId, SubscriptionId
 
 
@@ -65,6 +66,8 @@ class ClientEffects(msgspec.Struct, eq=False):  # A dataclass takes ten times as
     send: list[ClientMessage] = []
     #: Outcomes for the callers.
     resolved: list[tuple[CallId, Outcome]] = []
+    #: Locks and leaderships that this process has just lost.
+    revocations: list[Revocation] = []
     #: Changes and states for subscribers.
     deliveries: list[tuple[SubscriptionId, Delivery]] = []
     #: Changes for the listeners.

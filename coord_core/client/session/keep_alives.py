@@ -47,20 +47,28 @@ class KeepAlives:
         self.due_ms = now_ms + self._config.keep_alive_interval_ms(ttl_ms)
         self._answer_due_ms = now_ms + max(1, ttl_ms // 3)
 
+    def answered(self, now_ms: int, *, has_news: bool, is_renewed: bool) -> None:
+        """`has_news`: the answer has revocations, which the next keep-alive must acknowledge."""
+        self.unanswered = None
+        if has_news:
+            self.due_ms = now_ms
+        elif not is_renewed:  # another process of the session has yet to acknowledge one
+            self.due_ms = min(self.due_ms, now_ms + self._patience_ms)
+
     def connection_lost(self) -> None:
         self.unanswered = self.unheard_since_ms = None
 
-    def next_ms(self, session: SessionId | None, paused_until_ms: int, *, waits: bool) -> int | None:
+    def next_ms(self, session: SessionId | None, paused_until_ms: int, waits: bool, holds: bool) -> int | None:
         """Return when to call `next_step`, with the same arguments.
 
         `session`: None if there is none, so that no keep-alive can be sent. `paused_until_ms`: the cluster is busy until then.
         `waits`: the client expects an answer, or changes. Then it sends a keep-alive earlier than a long TTL requires, and so
-        notices a silent node soon.
+        notices a silent node soon. `holds`: it has a lock or a candidacy, so even an attached client asks regularly.
         """
         next_ms = None
         if self.unanswered is not None:
             next_ms = self._answer_due_ms
-        elif session is not None and self.are_regular:
+        elif session is not None and (self.are_regular or holds):
             next_ms = self.due_ms
             if waits:
                 next_ms = min(next_ms, max(self.heard_ms + self._config.expecting_ms, paused_until_ms))
@@ -70,7 +78,7 @@ class KeepAlives:
         silent_ms = self.unheard_since_ms + (self._patience_ms if can_ask else self._config.silence_ms_max)
         return silent_ms if next_ms is None else min(next_ms, silent_ms)
 
-    def next_step(self, now_ms: int, session: SessionId | None, paused_until_ms: int, *, waits: bool) -> Step | None:
+    def next_step(self, now_ms: int, session: SessionId | None, paused_until_ms: int, waits: bool, holds: bool) -> Step | None:
         """Return what to do now."""
         overdue_ms = -1 if self.unheard_since_ms is None else now_ms - self.unheard_since_ms - self._config.silence_ms_max
         if self.unanswered is not None:
@@ -85,5 +93,5 @@ class KeepAlives:
             return Step.LEAVE
         if session is None or self.unanswered is not None:
             return None
-        next_ms = self.next_ms(session, paused_until_ms, waits=waits)
+        next_ms = self.next_ms(session, paused_until_ms, waits, holds)
         return Step.ASK if next_ms is not None and now_ms >= next_ms else None

@@ -31,6 +31,7 @@ from coord_core.client.url import shown_address
 from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import CLIENT, Hello, Refused, Welcome, make_hello
+from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.unions import Command, Query
 from coord_core.protocol.upgrade_errors import refusal
 from coord_core.protocol.versions import FIRST, TABLE
@@ -115,6 +116,8 @@ class LeaderLink:
         self.cluster_id = config.cluster_id
         #: The records that the node's state machine knows, from its Welcome.
         self.known = TABLE.known_at(FIRST)
+        #: Whether the node's release knows revocations, and so the keep-alives of attached processes.
+        self.knows_revocations = False
         # Whether the node runs the first release.
         self._is_first_release = False
         #: Why the last node was left, or why the cluster does not serve clients.
@@ -235,6 +238,7 @@ class LeaderLink:
         self.cluster_id = welcome.cluster_id
         self.known = TABLE.known_at(max(welcome.machine_version, FIRST))
         self._is_first_release = not welcome.machine_version
+        self.knows_revocations = TABLE.has_record(welcome.known_version, EndRevocation)
         self.learn(welcome.members)
         own = {member.client_address for member in welcome.members if member.name == welcome.node}
         if not welcome.leader or (welcome.leader != self.address and welcome.leader not in own):

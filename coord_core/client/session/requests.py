@@ -8,7 +8,7 @@ from typing import Any, NewType, TypeAlias
 import msgspec
 
 from coord_core.protocol.unions import FREEING, Command, Operation, Query
-from coord_core.types import RequestNumber, SessionId
+from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
 
@@ -43,6 +43,9 @@ class Renewal(msgspec.Struct, frozen=True):
 
     session: SessionId
     generation: int
+    #: See `KeepAlive`.
+    attachment: AttachmentId
+    acknowledged: LogIndex = LogIndex(0)
 
 
 class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice as long to create.

@@ -11,8 +11,11 @@ holds nothing. The session declares LOST itself, at the deadline, without asking
 that arrive later are dropped, and the first message to the next leader closes the old session. A call made after LOST opens a
 new session.
 
-An attached client (`config.session_id`) has an attachment of a session that another process keeps alive. It sends no
-keep-alives, gets its lease from `lease_told`, and ends with that session. A client of a detached session (`config.detached`)
+The answer to a keep-alive also says which locks and leaderships were taken away (`revocations`). The session stops believing in
+them before it acknowledges that, and the cluster renews the lease only then.
+
+An attached client (`config.session_id`) has an attachment of a session that another process keeps alive. Its keep-alives renew
+nothing: it gets its lease from `lease_told`, and ends with that session. A client of a detached session (`config.detached`)
 uses that session once: if the session is lost, or another process uses it, the client ends too.
 
 The lease counts from when the answered keep-alive (or OpenSession) was *sent*, less a margin. So a holder never believes longer
@@ -33,13 +36,14 @@ Duties of the driver (`driver` is one, the simulator's client another):
 9. After `close`, continue until `ClientEffects.finished`, or for as long as is worth waiting; then drop the connection.
 
 The parts of a session: `calls` has the calls that wait to be sent or answered, `leader_link` finds the leader, `keep_alives`
-notices that it is silent, `subscriptions` has the changes to deliver, and `old_sessions` closes what was lost.
+notices that it is silent, `subscriptions` has the changes to deliver, `revocations` has what was taken away, and `old_sessions`
+closes what was lost.
 
 Pure: no clock, no randomness of its own.
 """
 
 import random
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from typing import get_args
 
 from coord_core.client.arguments import check_command, check_query
@@ -49,6 +53,7 @@ from coord_core.client.session.keep_alives import KeepAlives, Step
 from coord_core.client.session.leader_link import READY, SILENT, LeaderLink, Phase, Trouble
 from coord_core.client.session.old_sessions import OldSessions
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Renewal, Request
+from coord_core.client.session.revocations import GrantKey, Revocations
 from coord_core.client.session.settings import SessionConfig
 from coord_core.client.session.subscriptions import Subscriptions
 from coord_core.client.token import Token
@@ -67,8 +72,10 @@ from coord_core.errors import (
 )
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_FULL, CloseAttachment, CloseSession, OpenAttachment, OpenDetached, OpenSession
+from coord_core.protocol.elections import ElectionResign, Entered
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
+    ATTACHED,
     PROTOCOL_VERSION_MAX,
     PROTOCOL_VERSION_MIN,
     Ask,
@@ -89,6 +96,7 @@ from coord_core.protocol.messages import (
 from coord_core.protocol.queries import SessionInfo
 from coord_core.protocol.queries import SessionState as SessionStateAnswer
 from coord_core.protocol.results import AttachmentOpened, DetachedOpened, Failed, SessionOpened
+from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Call, Command, Holding, Operation, Query, Releasing, Result, Waiting
 from coord_core.types import AttachmentId, FencingToken, LogIndex, SessionId, SubscriptionId
 
@@ -136,14 +144,15 @@ class ClientSession:
         self._effects = ClientEffects()
         # What was granted in the current session and not given back. With the path, because one log entry may grant several locks.
         # By whom: `Request.caller`.
-        self._held: dict[tuple[str, FencingToken], Hashable | None] = {}
+        self._held: dict[GrantKey, Hashable | None] = {}
+        self._revocations = Revocations()
         #: Why the last session was lost; None: none was.
         self.loss: LostError | None = None
         # Why a client that cannot open another session, or a closed one, takes no more calls.
         self._over: LostError | None = None
         self._old_sessions = OldSessions(self._calls.new_id)
 
-        self._generation = 0
+        self._generation = ATTACHED
         # Someone wants a session, with or without a call.
         self._wanted = False
         self._opening: Request | None = None
@@ -196,7 +205,11 @@ class ClientSession:
         if self.session_id is None:
             self._begin()
         if type(operation) in _RELEASING:
-            self._held.pop((operation.path, operation.token), None)  # type: ignore[union-attr]
+            key = operation.path, operation.token  # type: ignore[union-attr]
+            self._held.pop(key, None)
+            self._revocations.grants.pop(key, None)
+        elif type(operation) is ElectionResign:
+            self._revocations.candidates.pop(operation.candidate, None)
         call = self._calls.new_id()
         self._calls.add(Request(call, CALL, operation, can_wait, order, caller), timeout_ms)
         if now_ms is not None:
@@ -217,13 +230,13 @@ class ClientSession:
         return self._plain(Kind.COMMAND, command, now_ms, timeout_ms, None)
 
     def renew(self, session: SessionId, generation: int, now_ms: int | None, *, timeout_ms: int | None = None) -> CallId:
-        """Renew the lease of another session, which no process keeps alive.
+        """Renew the lease of another detached session, which no process keeps alive.
 
         So one connection can serve the sessions of many programs that don't speak coord's protocol. The outcome is `KeptAlive`,
         `Unavailable`, or a `LostError` if the session has ended. There is no answer while the cluster ends the session, so ask
-        again.
+        again. This acknowledges no revocation.
         """
-        return self._plain(Kind.ASK, Renewal(session, generation), now_ms, timeout_ms, None)
+        return self._plain(Kind.ASK, Renewal(session, generation, AttachmentId(generation)), now_ms, timeout_ms, None)
 
     def _plain(
         self, kind: Kind, body: Query | Command | Renewal, now_ms: int | None, timeout_ms: int | None, order: Hashable | None
@@ -303,9 +316,18 @@ class ClientSession:
     def believes_held(self, path: str, token: FencingToken, now_ms: int) -> bool:
         """Return whether this process may assume that it still has the grant.
 
-        True until it is given back or the lease ends.
+        True until it is given back or revoked, or the lease ends.
         """
         return (path, token) in self._held and self.lease_deadline_ms is not None and now_ms < self.lease_deadline_ms
+
+    def revocation(self, path: str, token: int) -> Revocation | None:
+        """Return how a grant or an epoch of this session was taken away; None if it was not, as far as this process knows."""
+        return self._revocations.find(path, token)
+
+    def revoke(self, revocations: Sequence[Revocation]) -> None:
+        """Stop believing in locks or leaderships."""
+        self._revocations.add(revocations, self._held)
+        self._effects.revocations += revocations
 
     def held(self) -> frozenset[tuple[str, FencingToken]]:
         """Return what was granted and not given back: paths with their tokens."""
@@ -423,7 +445,12 @@ class ClientSession:
                 self._failed(request, result)
             elif request.kind is CALL:
                 if type(result) in _HOLDING and not request.withdrawn:
-                    self._held[request.body.path, result.token] = request.caller  # type: ignore[union-attr, index]
+                    key: GrantKey = request.body.path, result.token  # type: ignore[union-attr, assignment]
+                    self._held[key] = request.caller
+                    if self._revocations.latest:
+                        self._revocations.check(key, self._held)
+                elif type(result) is Entered and not request.withdrawn:
+                    self._revocations.candidates[result.candidate] = request.body.path  # type: ignore[union-attr]
                 self._calls.answered(request, result)
                 self._refused_in_a_row = 0
             elif request.kind is Kind.OPEN:
@@ -459,8 +486,7 @@ class ClientSession:
             self._lease_over()
         self._calls.expire(now_ms)
         if self._link.phase is Phase.READY:
-            waits = bool(self._in_flight or self._subscriptions.followed)
-            step = self._keep_alives.next_step(now_ms, self.session_id, self._paused_until_ms, waits=waits)
+            step = self._keep_alives.next_step(now_ms, self.session_id, self._paused_until_ms, *self._expects())
             if step is Step.ASK:
                 self._send_keep_alive()
             elif step is Step.LEAVE:
@@ -468,6 +494,11 @@ class ClientSession:
         elif self._link.is_limited and now_ms >= self._link.until_ms:
             self._link_overdue()
         self._old_sessions.expire(now_ms)
+
+    def _expects(self) -> tuple[bool, bool]:
+        """Return whether this client waits for answers or changes, and whether it must ask for revocations."""
+        holds = self._link.knows_revocations and bool(self._held or self._revocations.candidates)
+        return bool(self._in_flight or self._subscriptions.followed), holds
 
     # --- answers -----------------------------------------------------------------------------------------------------------------
 
@@ -494,9 +525,15 @@ class ClientSession:
             self._calls.answered(request, message)
         if request is None or request is not self._keep_alives.unanswered:
             return
-        self._keep_alives.unanswered = None
-        deadline_ms = request.sent_ms + message.ttl_ms - self.config.margin_ms(message.ttl_ms)
-        self._lost_at_ms = self.lease_deadline_ms = max(self.lease_deadline_ms or 0, deadline_ms)
+        if message.revocations:
+            self.revoke(message.revocations)
+        elif self._revocations.latest:
+            self._revocations.prune(self._calls.paths_requested())
+        is_renewed = bool(message.ttl_ms) or self.config.attached
+        self._keep_alives.answered(self.now_ms, has_news=bool(message.revocations), is_renewed=is_renewed)
+        if message.ttl_ms:
+            deadline_ms = request.sent_ms + message.ttl_ms - self.config.margin_ms(message.ttl_ms)
+            self._lost_at_ms = self.lease_deadline_ms = max(self.lease_deadline_ms or 0, deadline_ms)
         self._proved_alive()
 
     def _proved_alive(self) -> None:
@@ -616,12 +653,10 @@ class ClientSession:
     def _taken_away(self, error: LostError) -> None:
         """Another process has taken over the session, or an operator ends it: report when the work that needs it has stopped."""
         if self.session_id is not None and self.attachment_id is not None:
-            stopped: CloseSession | CloseAttachment
-            if isinstance(error, Superseded):
-                stopped, held = CloseSession(self.session_id, self.attachment_id), None
-            else:
-                stopped = CloseAttachment(self.session_id, self.attachment_id)
-                held = None if self._subscriptions.followed else self._held
+            # A detached session ends with its attachment, but nodes of earlier releases refuse to close that alone.
+            stopped = (CloseAttachment if self.config.detached is None else CloseSession)(self.session_id, self.attachment_id)
+            is_more = isinstance(error, Superseded) or self._subscriptions.followed
+            held = None if is_more else [*self._held, *self._revocations.grants]
             self._old_sessions.taken_away(stopped, held, self.ttl_ms, self.now_ms)
         self._end_session(error, SessionState.LOST)
 
@@ -630,6 +665,7 @@ class ClientSession:
         if state is SessionState.LOST:
             self.loss = error
         self._held.clear()
+        self._revocations = Revocations()
         if remotely and self.session_id is not None and self.attachment_id is not None:
             if self.config.attached:
                 self._close_remotely(CloseAttachment(self.session_id, self.attachment_id))
@@ -760,7 +796,7 @@ class ClientSession:
             request.sends += 1
             request.sent_ms = now_ms
             if kind is Renewal:
-                messages.append(KeepAlive(seq, content.session, content.generation))
+                messages.append(KeepAlive(seq, content.session, content.generation, content.attachment, content.acknowledged))
             elif kind in _QUERIES:
                 messages.append(Ask(seq, body))
             else:
@@ -770,9 +806,12 @@ class ClientSession:
         return are_sent
 
     def _send_keep_alive(self) -> None:
-        """Renew the lease.  An attached client, whose session another process keeps alive, asks whether the session lives."""
+        """Renew the lease.  An attached client only asks whether the session lives, and for its revocations."""
         assert self.session_id is not None
-        body = SessionInfo(self.session_id) if self.config.attached else Renewal(self.session_id, self._generation)
+        assert self.attachment_id is not None
+        body: Renewal | SessionInfo = Renewal(self.session_id, self._generation, self.attachment_id, self._revocations.acknowledged)
+        if self.config.attached and not self._link.knows_revocations:
+            body = SessionInfo(self.session_id)
         request = Request(self._calls.new_id(), Kind.KEEP_ALIVE, body)
         self._keep_alives.sent(request, self.ttl_ms, self.now_ms)
         self._send([(request, body)])
@@ -806,8 +845,7 @@ class ClientSession:
         """Return when `tick` must be called next. None: not before another event."""
         times: list[int | None] = [until_ms for _, until_ms in self._old_sessions.closes] if self._old_sessions.closes else []
         if self._link.phase is READY:
-            waits = bool(self._in_flight or self._subscriptions.followed)
-            times.append(self._keep_alives.next_ms(self.session_id, self._paused_until_ms, waits=waits))
+            times.append(self._keep_alives.next_ms(self.session_id, self._paused_until_ms, *self._expects()))
             if self._paused_until_ms > self.now_ms:
                 times.append(self._paused_until_ms)
         elif self._link.is_limited:

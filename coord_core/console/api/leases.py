@@ -343,9 +343,13 @@ class Leases:
             )
             try:
                 async with asyncio.timeout(min(_KEPT_ALIVE_S, left_s)):
-                    return sent_s, _held(session, (await answers)[1])
+                    kept, state = await answers
             except TimeoutError:
-                pass
+                continue
+            if not kept.ttl_ms and kind != ELECTION:
+                # The session must not end here: the next holder waits until the program has stopped.
+                raise LockLost(f"an operator takes the {kind} away: stop the work that needs it, then release it")
+            return sent_s, _held(session, state) if kept.ttl_ms else None
         raise Unavailable("the cluster has not answered in time")
 
     def end(self, session: SessionId, attachment: AttachmentId) -> None:

@@ -36,7 +36,7 @@ def held_by_another(lock: "DistributedLock", label: str) -> str | None:
     if holder is None or (label and holder.owner.label == label):
         return None
     who = holder.owner
-    return f"{lock.path} is held by {who.host}:{who.pid} {who.label}".rstrip()
+    return f"{lock.path} is held by {who.describe()}"
 
 
 #: Variables that templates don't have if a run has no logical date, as when an asset has started it.

@@ -12,6 +12,7 @@ import os
 import threading
 import time
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, Protocol
 
@@ -20,6 +21,7 @@ from celery import Celery
 from coord_celery.settings import Settings
 from coord_celery.worker.deferred_acks import send_ack
 from coord_celery.worker.shared_state import STATE_VARIABLE, LeaseFence, SharedState, Slot, boottime_ns
+from coord_celery.worker.watchdog import SIGNALS
 from coord_core import Client, errors
 from coord_core.client.runtime import forks
 from coord_core.client.runtime.greenlets import RLock
@@ -45,8 +47,11 @@ class ProcessConnection(Protocol):
     def client(self) -> Client:
         """Return a client with a session.  Raises `CoordError` if there is none."""
 
-    def add_fence(self, fence: LeaseFence, key: str) -> None:
-        """Set what to do with this process, or the task with this key, when the lease ends.  Call it before requesting a lock."""
+    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
+        """Set what to do with this process, or the task with this key, when the lease ends.  Call it before requesting a lock.
+
+        Returns a function that does it at once, on any thread; None if the task is not stopped.
+        """
 
     def remove_fence(self, fence: LeaseFence) -> None:
         """Undo `add_fence`, when the lock is released."""
@@ -185,10 +190,12 @@ class PoolChildConnection:
             assert self._client is not None
             return self._client
 
-    def add_fence(self, fence: LeaseFence, key: str) -> None:
-        if fence:
-            self._fences.append(fence)
-            self._write_fence()
+    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
+        if not fence:
+            return None
+        self._fences.append(fence)
+        self._write_fence()
+        return lambda: os.kill(os.getpid(), SIGNALS[fence])
 
     def remove_fence(self, fence: LeaseFence) -> None:
         if fence:

@@ -73,6 +73,16 @@ def test_next_leader_waits_although_a_renewal_was_refused(consoles: Consoles, na
     transferring.join()
 
 
+def test_break_that_waits_refuses_renewals_and_ends_with_the_release(consoles: Consoles, name: str, client: coord_core.Client):
+    held, lock = consoles[0].ask("POST", f"locks/{name}", ttl=600), client.lock(f"/{name}")
+    breaking = in_thread(lock.break_, held["token"], "it hangs", wait=True)
+    until(lambda: consoles[1].ask("PUT", f"locks/{name}", lease=held["lease"]).status == 410, what="a refusal")
+    assert lock.holder().token == held["token"], "the refusal may get lost, so the program may still work"
+    assert consoles[0].ask("DELETE", f"locks/{name}", lease=held["lease"]).status == 204
+    assert breaking.result().token == held["token"]
+    assert lock.holder() is None
+
+
 @pytest.mark.more
 def test_request_ends_soon_after_its_wait_although_no_node_answers():
     """Also if it asks for a long TTL."""

@@ -60,7 +60,8 @@ class LeaseChecks:
         """A node has answered a client."""
         session: SessionId | None
         if type(message) is KeptAlive:
-            session = self.asked.pop((connection.number, message.seq), None)
+            asked = self.asked.pop((connection.number, message.seq), None)
+            session = asked if message.ttl_ms else None
         elif type(message) is Reply and type(message.result) is DetachedOpened:
             session = message.result.session
         else:

@@ -1,8 +1,8 @@
 """Checks mutual exclusion in real time, by what clients *believe*.
 
-A client believes that it holds a lock from the time when it gets the answer until it calls release, as long as its session reports
-a valid lease.  A paused client does nothing, but it still believes this when it resumes.  So the deadline of the lease on the
-client's own clock counts, whether the client runs or not.
+A client believes that it holds a lock, permits or a leadership from the time when it gets the answer until it gives that back, as
+long as its session reports a valid lease and no revocation.  A paused client does nothing, but it still believes this when it
+resumes.  So the deadline of the lease on the client's own clock counts, whether the client runs or not.
 """
 
 from collections.abc import Callable
@@ -21,6 +21,9 @@ class Belief:
     session: str = ""
     #: Whether this is a reader.  Several readers may hold the lock together.
     reads: bool = False
+    #: Of a semaphore: how many permits it has, and how many there are.
+    permits: int = 1
+    limit: int = 1
 
 
 @dataclass
@@ -44,7 +47,8 @@ class MutualExclusionChecks:
         standing = [belief for belief in self.beliefs.get(path, ()) if belief.stands()]
         if all(belief.reads for belief in standing):
             return
-        if len({(belief.session or belief.holder, belief.token) for belief in standing}) > 1:
+        permits = {(belief.session or belief.holder, belief.token): belief.permits for belief in standing}
+        if sum(permits.values()) > standing[0].limit:
             raise Violation(
                 f"{path} is held by {' and by '.join(f'{belief.holder} (token {belief.token})' for belief in standing)}"
             )

@@ -295,7 +295,9 @@ class StreamChecks:
             raise Violation(f"{name}: epoch {leader.epoch} begins at {index} after epoch {truth.epoch}")
         truth.epoch = int(leader.epoch)
         if is_transfer:
-            truth.handed_on.add(0 if before is None else int(before.epoch))
+            # With force, it is the leader's own report.  Without, the cluster has not waited for the leader.
+            if not command.operation.force and before is not None:
+                truth.handed_on.add(int(before.epoch))
             return
         ids = [candidate.candidate for candidate in waited]
         left = {candidate.candidate for candidate in waiting}
@@ -366,7 +368,7 @@ class StreamChecks:
         self.said[number] = max(revision, self.said.get(number, 0))
 
     def leads(self, path: str, epoch: int) -> bool:
-        """Whether an epoch is still valid: no transfer has ended it at once, or after the leader has said that it has stopped."""
+        """Whether an epoch is still valid: no transfer has ended it at once, by an old version or at the leader's own request."""
         return epoch not in self.truths["election", path].handed_on
 
     # --- at the end ---------------------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from tests.simulator.workloads.claims import ClaimWorker
 from tests.simulator.workloads.consumer_groups import GroupConsumer
 from tests.simulator.workloads.locks import Books, Habits, Worker
 from tests.simulator.workloads.parking import ParkingWorker
+from tests.simulator.workloads.revocations import RevokedHolder, Revoker
 from tests.simulator.workloads.streams import StreamWorker
 
 WORKERS = 2
@@ -83,6 +84,8 @@ class ProcessFamily:
             GroupConsumer(self.keeper, self._books, self._habits, self._consuming_rng, number)
             for number in range(self._habits.consumers)
         ]
+        if self._habits.revocations:
+            self.workers += [kind(self.keeper, self._books, self._habits, self._claims_rng) for kind in (RevokedHolder, Revoker)]
         for worker in self.workers:
             worker.start()
         self.keeper.later(self._rng.randint(1, 4) * SECOND, self._look_after)
@@ -135,6 +138,8 @@ class ProcessFamily:
             self._child_workers.append(ClaimWorker(child, self._books, self._habits, self._claims_rng))
         if self._habits.barrier_workers:
             self._child_workers.append(BarrierWorker(child, self._books, self._habits, self._barriers_rng))
+        if self._habits.revocations:
+            self._child_workers.append(RevokedHolder(child, self._books, self._habits, self._claims_rng))
         for worker in self._child_workers:
             worker.start()
 

@@ -1,7 +1,5 @@
 """Clients that use counters, barriers and read-write locks.  `checkers.barriers` checks the results."""
 
-from functools import partial
-
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError, OutcomeUnknown
 from coord_core.protocol.barriers import BarrierPassed, BarrierWait
@@ -9,12 +7,9 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.counters import Counted, CounterAdd, CounterGet, CounterState
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteGranted
 from coord_core.protocol.results import NotGranted
-from coord_core.protocol.unions import Acquiring
-from coord_core.types import FencingToken, SessionId
-from tests.simulator.checkers.mutual_exclusion import Belief
 from tests.simulator.simulator import Violation
 from tests.simulator.workloads.claims import ClaimWorker
-from tests.simulator.workloads.locks import BARRIERS, COUNTERS, READ_WRITE, believes
+from tests.simulator.workloads.locks import BARRIERS, COUNTERS, READ_WRITE
 
 
 class BarrierWorker(ClaimWorker):
@@ -81,14 +76,3 @@ class BarrierWorker(ClaimWorker):
             self._rest()
 
         self._wait_for(BarrierWait(path, self._patience(), owner, parties), then)
-
-    def _hold(self, operation: Acquiring, token: FencingToken) -> None:
-        assert isinstance(operation, ReadWriteAcquire)
-        process, life, session, path = self._process, self._process.life, self._process.session, operation.path
-        stands = partial(believes, process, life, session, path, token)
-        self._books.beliefs.begins(path, Belief(operation.owner.label, token, stands, reads=not operation.writes))
-        super()._hold(operation, token)
-
-    def _give_back(self, operation: Acquiring, token: FencingToken, session_id: SessionId | None) -> None:
-        self._books.beliefs.ends(operation.path, token)
-        super()._give_back(operation, token, session_id)

@@ -6,6 +6,8 @@ it must report a lock as held until the lock is released or the session ends, an
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 
 from coord_core.client.session.session import CallId, Outcome, SessionState
 from coord_core.errors import CoordError
@@ -18,12 +20,13 @@ from coord_core.protocol.results import Done, NotGranted
 from coord_core.protocol.semaphores import PermitsGranted, SemaphoreAcquire, SemaphoreRelease, SemaphoreSetLimit
 from coord_core.protocol.unions import Acquiring, Holding, Operation
 from coord_core.types import FencingToken, SessionId
+from tests.simulator.checkers.mutual_exclusion import Belief
 from tests.simulator.client import ClientProcess
 from tests.simulator.simulator import MILLISECOND, Violation
-from tests.simulator.workloads.locks import CLOSING_LOCKS, LIMITERS, SEMAPHORES, Books, Habits
+from tests.simulator.workloads.locks import CLOSING_LOCKS, LIMITERS, SEMAPHORES, Books, Habits, believes
 
-#: Permits of a semaphore, unless a client has set another number.
-PERMITS = 3
+#: Permits of a semaphore, unless a client has set another number; and the largest that one sets.
+PERMITS, LIMIT_MAX = 3, 5
 #: Number of permits, and the milliseconds in which they are available.
 RATE = (1, 150)
 
@@ -123,6 +126,7 @@ class ClaimWorker:
     def _hold(self, operation: Acquiring, token: FencingToken) -> None:
         process = self._process
         process.note(f"holds {operation.path}, token {token}")
+        self._books.beliefs.begins(operation.path, self._belief(operation, token))
         self.doing = f"hold {operation.path}, token {token}"
         self._holding += 1
         session_id = process.session.session_id
@@ -133,6 +137,14 @@ class ClaimWorker:
         else:
             process.later(self._rng.randint(MILLISECOND, self._habits.hold_us_max), self._let_go, self._holding)
 
+    def _belief(self, operation: Acquiring, token: FencingToken) -> Belief:
+        process, void = self._process, self._books.broken_at_once
+        holds = partial(believes, process, process.life, process.session, operation.path, token)
+        belief = Belief(operation.owner.label, token, lambda: holds() and token not in void)
+        if isinstance(operation, SemaphoreAcquire):
+            return replace(belief, permits=operation.permits, limit=LIMIT_MAX)
+        return replace(belief, reads=isinstance(operation, ReadWriteAcquire) and not operation.writes)
+
     def _let_go(self, holding: int) -> None:
         if self._give_back_now is not None and self._holding == holding:
             self._give_back_now()
@@ -141,13 +153,15 @@ class ClaimWorker:
         self._give_back_now = None
         process, session, path = self._process, self._process.session, operation.path
         believed = session.believes_held(path, token, process.now_ms())
+        self._books.beliefs.ends(path, token)
         # None: the session was lost or closed in the turn in which it got the grant.
         if session_id is None or session.session_id != session_id:
             if believed:
                 raise Violation(f"{process.name} believes in {path}, token {token}, of a session that is over")
             self._rest()
             return
-        if not believed and session.lease_deadline_ms is not None and process.now_ms() < session.lease_deadline_ms:
+        is_leased = session.lease_deadline_ms is not None and process.now_ms() < session.lease_deadline_ms
+        if is_leased and not believed and session.revocation(path, token) is None:
             raise Violation(f"{process.name} forgot that it holds {path} under token {token}")
         release: Operation = SemaphoreRelease(path, token)
         if isinstance(operation, ReadWriteAcquire):
@@ -177,6 +191,7 @@ class ClaimWorker:
     def _break(self, path: str, token: FencingToken) -> None:
         self.doing = f"break {path}, token {token}"
         owner = Owner("simulated", 1, self._books.name(self._process))
+        self._books.broken_at_once.add(token)
         try:
             self._process.call(LockBreak(path, token, "by chance", owner), self._done)
         except CoordError:
@@ -184,7 +199,7 @@ class ClaimWorker:
 
     def _set_limit(self, path: str) -> None:
         self.doing = f"set the limit of {path}"
-        self._process.call(SemaphoreSetLimit(path, self._rng.choice((None, None, 1, 2, 5))), self._done)
+        self._process.call(SemaphoreSetLimit(path, self._rng.choice((None, None, 1, 2, LIMIT_MAX))), self._done)
 
     def _ask_limiter(self, path: str) -> None:
         self.doing = f"ask {path}"

@@ -46,6 +46,8 @@ COUNTERS = ("/counters/a", "/counters/b")
 #: Each barrier, with its number of parties.
 BARRIERS = (("/barriers/a", 2), ("/barriers/b", 3))
 READ_WRITE = ("/shared/a",)
+#: What operators take away from its holders (`revocations`).
+REVOKED_LOCK, REVOKED_SEMAPHORE = "/revoked/lock", "/revoked/permits"
 #: Locks of detached sessions.
 DETACHED_LOCKS = ("/relays/a", "/relays/b")
 
@@ -79,6 +81,8 @@ class Books:
     members: dict[str, MemberId] = field(default_factory=dict)
     #: Members that others remove.
     removed: set[MemberId] = field(default_factory=set)
+    #: The tokens of locks that an operator breaks without waiting, so that two clients may believe that they hold them.
+    broken_at_once: set[FencingToken] = field(default_factory=set)
     #: Sessions that an operator ends.
     dismissed: set[SessionId] = field(default_factory=set)
     #: The simulation ends: workers start nothing new, and release what they hold.
@@ -131,6 +135,8 @@ class Habits:
     barrier_workers: int = 0
     #: Threads of a process that publish to topics and consume them for consumer groups.
     consumers: int = 0
+    #: Whether each process also has a thread whose locks are taken away, and one that takes them away (`revocations`).
+    revocations: bool = False
     #: Number of large clients, and how many locks and subscriptions each has.
     large_clients: int = 0
     crowd_size: int = 80

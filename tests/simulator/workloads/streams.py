@@ -74,7 +74,9 @@ class StreamWorker:
             return
         paths, choice = self._habits.paths, self._rng.random()
         try:
-            if choice < 0.4:
+            if self._habits.revocations:
+                self._stand(self._rng.choice(ELECTIONS[:paths]))
+            elif choice < 0.4:
                 self._join(self._rng.choice(GROUPS[:paths]))
             elif choice < 0.7:
                 self._stand(self._rng.choice(ELECTIONS[:paths]))
@@ -237,7 +239,7 @@ class StreamWorker:
         if leader is not None and leader.candidate == LEAVING and leader.epoch == self._epoch:
             self._leave_office(path, self._epoch)
         elif leader is not None and leader.candidate != candidate and self._rng.random() < 0.1:
-            self._says(ElectionTransfer(path, leader.epoch, candidate))
+            self._says(ElectionTransfer(path, leader.epoch, candidate, waits_for_caller=self._habits.revocations))
         self._leads(path, label, leader.epoch if leader is not None and leader.candidate == candidate else 0)
 
     def _leave_office(self, path: str, epoch: int) -> None:
@@ -261,11 +263,12 @@ class StreamWorker:
         def believes() -> bool:
             alive = process.up and process.life == life and session_id is not None and session.session_id == session_id
             deadline_ms = session.lease_deadline_ms
-            return alive and deadline_ms is not None and process.now_ms() < deadline_ms and streams.leads(path, epoch)
+            is_leased = alive and deadline_ms is not None and process.now_ms() < deadline_ms
+            return is_leased and session.revocation(path, epoch) is None and streams.leads(path, epoch)
 
         self._books.beliefs.begins(path, Belief(label, epoch, believes))
         if self._rng.random() < 0.3:
-            hand_on = ElectionTransfer(path, Epoch(epoch), CandidateId(0))
+            hand_on = ElectionTransfer(path, Epoch(epoch), CandidateId(0), waits_for_caller=self._habits.revocations)
             self._later_leading(epoch, hand_on)
 
     def _later_leading(self, epoch: int, hand_on: ElectionTransfer) -> None:

@@ -2,7 +2,9 @@
 
 import logging
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_celery.errors import CoordUnavailable, LockLost
@@ -15,6 +17,7 @@ from coord_celery.running.run_lock import RunLock
 from coord_celery.waiting.parking import unpark
 from coord_celery.worker.shared_state import LeaseFence
 from coord_core import Grant, errors
+from coord_core.protocol.locks import LockBroken
 
 if TYPE_CHECKING:
     from coord_celery.tasks.options import Call, GuardOptions
@@ -56,6 +59,8 @@ class RunState:
     #: The fencing token of a run that has ended with its lock.  Threads that it has left behind still use it, so that stores can
     #: refuse their writes.
     ended_with: int | None = None
+    #: Ends the calls of `_on_lock_broken`.
+    _stop_listening: Callable[[], None] | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self.request = self.task.request  # each access of the task's attribute searches for it
@@ -111,11 +116,21 @@ class RunState:
 
     def add_fence(self, connection: ProcessConnection, fence: LeaseFence) -> None:
         self.connection, self.fence = connection, fence
-        connection.add_fence(fence, self.key)
+        enforce = connection.add_fence(fence, self.key)
+        if enforce is not None:
+            self._stop_listening = connection.client().session.on_lock_broken(partial(self._on_lock_broken, enforce))
+
+    def _on_lock_broken(self, enforce: Callable[[], None], broken: LockBroken) -> None:
+        """Treat a break of this run's lock like the end of its lease."""
+        if self.fence and broken.token == self.token:
+            logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, broken.describe())
+            enforce()
 
     def remove_fence(self) -> None:
         """Let this run continue when the lease ends."""
         fence, self.fence = self.fence, LeaseFence.NONE
+        if self._stop_listening is not None:
+            self._stop_listening()
         if self.connection is not None:
             self.connection.remove_fence(fence)
 

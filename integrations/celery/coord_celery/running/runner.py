@@ -271,4 +271,5 @@ def _raise_lost(signum: int, frame: Any) -> None:
     for run in reversed(_runs.stack):
         if run.fence is LeaseFence.RAISE:
             run.remove_fence()
-            raise LockLost(run.key, None, "the lease is about to end")
+            is_broken = run.grant is not None and run.grant.broken() is not None
+            raise LockLost(run.key, None, "an operator has broken it" if is_broken else "the lease is about to end")

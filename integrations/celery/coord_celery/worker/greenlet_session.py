@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from coord_celery.errors import LockLost
@@ -103,9 +104,12 @@ class GreenletSession(WorkerSession):
         self.client()  # waits until the cluster can be reached
         return self._of_dispatcher.client()
 
-    def add_fence(self, fence: LeaseFence, key: str) -> None:
-        if fence is LeaseFence.RAISE:
-            self._runs.append(_Run(key, current_greenlet()))
+    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
+        if fence is not LeaseFence.RAISE:
+            return None
+        run = _Run(key, current_greenlet())
+        self._runs.append(run)
+        return lambda: self._interrupt([run], "an operator has broken it")
 
     def remove_fence(self, fence: LeaseFence) -> None:
         if fence is LeaseFence.RAISE:
@@ -120,13 +124,16 @@ class GreenletSession(WorkerSession):
             self._raise_lost()
 
     def _raise_lost(self) -> None:
+        self._interrupt(self._runs, "the lease is about to end")
+
+    def _interrupt(self, runs: list[_Run], reason: str) -> None:
         """Raise `LockLost` in the greenlets.  The hub does it: a greenlet that ends returns to the one that has switched to it."""
         hub = current_hub()
         assert hub is not None, "this class is only used in patched processes"
-        for run in self._runs:
-            hub.call_soon(lambda run=run: self._raise_in(run))  # type: ignore[misc]
+        for run in runs:
+            hub.call_soon(partial(self._raise_in, run, reason))
 
-    def _raise_in(self, run: _Run) -> None:
+    def _raise_in(self, run: _Run, reason: str) -> None:
         if run in self._runs:  # otherwise it has ended meanwhile
             self._runs.remove(run)
-            run.greenlet.throw(LockLost(run.key, None, "the lease is about to end"))
+            run.greenlet.throw(LockLost(run.key, None, reason))

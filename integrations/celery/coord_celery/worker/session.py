@@ -7,6 +7,7 @@ a lock run, and guarded tasks go back to the broker until there is a session.
 import logging
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from coord_celery.link import NO_SESSION, SESSION_WAIT_S
@@ -85,7 +86,7 @@ class WorkerSession:
             return 0, 0
         return self._session_id, int(end * 1e9)
 
-    def add_fence(self, fence: LeaseFence, key: str) -> None:
+    def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
         """Let the task continue: this process does not kill itself.  Its tasks can use `check()` and the token."""
         if fence is LeaseFence.RAISE and not self._has_warned:
             self._has_warned = True
@@ -94,6 +95,7 @@ class WorkerSession:
                 "has the key %r); call self.coord.check() in the task, or use the prefork pool",
                 key,
             )
+        return None
 
     def remove_fence(self, fence: LeaseFence) -> None:
         """Does nothing: see `add_fence`."""

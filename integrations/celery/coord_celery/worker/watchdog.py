@@ -37,14 +37,15 @@ POLL_INTERVAL_NS = 250_000_000
 
 _IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
-_SIGNALS = {LeaseFence.ABORT: signal.SIGKILL, LeaseFence.RAISE: LOST_SIGNAL}
+#: What a child gets whose lock is lost.
+SIGNALS = {LeaseFence.ABORT: signal.SIGKILL, LeaseFence.RAISE: LOST_SIGNAL}
 
 
 def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
     """Signal every child whose lease is about to end; return the children that still existed."""
     lease = shared_state.lease()
     overdue = (slot for slot in shared_state.occupied() if slot.fence and slot.fence_at_ns(lease) <= now_ns)
-    return [slot for slot in overdue if send(slot, _SIGNALS[slot.fence])]
+    return [slot for slot in overdue if send(slot, SIGNALS[slot.fence])]
 
 
 def next_fence_ns(shared_state: SharedState, now_ns: int, longest_ns: int) -> int:

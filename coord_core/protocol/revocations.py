@@ -1,0 +1,37 @@
+"""Revocations: how the cluster takes a lock or a leadership away from a process that still runs.
+
+The process learns of it from the answer to a keep-alive, and acknowledges it with the next one.  If the next holder waits for this
+process, the session's lease is not renewed before that.  So the process stops believing that it is the holder, by the answer or by
+the end of its lease, whatever happens to other messages.  See docs/adr/0059-stop-first.md.
+"""
+
+import msgspec
+
+from coord_core.protocol.base import CommandStruct
+from coord_core.protocol.locks import LockBroken
+from coord_core.types import FencingToken, LogIndex, SessionId
+
+
+class Revocation(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Says that a process no longer has a lock or a leadership, under this token or an earlier one."""
+
+    #: The entry that took it away.
+    index: LogIndex
+    #: With the namespace.
+    path: str
+    #: For a leadership: the epoch.
+    token: FencingToken
+    #: Whether the next holder waits until this process has stopped, or until its last lease has ended.
+    waits: bool
+    #: Who broke the lock, and why.  None: it is a leadership.
+    broken: LockBroken | None = None
+
+
+class EndRevocation(CommandStruct, frozen=True, tag=11):
+    """Proposed by the leader when the last lease has ended that was granted before a revocation.  The next holder waits no longer.
+
+    Does nothing if the revocation has ended already.
+    """
+
+    session: SessionId
+    index: LogIndex

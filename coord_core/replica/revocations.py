@@ -1,0 +1,65 @@
+"""The leader's part of revocations: which ones their processes have acknowledged, and when the next holder waits no longer.
+
+The rule: while a revocation waits and is not acknowledged, the session's lease is not renewed.  So every lease under which the
+process may still believe that it is the holder was granted before the revocation, and ends by the deadline that the session had
+then.  At that deadline, the leader proposes `EndRevocation`.  How long the revocation took to commit does not matter.
+
+A new leader knows neither acknowledgements nor earlier leases.  Processes acknowledge again with each keep-alive, and its first
+deadline of a session is later than any that was granted before (`leader_state`).
+"""
+
+from coord_core.machine import Machine
+from coord_core.protocol.revocations import EndRevocation, Revocation
+from coord_core.replica.leases import Leases
+from coord_core.types import AttachmentId, LogIndex, SessionId
+
+#: Revocations in one answer, so that it fits into a frame.  The client asks for the next ones at once.
+REVOCATIONS_AN_ANSWER = 100
+
+
+class RevocationTracker:
+    """The revocations of the machine, as one leader knows them."""
+
+    __slots__ = ("_acknowledged", "_deadlines", "_machine")
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        # Of each session that has revocations: their indexes, and whether each is acknowledged.
+        self._acknowledged: dict[SessionId, dict[LogIndex, bool]] = {}
+        self._deadlines: Leases[tuple[SessionId, LogIndex]] = Leases()
+
+    def update(self, session: SessionId, lease_end_ms: int) -> None:
+        """The revocations of a session may have changed.  `lease_end_ms`: the end of its last lease, for the new ones."""
+        before, now = self._acknowledged.pop(session, {}), {}
+        for _, revocation in self._machine.revocations(session):
+            if revocation.index not in before:
+                self._deadlines.grant((session, revocation.index), 0, lease_end_ms)
+            now[revocation.index] = before.pop(revocation.index, False)
+        for index in before:
+            self._deadlines.end((session, index))
+        if now:
+            self._acknowledged[session] = now
+
+    def exchange(
+        self, session: SessionId, sender: AttachmentId, acknowledged: LogIndex
+    ) -> tuple[list[Revocation], list[Revocation]]:
+        """Take the acknowledgement of a keep-alive.  Return the revocations to send back, and those that prevent a renewal."""
+        known = self._acknowledged.get(session)
+        if known is None:
+            return [], []
+        unknown, blocking = [], []
+        for attachment, revocation in self._machine.revocations(session):
+            if attachment.number == sender and revocation.index <= acknowledged:
+                known[revocation.index] = True
+            elif attachment.number == sender:
+                unknown.append(revocation)
+            if revocation.waits and not known[revocation.index]:
+                blocking.append(revocation)
+        return unknown[:REVOCATIONS_AN_ANSWER], blocking
+
+    def due(self, lease_ms: int, most: int) -> list[EndRevocation]:
+        """Return the commands for up to `most` revocations whose time is over.  Each is returned once, unless it is `retried`."""
+        return [EndRevocation(*key) for key in self._deadlines.due(lease_ms, most)]
+
+    def retry(self, command: EndRevocation) -> None:
+        self._deadlines.watch_again((command.session, command.index))

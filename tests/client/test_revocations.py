@@ -1,0 +1,144 @@
+"""A holder learns from its keep-alives what an operator has taken away, and the next holder waits for that."""
+
+import asyncio
+
+import pytest
+
+from coord_core import Detached, LockLost
+from coord_core.replica.watches import Follower
+from tests.client.fake import PATIENCE_S, until
+from tests.client.shells import ASYNC_ONLY
+
+SHORT = "/test?ttl=2s"
+
+each_process = pytest.mark.parametrize("is_attached", [False, pytest.param(True, marks=pytest.mark.more)], ids=["own", "attached"])
+
+
+async def holder_of(shell, node, is_attached, rest=SHORT):
+    keeper = shell.connect(node, rest)
+    await shell.go(keeper.wait_connected)
+    if not is_attached:
+        return keeper
+    return shell.connect(node, rest, session_id=keeper.session.session_id, lease=lambda: keeper.session.lease_deadline)
+
+
+@pytest.fixture
+def stalled_pushes(monkeypatch):
+    """The node pushes no records, as for a client that is far behind with its watches.  `undo` lets them go."""
+    monkeypatch.setattr(Follower, "has_room", lambda *_: False)
+    return monkeypatch
+
+
+@each_process
+@pytest.mark.parametrize("reports_end", [False, pytest.param(True, marks=pytest.mark.more)])
+async def test_leader_without_records_stops_before_the_next_one_is_elected(shell, node, stalled_pushes, is_attached, reports_end):
+    """With `reports_end`, it never says so.  It keeps its session and its other locks all the same."""
+    old, operator = await holder_of(shell, node, is_attached), shell.connect(node).election("/e")
+    other = await shell.go(old.lock("/other").acquire)
+    first = await shell.go(old.election("/e").enter, reports_end=reports_end)
+    second = await shell.go(operator.enter)
+    transfer = shell.start(operator.transfer)
+    while (await shell.go(operator.leader)).candidate != second.candidate:
+        assert not transfer.done() or transfer.result() is None
+    assert not first.is_leader_locally()
+    assert "transferred" in (await shell.go(first.wait_deposed)).message
+    await transfer
+    await shell.go(other.check)
+
+
+@pytest.mark.parametrize("how", ["own transfer", "force"])
+async def test_leader_without_records_learns_of_a_transfer_that_does_not_wait(shell, node, stalled_pushes, how):
+    election, operator = shell.connect(node, SHORT).election("/e"), shell.connect(node).election("/e")
+    first, second = await shell.go(election.enter, reports_end=True), await shell.go(operator.enter)
+    if how == "force":
+        await shell.go(operator.transfer, force=True)
+        await until(lambda: not first.is_leader_locally())
+    else:
+        await shell.go(election.transfer)
+        assert not first.is_leader_locally()
+    assert (await shell.go(operator.leader)).candidate == second.candidate
+
+
+async def test_record_that_arrives_after_its_revocation_elects_nobody(shell, node, stalled_pushes):
+    client, operator = shell.connect(node, SHORT), shell.connect(node).election("/e")
+    first, late = await shell.go(operator.enter), await shell.go(client.election("/e").enter)
+    await shell.go(operator.transfer)
+    epoch = (await shell.go(operator.leader)).epoch
+    await shell.go(operator.transfer)
+    assert (await shell.go(operator.leader)).candidate == first.candidate
+
+    candidacy, epochs = getattr(late, "_inner", late), []
+    led_by = candidacy._led_by
+    candidacy._led_by = lambda leader: (led_by(leader), epochs.append((leader.epoch, candidacy.epoch)))
+    stalled_pushes.undo()
+    await shell.go(operator.transfer)
+    assert await shell.go(late.wait_elected, PATIENCE_S) > epoch
+    assert (epoch, None) in epochs
+    assert (epoch, epoch) not in epochs
+
+
+@each_process
+async def test_holder_learns_of_a_break_with_its_next_keep_alive(shell, node, is_attached, caplog):
+    client, heard = await holder_of(shell, node, is_attached), []
+    client.session.on_lock_broken(heard.append)
+    lock = client.lock("/l")
+    grant, other = await shell.go(lock.acquire), await shell.go(client.lock("/other").acquire)
+    broken = await shell.go(shell.connect(node).lock("/l").break_, grant.token, "it hangs")
+    await until(lambda: heard == [broken])
+    assert (grant.is_held_locally(), grant.broken(), other.is_held_locally(), other.broken()) == (False, broken, True, None)
+    assert "it hangs" in caplog.text
+    for method in (grant.check, lock.release):
+        with pytest.raises(LockLost) as lost:
+            await shell.go(method)
+        assert lost.value.details["reason"] == "it hangs"
+
+
+@each_process
+@pytest.mark.parametrize("releases", [True, pytest.param(False, marks=pytest.mark.more)])
+async def test_break_can_wait_for_the_holder(shell, node, is_attached, releases):
+    """A holder that never releases the lock keeps its session."""
+    client, operator = await holder_of(shell, node, is_attached, "/test?ttl=60s" if releases else SHORT), shell.connect(node)
+    lock = client.lock("/l")
+    grant, other = await shell.go(lock.acquire), await shell.go(client.lock("/other").acquire)
+    waiting = shell.start(shell.connect(node).lock("/l").acquire)
+    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    await until(lambda: waiting.done() or not grant.is_held_locally())
+    assert not grant.is_held_locally()
+    if releases:
+        assert (waiting.done(), breaking.done()) == (False, False)
+        await shell.go(lock.release)  # no other holder has worked meanwhile, so this is no error
+    async with asyncio.timeout(PATIENCE_S):
+        assert (await waiting).token > grant.token == (await breaking).token
+    await shell.go(other.check)
+
+
+@ASYNC_ONLY
+async def test_check_raises_as_soon_as_a_break_waits(shell, node):
+    lock, operator = shell.connect(node, "/test?ttl=1h").lock("/l"), shell.connect(node)
+    grant = await shell.go(lock.acquire)
+    breaking = shell.start(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    while (await shell.go(operator.lock_state, "/l", 0)).breaking is None:
+        assert not breaking.done()
+    with pytest.raises(LockLost, match="it hangs"):
+        await shell.go(grant.check)
+    await shell.go(lock.release)
+    await breaking
+
+
+@pytest.mark.parametrize("how", ["close", pytest.param("release", marks=pytest.mark.more)])
+async def test_kill_of_a_detached_session_ends_when_its_process_has_stopped(shell, node, how):
+    """Long before its lease does."""
+    holder, operator = shell.connect(node, "/test?ttl=50s", detached=Detached("/job")), shell.connect(node)
+    lock = holder.lock("/l")
+    grant = await shell.go(lock.acquire)
+    kill = shell.start(operator.end_session, holder.session.session_id)
+    await until(lambda: not grant.is_held_locally())
+    assert not kill.done()
+    if how == "close":
+        await shell.go(holder.close)
+    else:
+        with pytest.raises(LockLost):
+            await shell.go(lock.release)
+    async with asyncio.timeout(PATIENCE_S):
+        assert await kill
+    assert await shell.go(operator.lock("/l").try_acquire) is not None

@@ -1,0 +1,150 @@
+"""The leader renews no lease of a process that does not know what it has lost, and ends the wait with the last lease before."""
+
+import pytest
+
+from coord_core.protocol.commands import CloseSession
+from coord_core.protocol.elections import ElectionTransfer
+from coord_core.protocol.locks import LockBreak
+from coord_core.protocol.messages import ATTACHED, CLIENT_FRAME_BYTES_MAX, KeptAlive
+from coord_core.protocol.revocations import EndRevocation
+from coord_core.replica.leader_state import LeaderState
+from coord_core.replica.reads import Reads, Renewal
+from coord_core.replica.work import Work
+from coord_core.wire.codec import encode
+from tests.machine.driver import OWNER, Log
+
+TTL_MS = 10_000
+
+
+class Leader:
+    """A leader with a keeper that holds a lock and leads an election.  Times are lease times."""
+
+    def __init__(self):
+        self.log = log = Log()
+        self.keeper, self.operator = log.open(TTL_MS), log.open(24 * 3600 * 1000)
+        self.fail_over(0)
+
+    def fail_over(self, now_ms):
+        self.state = LeaderState(1, self.log.machine, Reads(Work()), Work(), now_ms, now_ms)
+
+    def take(self, kind, holder, now_ms, path=None, waits=True):
+        """Let the holder get something, and take it away."""
+        path = path or f"/{kind}"
+        if kind == "lock":
+            operation = LockBreak(path, holder.hold(path), "it hangs" * 64, OWNER, waits)
+        else:
+            operation = ElectionTransfer(path, holder.enter(path).epoch, 0, force=not waits)
+            self.operator.enter(path)
+        for session in self.operator.call(operation).effects.revoked:
+            self.state.revoked(session, now_ms)
+        return self.log.index
+
+    def keep_alive(self, now_ms, acknowledged=0, process=None, is_old=False):
+        sender, generation = process or self.keeper, ATTACHED if process else 1
+        attachment = 0 if is_old else sender.attachment
+        renewal = Renewal((1, 1), sender.session, generation, attachment=attachment, acknowledged=acknowledged)
+        return self.state.renew(renewal, now_ms)
+
+    def ended(self, now_ms):
+        self.state.check_expiries(now_ms)
+        return [command.index for command in self.state.own_commands(now_ms, 0) if isinstance(command, EndRevocation)]
+
+
+each_kind = pytest.mark.parametrize("kind", ["lock", "election"])
+
+
+@each_kind
+def test_lease_is_renewed_only_after_the_acknowledgement(kind):
+    leader = Leader()
+    index = leader.take(kind, leader.keeper, 100)
+    for now_ms in (200, 300):  # the first answer may be lost
+        answer = leader.keep_alive(now_ms)
+        assert (answer.ttl_ms, [each.index for each in answer.revocations]) == (0, [index])
+    assert leader.keep_alive(400, index) == KeptAlive(1, TTL_MS)
+
+
+@each_kind
+def test_wait_ends_with_the_last_lease_that_was_granted_before(kind):
+    """Not a TTL after the entry's timestamp, and not with a later lease."""
+    leader = Leader()
+    leader.keep_alive(3_000)
+    index = leader.take(kind, leader.keeper, 5_000)
+    leader.keep_alive(6_000, index)
+    assert leader.ended(3_000 + TTL_MS - 1) == []
+    assert leader.ended(3_000 + TTL_MS) == [index]
+    assert leader.ended(3_000 + TTL_MS + 1) == []
+    leader.state.not_proposed([EndRevocation(leader.keeper.session, index)])
+    assert leader.ended(3_000 + TTL_MS + 2) == [index]
+
+
+@each_kind
+def test_new_leader_waits_for_a_whole_lease_and_a_new_acknowledgement(kind):
+    leader = Leader()
+    index = leader.take(kind, leader.keeper, 100)
+    leader.fail_over(9_000)
+    assert leader.keep_alive(9_100).ttl_ms == 0
+    assert leader.keep_alive(9_200, index).ttl_ms == TTL_MS
+    assert (leader.ended(9_000 + TTL_MS - 1), leader.ended(9_000 + TTL_MS)) == ([], [index])
+
+
+@each_kind
+def test_keeper_gets_no_lease_until_its_attached_process_has_acknowledged(kind):
+    """That process believes in the keeper's lease."""
+    leader = Leader()
+    child = leader.keeper.attach()
+    index = leader.take(kind, child, 100)
+    assert leader.keep_alive(200, index) == KeptAlive(1, 0)
+    assert [each.index for each in leader.keep_alive(300, process=child).revocations] == [index]
+    assert leader.keep_alive(400, index, child) == KeptAlive(1, 0)
+    assert leader.keep_alive(500) == KeptAlive(1, TTL_MS)
+
+
+@each_kind
+def test_notice_does_not_hold_up_the_lease(kind):
+    leader = Leader()
+    index = leader.take(kind, leader.keeper, 100, waits=False)
+    answer = leader.keep_alive(200)
+    assert (answer.ttl_ms, [each.index for each in answer.revocations]) == (TTL_MS, [index])
+    assert leader.keep_alive(300, is_old=True) == KeptAlive(1, TTL_MS)
+
+
+def test_client_of_an_earlier_release_gets_no_lease_while_it_may_lead():
+    leader = Leader()
+    leader.take("election", leader.keeper, 100)
+    assert leader.keep_alive(200, is_old=True) == KeptAlive(1, 0)
+    leader.keeper.call(ElectionTransfer("/election", leader.log.election("/election").leader.epoch, 0, force=True))
+    assert leader.keep_alive(300, is_old=True) == KeptAlive(1, TTL_MS)
+
+
+def test_client_of_an_earlier_release_loses_its_session_by_a_break_that_waits():
+    leader = Leader()
+    leader.take("lock", leader.keeper, 100)
+    refusal = leader.keep_alive(200, is_old=True).result
+    assert (refusal.code, refusal.details["by"]) == ("SessionExpired", "operator")
+    assert "/lock" in refusal.message
+
+
+def test_many_revocations_come_in_several_answers():
+    leader = Leader()
+    leader.log.check_every = 1_000
+    indexes = [leader.take("lock", leader.keeper, 100, f"/{number}".ljust(512, "x")) for number in range(250)]
+    got = []
+    while not (answer := leader.keep_alive(200, max(got, default=0))).ttl_ms:
+        assert len(encode(answer)) < CLIENT_FRAME_BYTES_MAX // 2
+        got += [each.index for each in answer.revocations]
+    assert got == indexes
+
+
+def test_new_leader_knows_that_an_operator_ends_a_session():
+    leader = Leader()
+    child = leader.keeper.attach()
+    leader.log.apply(CloseSession(leader.keeper.session, gently=True))
+    leader.fail_over(100)
+    assert [leader.keep_alive(200, process=each).result.details["by"] for each in (None, child)] == ["operator"] * 2
+
+
+def test_process_whose_attachment_was_closed_learns_it_with_its_keep_alive():
+    leader = Leader()
+    child = leader.keeper.attach()
+    child.close_attachment()
+    assert leader.keep_alive(200, process=child).result.code == "AttachmentClosed"
