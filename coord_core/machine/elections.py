@@ -448,6 +448,7 @@ class Elections:
         """Give each leadership of an attachment an epoch that no client knows (`Machine.retire`)."""
         for candidacy in self._candidacies.get(attachment.id, {}).values():
             if candidacy.epoch:
+                self._stay(self._election_of(candidacy))
                 candidacy.epoch = Epoch(next_index())
 
     def holdings(self, attachment: Attachment) -> int:

@@ -271,6 +271,10 @@ class Machine:
         for claims in self._claimed:
             claims.replace_tokens(attachment, next_index)
         self._elections.replace_tokens(attachment, next_index)
+        # What operators have taken away had the former tokens.  No process is left to tell.
+        attachment.dismissed = False
+        for path in attachment.revocations:
+            self._revocations.remove(attachment, path)
 
     def revocations(self, session: SessionId) -> Iterator[tuple[Attachment, Revocation]]:
         """Yield what was taken away from the processes of a session: see `Revocations.of`."""

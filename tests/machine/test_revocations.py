@@ -194,6 +194,21 @@ def test_killed_detached_session_gets_no_new_lease(actor):
     assert isinstance(log.try_take_up(b"three"), DetachedOpened)
 
 
+def test_session_that_is_retired_keeps_what_operators_were_taking_away():
+    """After a database has lost writes, its process may believe for as long as it was told."""
+    log = Log()
+    holder = log.take_up(b"one")
+    first, _ = holder.enter(), log.open().enter()
+    transfer(log.open(), first.epoch)
+    break_and_wait(log, holder.hold())
+    log.apply(CloseSession(holder.session, gently=True))
+    log.machine.retire(holder.session, 60_000)
+    log.index = log.machine.index
+    log.wait(1)
+    assert (revocations(holder), log.lock("/l").breaking, log.election().leader.candidate) == ([], None, first.candidate)
+    assert not log.machine.session(holder.session).dismissed
+
+
 def test_snapshot_has_what_was_taken_away():
     log = Log()
     holder, killed = log.open(), log.open()
