@@ -118,6 +118,7 @@ class SessionView:
         return tuple(self._listeners.values())
 
     def break_listeners(self) -> tuple[Callable[[LockBroken], object], ...]:
+        """Return the callbacks of `on_lock_broken` (for the client itself)."""
         return tuple(self._break_listeners.values())
 
 

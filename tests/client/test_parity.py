@@ -22,6 +22,7 @@ INSIDE = {
         "check_loop",
         "claimed",
         "reads_writes",
+        "revocation",
         "consumers",
         "dropped",
         "driver",

@@ -22,7 +22,7 @@ async def test_lock_is_broken_with_a_reason(browser: Browser, nodes: Nodes):
         url = f"/locks/break?name=/jobs/nightly&token={grant.token}"
         asked = await browser.get(url)
         assert "backup" in asked.text
-        assert "loses the lock, but is not stopped" in asked.text
+        assert "loses the lock, and learns of it with its next keep-alive" in asked.text
         assert f"coord locks break /jobs/nightly --token {grant.token}" in asked.text
         assert "Give a reason" in (await browser.post(url, {"reason": " "})).text
         assert await client.lock("/jobs/nightly").holder() is not None

@@ -85,7 +85,6 @@ class Nemesis:
             "client cut": self._client_cut,
             "client isolate": self._client_isolate,
             "stalled pushes": self._stall_pushes,
-            "old client": self._old_client,
             "client pause": self._client_pause,
             "client clock": self._client_clock,
         }
@@ -489,14 +488,6 @@ class Nemesis:
             client.stall_pushes()
             # Also after the other faults have ended.
             self._simulator.after(self._while() + 2 * SECOND, client.resume_pushes)
-
-    def _old_client(self) -> None:
-        """A client starts again, with an earlier release or with this one."""
-        client = self._client()
-        if client is not None:
-            client.kill()
-            client.is_old = not client.is_old
-            self._undo(100 * MILLISECOND, self._restart, client)
 
     def _client_pause(self) -> None:
         """Pause a client's machine, as a hypervisor does.  Only one of its clocks counts the pause."""

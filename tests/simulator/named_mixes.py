@@ -392,7 +392,7 @@ LOST_HTTP_LEASES = replace(
 #: Operators take locks, leaderships and sessions away, while the holders get no records but their keep-alives pass.
 REVOCATIONS = replace(
     SLOW_COMMITS,
-    kinds=("stalled pushes", "stalled pushes", "stalled pushes", "old client", "client cut", "client stop", "blink", "transfer"),
+    kinds=("stalled pushes", "stalled pushes", "stalled pushes", "client cut", "client stop", "blink", "transfer"),
     every_us=900 * MILLISECOND,
     habits=Habits(
         think_us_max=1_500 * MILLISECOND,
@@ -409,7 +409,7 @@ REVOCATIONS = replace(
     snapshots=SnapshotConfig(entries=40, trailing_entries=3, chunk_bytes=500),
 )
 #: The same, but the revocations take seconds to commit.
-SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("stalled pushes", "stalled pushes", "slow commits", "client isolate", "crash"))
+SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("stalled pushes", "stalled pushes", "slow commits", "client isolate", "client isolate"))
 
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.

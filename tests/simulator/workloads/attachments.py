@@ -57,6 +57,7 @@ class ProcessFamily:
         self._children = 0
         # Of the last child, from its first connection on.
         self._attachment_id: AttachmentId | None = None
+        keeper.is_old = habits.revocations and keeper.name == "c2"
         keeper.on_start = self._begin
         keeper.on_event = self._keeper_stirred
 
@@ -129,6 +130,7 @@ class ProcessFamily:
         self._children += 1
         self._attachment_id = None
         child = self.child = self._spawn(self.keeper, f"{self.keeper.name}.{self._children}", session_id)
+        child.is_old = self.keeper.is_old
         child.on_event = lambda: self._child_stirred(child)
         child.start()
         self._child_workers = [Worker(child, self._books, self._habits, self._rng)]

@@ -17,7 +17,7 @@ from coord_core.protocol.semaphores import PermitsGranted, SemaphoreAcquire, Sem
 from coord_core.protocol.unions import Acquiring
 from coord_core.types import CandidateId, FencingToken, SessionId
 from tests.simulator.checkers.mutual_exclusion import Belief
-from tests.simulator.simulator import MILLISECOND
+from tests.simulator.simulator import MILLISECOND, SECOND
 from tests.simulator.workloads.claims import ClaimWorker
 from tests.simulator.workloads.locks import DETACHED_LOCKS, ELECTIONS, REVOKED_LOCK, REVOKED_SEMAPHORE, believes
 
@@ -38,6 +38,13 @@ class RevokedHolder(ClaimWorker):
         else:
             self._get(SemaphoreAcquire(REVOKED_SEMAPHORE, 2_000, owner, self._rng.randint(1, PERMITS), PERMITS), PermitsGranted)
 
+    def _hold(self, operation: Acquiring, token: FencingToken) -> None:
+        super()._hold(operation, token)
+        if self._process.config.attached and self._rng.random() < 0.5:
+            # It can acknowledge nothing, while its keeper goes on renewing the lease in which it believes.
+            self._process.stop()
+            self._process.simulator.after(4 * SECOND, self._process.resume)
+
     def _belief(self, operation: Acquiring, token: FencingToken) -> Belief:
         process = self._process
         stands = partial(believes, process, process.life, process.session, operation.path, token)
@@ -55,12 +62,14 @@ class Revoker(ClaimWorker):
 
     def _choose(self, choice: float) -> None:
         self.doing = "look for a holder"
-        if choice < 0.45:
+        if choice < 0.2:
             self._ask(ElectionInfo(self._rng.choice(ELECTIONS[: self._habits.paths])))
-        elif choice < 0.95:
+        elif choice < 0.5:
             self._ask(LockInfo(self._rng.choice((REVOKED_LOCK, REVOKED_LOCK, *DETACHED_LOCKS[: self._habits.detached_jobs]))))
-        else:
+        elif choice < 0.53:
             self._ask(SemaphoreInfo(REVOKED_SEMAPHORE))
+        else:
+            self._rest()
 
     def _ask(self, query: ElectionInfo | LockInfo | SemaphoreInfo) -> None:
         # Later, because the session must not be called from its own callback.
