@@ -409,7 +409,7 @@ REVOCATIONS = replace(
     snapshots=SnapshotConfig(entries=40, trailing_entries=3, chunk_bytes=500),
 )
 #: The same, but the revocations take seconds to commit.
-SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("stalled pushes", "stalled pushes", "slow commits", "client isolate", "client isolate"))
+SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("slow commits", *("stalled pushes", "client isolate") * 2))
 
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.
