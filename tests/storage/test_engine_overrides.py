@@ -211,9 +211,16 @@ def test_mariadb_works_after_any_init_connect(mariadb_server: MariaDB) -> None:
 
 
 @pytest.mark.more
+def test_statement_of_mariadb_has_no_time_limit(mariadb_server: MariaDB) -> None:
+    url = starting_with(new_schema(mariadb_server.url), "max_statement_time = 30, idle_transaction_timeout = 30")
+    with owned(url) as owner, owner._link.transaction() as connection:
+        assert connection.exec_driver_sql("SELECT @@max_statement_time, @@idle_transaction_timeout").one() == (0, 0)
+
+
+@pytest.mark.more
 def test_only_a_replica_ends_the_wait_of_mariadb(mariadb_server: MariaDB) -> None:
-    """After `max_statement_time` or KILL QUERY it reports success, and without `sql_log_bin` it does not wait at all."""
-    url = starting_with(new_schema(mariadb_server.url), "sql_log_bin = 0, max_statement_time = 0.2")
+    """After KILL QUERY it reports success, and without `sql_log_bin` it does not wait at all."""
+    url = starting_with(new_schema(mariadb_server.url), "sql_log_bin = 0")
     with (
         owned(f"{url}&coord_replication=synchronous") as owner,
         ThreadPoolExecutor(1) as thread,
@@ -222,7 +229,7 @@ def test_only_a_replica_ends_the_wait_of_mariadb(mariadb_server: MariaDB) -> Non
         for batch in BATCHES:
             with globally(mariadb_server, "rpl_semi_sync_master_enabled", "ON"):
                 writing = thread.submit(owner.write, batch)
-                [(connection, query)] = while_waiting(writing, mariadb_server, f"{WAITS_FOR_REPLICA} AND time_ms > 400")
+                [(connection, query)] = while_waiting(writing, mariadb_server, WAITS_FOR_REPLICA)
                 mariadb_server.execute(f"KILL QUERY {connection}")
                 while_waiting(writing, mariadb_server, f"{WAITS_FOR_REPLICA} AND query_id > {query}")
             writing.result(PATIENCE_S)

@@ -127,7 +127,7 @@ _SETTINGS_OF_MYSQL = {
     "sql_select_limit": str(2**64 - 1),
 }
 #: Each server runs only its own comments, and only from the release on that has the setting.  There is no limit for all statements:
-#: MariaDB's `max_statement_time` would also end the wait for a replica, and report success.
+#: a commit may wait for a replica.
 _SETTINGS_OF_EACH = (
     "/*!50708 , max_execution_time = 0 */ /*M!100101 , max_statement_time = 0, skip_replication = 0 */ "
     "/*M!100300 , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
