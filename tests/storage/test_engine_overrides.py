@@ -81,8 +81,15 @@ OF_POSTGRESQL = {
 
 
 def database_with(server: PostgreSQL, settings: dict[str, str]) -> str:
+    """Make a database, and return its name.  Its schema `other` has functions with the names of PostgreSQL's own."""
     name = f"hostile_{next(_numbers)}"
     server.execute(f"CREATE DATABASE {name}")
+    with sa.create_engine(
+        server.url.replace("/postgres", f"/{name}"), poolclass=sa.NullPool, isolation_level="AUTOCOMMIT"
+    ).connect() as other:
+        other.exec_driver_sql("CREATE SCHEMA other")
+        other.exec_driver_sql("CREATE FUNCTION other.length(bytea) RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'")
+        other.exec_driver_sql("CREATE FUNCTION other.substr(text, int, int) RETURNS text LANGUAGE sql AS 'SELECT NULL'")
     for setting, value in settings.items():
         server.execute(f"ALTER DATABASE {name} SET {setting} = {value if ',' in value else repr(value)}")
     return name
@@ -90,14 +97,9 @@ def database_with(server: PostgreSQL, settings: dict[str, str]) -> str:
 
 @pytest.fixture(params=["database", *(pytest.param(way, marks=pytest.mark.more) for way in ("url", "PGOPTIONS", "pgbouncer"))])
 def hostile_url(request: pytest.FixtureRequest, postgresql_server: PostgreSQL, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Also with a function that has the name of one of PostgreSQL's."""
     way, options = request.param, " ".join(f"-c{name}={value}" for name, value in OF_POSTGRESQL.items())
     name = database_with(postgresql_server, OF_POSTGRESQL if way in ("database", "pgbouncer") else {})
     url = postgresql_server.url.replace("/postgres", f"/{name}")
-    with sa.create_engine(f"{url}?client_encoding=utf8", poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as other:
-        other.exec_driver_sql("CREATE SCHEMA other")
-        other.exec_driver_sql("CREATE FUNCTION other.length(bytea) RETURNS int LANGUAGE sql AS 'SELECT 1 / 0'")
-        other.exec_driver_sql("CREATE FUNCTION other.substr(text, int, int) RETURNS text LANGUAGE sql AS 'SELECT NULL'")
     if way == "pgbouncer":
         return str(request.getfixturevalue("pgbouncer_server").url.replace("/postgres", f"/{name}"))
     if way == "PGOPTIONS":
