@@ -47,6 +47,8 @@ class Choice:
     label: str
     #: Value -> text.
     options: Mapping[str, str]
+    #: The audit record names the choice only if it is not the empty one.
+    is_optional: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +106,7 @@ async def break_lock(visit: Visit) -> Proposal:
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
     button = "Break the lock" if state.holder else "Open the lock"
-    when = Choice("when", "When", {"": "At once", "wait": "When its holder has stopped, or its lease has ended"})
+    when = Choice("when", "When", {"": "At once", "wait": "When its holder has stopped, or its lease has ended"}, is_optional=True)
     return Proposal(question, (first, following), button, command, back, act, "LockBreak", name, (when,) if state.holder else ())
 
 
@@ -383,7 +385,8 @@ def _check(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
 
 async def _act(visit: Visit, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
     """Record it and do it.  If that takes long, it goes on while the visitor looks at the next page."""
-    about = ", ".join([proposal.about, *(f"{each.label}: {each.options[choices[each.name]]}" for each in proposal.choices)])
+    chosen = [each for each in proposal.choices if choices[each.name] or not each.is_optional]
+    about = ", ".join([proposal.about, *(f"{each.label}: {each.options[choices[each.name]]}" for each in chosen)])
 
     async def act() -> object:
         try:
