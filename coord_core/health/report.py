@@ -1,7 +1,8 @@
 """The facts about a cluster: what its nodes answer, or why they do not.
 
 A report is about one cluster: the one to which most of the nodes that answered belong.  A node of another cluster at one of the
-same addresses (for example, a founder that lost its disk and formed a new cluster) is listed apart and does not count.
+same addresses (for example, a founder that lost its disk and formed a new cluster) is listed apart and does not count.  So is a
+second process with the name of a member, which runs on a copy of its data.
 
 A client asks all nodes.  A node that reports on its cluster knows only its own status, which has what it knows of the others.
 """
@@ -39,9 +40,34 @@ class ClusterReport:
 
     @property
     def foreign(self) -> tuple[NodeReport, ...]:
-        """Nodes that answered and belong to another cluster."""
+        """Nodes that answered and belong to another cluster, or are copies."""
+        own, copies = self.cluster_id, self.copies
+        return tuple(each for each in self.nodes if each.status is not None and (each.status.cluster_id != own or each in copies))
+
+    @property
+    def copies(self) -> tuple[NodeReport, ...]:
+        """Second processes of members, and the nodes that follow one.
+
+        Nothing shows which side is the original.  This takes the one with a leader, then the one with more nodes, then the first.
+        """
         own = self.cluster_id
-        return tuple(report for report in self.nodes if report.status is not None and report.status.cluster_id != own)
+        said = [(each, each.status) for each in self.nodes if each.status is not None and each.status.cluster_id == own]
+        if len({status.node for _, status in said}) == len(said):
+            return ()
+        followers = Counter(status.leader for _, status in said)
+        reference = max((status for _, status in said), key=lambda status: (bool(status.leader), followers[status.leader]))
+        places = {member.name: member.client_address for member in reference.members}
+
+        def fit(report: NodeReport, status: NodeStatus) -> tuple[bool, ...]:
+            place = places.get(status.node)
+            return own_address(status) == place, status.leader == reference.leader, report.address == place
+
+        def is_second(status: NodeStatus) -> bool:
+            _, best = max((each for each in said if each[1].node == status.node), key=lambda each: fit(*each))
+            return not is_same_process(status, best)
+
+        leaders = {status.leader for _, status in said if is_second(status)} - {"", *places.values()}
+        return tuple(report for report, status in said if is_second(status) or status.leader in leaders)
 
     @property
     def refusing(self) -> tuple[NodeReport, ...]:
@@ -66,8 +92,8 @@ class ClusterReport:
     @property
     def answered(self) -> tuple[NodeStatus, ...]:
         """The status of each node of the cluster that answered."""
-        own = self.cluster_id
-        return tuple(report.status for report in self.nodes if report.status is not None and report.status.cluster_id == own)
+        foreign = {report.address for report in self.foreign} if len(self.nodes) > 1 else set()
+        return tuple(report.status for report in self.nodes if report.status is not None and report.address not in foreign)
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -83,6 +109,18 @@ class ClusterReport:
     @property
     def _newest(self) -> NodeStatus | None:
         return max(self.answered, key=lambda status: status.applied_index, default=None)
+
+
+def own_address(status: NodeStatus) -> str:
+    """Return where the node says that clients reach it."""
+    return status.client_address or next((member.client_address for member in status.members if member.name == status.node), "")
+
+
+def is_same_process(one: NodeStatus, other: NodeStatus) -> bool:
+    """Return whether two answers come from one node, and not from a node and its copy.  Nodes on a database have no copies."""
+    if (one.cluster_id, one.node) != (other.cluster_id, other.node):
+        return False
+    return bool(one.engine) or (one.process_id, own_address(one)) == (other.process_id, own_address(other))
 
 
 def entries_behind(leader: NodeStatus, member: Member) -> int | None:

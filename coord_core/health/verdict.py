@@ -50,6 +50,7 @@ class FindingKind(StrEnum):
     NO_DATABASE = "no_database"
     REFUSES = "refuses_commands"
     FOREIGN = "foreign_node"
+    COPY = "copy_of_node"
     DOWN = "node_down"
     UNREACHED = "node_unreached"
     DISK_HANGS = "disk_hangs"
@@ -267,7 +268,16 @@ def _has_leader(facts: _Facts) -> bool:
 def _foreign(facts: _Facts) -> Iterator[Finding]:
     for report in facts.report.foreign:
         assert report.status is not None
-        yield foreign_node(report.status.node, report.address)
+        if report.status.cluster_id != facts.report.cluster_id:
+            yield foreign_node(report.status.node, report.address)
+            continue
+        yield Finding(
+            f"the node at {report.address} {IS_COPY}, so programs that connect there may use another cluster",
+            "Find out which side is the copy.  Stop it, and remove its addresses from the URLs",
+            WARNING,
+            FindingKind.FOREIGN,
+            report.status.node,
+        )
 
 
 def foreign_node(name: str, address: str) -> Finding:
@@ -279,6 +289,18 @@ def foreign_node(name: str, address: str) -> Finding:
         FindingKind.FOREIGN,
         name,
     )
+
+
+def _copies(facts: _Facts) -> Iterator[Finding]:
+    """Yield the members in whose name a second process connects to the nodes."""
+    for name, address in {name: address for status in facts.answered for name, address in status.copies.items()}.items():
+        yield Finding(
+            f"a process with a copy of its data directory, which names the address {address}, calls the nodes and is refused",
+            "Stop the copy; the logs of the nodes have its IP address.  For a test or a drill, make a cluster with `coord recover`",
+            WARNING,
+            FindingKind.COPY,
+            name,
+        )
 
 
 def _no_spare(facts: _Facts) -> Iterator[Finding]:
@@ -391,7 +413,7 @@ def why_down(report: NodeReport, cluster: ClusterReport) -> str:
         return OTHER_TOKEN
     if report in cluster.foreign:
         assert report.status is not None
-        return f"belongs to cluster {report.status.cluster_id}"
+        return IS_COPY if report.status.cluster_id == cluster.cluster_id else f"belongs to cluster {report.status.cluster_id}"
     return "" if report.error is None else report.error.message
 
 
@@ -402,6 +424,7 @@ def without_address(error: str, *addresses: str) -> str:
     return error.removeprefix("cannot be reached: ")
 
 
+IS_COPY = "runs on a copy of this cluster's data, or is the original of which the others are copies"
 NO_MEMBER = "no member of this cluster has this address"
 #: Of a node that refuses a token that other nodes accept.
 OTHER_TOKEN = (
@@ -552,6 +575,7 @@ def _connections(facts: _Facts) -> Iterator[Finding]:
 _CHECKS: tuple[Callable[[_Facts], Iterator[Finding]], ...] = (
     _stopped,
     _foreign,
+    _copies,
     _down,
     _unreached,
     _disks,

@@ -59,6 +59,8 @@ class PeerIdentity(msgspec.Struct, frozen=True, array_like=True):
     machine_version: int = 1
     #: The newest version that its release knows.  0: an older release, which reports only `machine_version`.
     known_version: int = 0
+    #: Random, drawn when the node starts.  A copy of a node has the same incarnation, but not this.  Empty: an older release.
+    process_id: str = ""
 
     def as_member(self, node_id: NodeId) -> Member:
         """Return the member record that the cluster stores."""
@@ -104,6 +106,8 @@ class Welcome(_Message, frozen=True, tag=2):
     stopped_by: str = ""
     #: The newest version of the machine that the node's release knows.  0: at most version 3.
     known_version: int = 0
+    #: As in `PeerIdentity`.
+    process_id: str = ""
 
 
 class Refused(_Message, frozen=True, tag=3):
@@ -342,6 +346,12 @@ class NodeStatus(_Message, frozen=True, tag=24):
     samples: tuple[Sample, ...] = ()
     #: By name: the members with slow disks, and the milliseconds of a write.  This node, and from a leader also the others.
     slow_disks: dict[str, int] = {}
+    #: As in `PeerIdentity`.
+    process_id: str = ""
+    #: Where this process says that clients reach it.  `members` has what the log says.  Empty: an older release.
+    client_address: str = ""
+    #: By name: the members of which a copy has connected to this node lately, with the address that the copy names.
+    copies: dict[str, str] = {}
 
     @property
     def votes(self) -> bool:

@@ -2,17 +2,50 @@
 
 A node's id is the index of the entry that added it.  So one comparison distinguishes a node that is not added yet from one that was
 removed.  This requires that members and index belong to the same moment: a driver takes both from the same `Effects`.
+
+A copy of a member's data directory has the member's name, id and incarnation.  So a member is *the process that answers at the
+member's address*, and `hear` refuses every other process that calls in its name:
+
+- A caller at a new address is accepted when nothing has answered at the present one for `MOVE_AFTER_MS`.  A node that has moved
+  itself does not wait for members that it has never reached: they have probably moved with it.
+- If another process answers after a caller has called, both run at the same time.  That caller is a copy, and stays refused when
+  the member goes down.
+- The address in the log counts more than one that a caller has named.
+
+Duties of a driver: call `hear` for each Hello of a node; report each connection to a member, and each failure or loss of one; probe
+the members of `take_probes`; close the connections of callers that `believes` denies, so that they report their address again.
 """
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from enum import Enum
+from typing import TypeAlias
 
-from coord_core.errors import Busy
+from coord_core.errors import Busy, WrongCluster
 from coord_core.protocol.members import Member
+from coord_core.protocol.messages import PeerIdentity
 from coord_core.types import LogIndex, NodeId
 
 #: Limit for connected nodes that are not in the applied log yet.  This node lags, or they make a false claim.
 UNKNOWN_PEERS_MAX = 32
+#: For how long a member's address must be silent before another one is accepted: longer than a restart takes.
+MOVE_AFTER_MS = 5_000
+#: Minimum time between two probes of a member, and the time for which a probe without an answer counts.
+PROBE_PAUSE_MS = 200
+PROBE_VALID_MS = 3_000
+#: Limit for refused callers that are remembered.  The one that has not called for the longest time is forgotten.
+RIVALS_MAX = 64
+#: A copy is reported for this time after its last call.
+COPY_REPORTED_MS = 30_000
+
+#: The advice for a copy of a node.
+STOP_THE_COPY = (
+    "Stop the copy.  To use its data for a test or a drill, make a separate cluster of it with `coord recover`.  To move a node, "
+    "stop it before you copy its data directory"
+)
+
+#: The peer address and the client address.
+Addresses: TypeAlias = tuple[str, str]
 
 
 class PeerStatus(Enum):
@@ -27,20 +60,64 @@ class PeerStatus(Enum):
     REMOVAL_NOT_DURABLE = "removed so far"
 
 
+@dataclass(slots=True)
+class _Contact:
+    """What answers at the present addresses of a member."""
+
+    addresses: Addresses
+    #: Whether the member may only be restarting if nothing answers.
+    may_return: bool
+    #: None: nothing answers, or that is not known yet.  Empty: a process of an older release.
+    process_id: str | None = None
+    silent_since_ms: int | None = None
+    #: When the last probe has ended.
+    probed_ms: int | None = None
+
+    def is_vacant(self, now_ms: int) -> bool:
+        """Whether the member has left these addresses."""
+        if self.silent_since_ms is None or self.probed_ms is None or now_ms - self.probed_ms > PROBE_VALID_MS:
+            return False
+        return not self.may_return or self.probed_ms - self.silent_since_ms >= MOVE_AFTER_MS
+
+
+@dataclass(slots=True)
+class _Rival:
+    """A process that has called in the name of a member, and was refused."""
+
+    first_call_ms: int
+    last_call_ms: int
+    #: The member has answered since the first call.
+    is_copy: bool = False
+
+
 class KnownPeers:
     """The peers of one node: first from its disk, then from `follow`."""
 
-    def __init__(self, members: Iterable[Member], index: LogIndex) -> None:
+    def __init__(self, members: Iterable[Member], index: LogIndex, *, has_moved: bool = False) -> None:
+        """`has_moved`: this node has started at other addresses than its log has."""
         #: The members as of the applied entry at `index`, and those that this node learned of when it joined.
         self.members: Mapping[NodeId, Member] = {member.node_id: member for member in members}
         self.index = index
         #: What peers said about themselves: members that are not added yet, and members with a new address.
         self._announced: dict[NodeId, Member] = {}
+        self._has_moved = has_moved
+        self._contacts: dict[NodeId, _Contact] = {}
+        #: By member, process id and addresses; in the order of their last calls.
+        self._rivals: dict[tuple[NodeId, str, Addresses], _Rival] = {}
+        #: The addresses that the log had for a member before its present ones.
+        self._former: dict[NodeId, Addresses] = {}
+        self._to_probe: dict[NodeId, Member] = {}
 
     def follow(self, members: Iterable[Member], index: LogIndex) -> None:
         """Take the members from the applied log, as of `index`."""
-        self.members = {member.node_id: member for member in members}
+        before, self.members = self.members, {member.node_id: member for member in members}
         self.index = index
+        for node, member in before.items():
+            if node not in self.members:
+                self._contacts.pop(node, None)
+                self._former.pop(node, None)
+            elif addresses_of(member) != addresses_of(self.members[node]):
+                self._former[node] = addresses_of(member)
         self._announced = {node: member for node, member in self._announced.items() if self._is_news(member)}
 
     def everyone(self) -> dict[NodeId, Member]:
@@ -79,3 +156,130 @@ class KnownPeers:
         if known is None:
             return member.node_id > self.index
         return known != member and known.incarnation == member.incarnation
+
+    # --- which process is the member ----------------------------------------------------------------------------------------------
+
+    def member_of(self, caller: PeerIdentity) -> Member | None:
+        """Return the member whose data directory, or a copy of it, the caller has."""
+        same = (member for member in self.members.values() if member.incarnation == caller.incarnation)
+        return next((member for member in same if member.name == caller.name), None)
+
+    def hear(self, member: Member, caller: PeerIdentity, now_ms: int) -> None:
+        """A process calls in the name of another member.  If it is accepted, its addresses are used from now on.
+
+        Raises `WrongCluster` if it is a copy, and `Busy` while that is not known.
+        """
+        node = member.node_id
+        contact, key = self._contact(node), (node, caller.process_id, addresses_of(caller))
+        rival = self._rivals.pop(key, None) or _Rival(now_ms, now_ms)
+        if self._accepts(member, caller, rival, now_ms):
+            self.expect(caller.as_member(node))
+            return
+        rival.last_call_ms = now_ms
+        self._rivals[key] = rival
+        if len(self._rivals) > RIVALS_MAX:
+            del self._rivals[next(iter(self._rivals))]
+        present = self._present(node)
+        is_decided = rival.is_copy and self._stays_refused(*key)
+        if not is_decided and (contact.probed_ms is None or now_ms - contact.probed_ms >= PROBE_PAUSE_MS):
+            self._to_probe[node] = present
+        if rival.is_copy:
+            raise copy_refused(caller, present)
+        raise Busy(
+            f"node {caller.name!r} is known at {present.peer_address}, and may still run there.  This process is accepted in its "
+            f"place when nothing has answered there for {MOVE_AFTER_MS / 1000:g} s",
+            limit="processes of a node",
+        )
+
+    def believes(self, node: NodeId, caller: PeerIdentity) -> bool:
+        """Return whether a caller that was accepted as this node still counts as it."""
+        if node not in self.members:
+            return node in self._announced
+        contact = self._contact(node)
+        return contact.addresses == addresses_of(caller) and contact.process_id in (None, caller.process_id)
+
+    def take_probes(self) -> list[Member]:
+        """Return the members to which the driver must open a new connection, and forget them.  It then calls `probed`."""
+        members, self._to_probe = list(self._to_probe.values()), {}
+        return members
+
+    def reached(self, member: Member, process_id: str | None, now_ms: int) -> None:
+        """This process has answered at the member's address.  None: the member has not, or the connection is lost."""
+        if not self._is_present(member):
+            return
+        contact = self._contact(member.node_id)
+        contact.process_id = process_id
+        if process_id is not None:
+            contact.may_return, contact.silent_since_ms, contact.probed_ms = True, None, None
+            return
+        if contact.silent_since_ms is None:
+            contact.silent_since_ms, contact.probed_ms = now_ms, None
+        for key, rival in self._rivals.items():
+            if key[0] == member.node_id and not self._stays_refused(*key):
+                rival.is_copy = False
+
+    def probed(self, member: Member, process_id: str | None, began_ms: int, now_ms: int) -> None:
+        """A probe has ended: as `reached`.  An open connection would prove less: its other end may be dead."""
+        if not self._is_present(member):
+            return
+        self.reached(member, process_id, now_ms)
+        self._contact(member.node_id).probed_ms = now_ms
+        for (node, caller, addresses), rival in self._rivals.items() if process_id is not None else ():
+            is_other = caller != process_id or (not caller and addresses != addresses_of(member))
+            if node == member.node_id and is_other and rival.first_call_ms <= began_ms:
+                rival.is_copy = True
+
+    def copies(self, now_ms: int) -> dict[str, str]:
+        """Return the members of which a copy has called lately: by name, the peer address that the copy names."""
+        return {
+            self.members[node].name: addresses[0]
+            for (node, _, addresses), rival in self._rivals.items()
+            if rival.is_copy and node in self.members and now_ms - rival.last_call_ms < COPY_REPORTED_MS
+        }
+
+    def _accepts(self, member: Member, caller: PeerIdentity, rival: _Rival, now_ms: int) -> bool:
+        contact = self._contact(member.node_id)
+        is_there = addresses_of(caller) == contact.addresses
+        if caller.process_id == contact.process_id and (is_there or caller.process_id):
+            # Also with new addresses: the old one may be another name of the same port.
+            return True
+        if not is_there and addresses_of(caller) == addresses_of(member):
+            return True
+        if rival.is_copy:
+            return False
+        return contact.process_id is None if is_there else contact.is_vacant(now_ms)
+
+    def _stays_refused(self, node: NodeId, process_id: str, addresses: Addresses) -> bool:
+        """Whether a copy is refused even if the member goes down.
+
+        Not a process of an older release, whose restart cannot be noticed.  Nor one at the member's former addresses: it may be
+        the original, whose place a copy has taken.
+        """
+        return bool(process_id) and addresses != self._former.get(node)
+
+    def _present(self, node: NodeId) -> Member:
+        return self._announced.get(node) or self.members[node]
+
+    def _is_present(self, member: Member) -> bool:
+        return member.node_id in self.members and addresses_of(member) == addresses_of(self._present(member.node_id))
+
+    def _contact(self, node: NodeId) -> _Contact:
+        addresses, contact = addresses_of(self._present(node)), self._contacts.get(node)
+        if contact is None or contact.addresses != addresses:
+            contact = self._contacts[node] = _Contact(addresses, may_return=not self._has_moved)
+        return contact
+
+
+def addresses_of(node: Member | PeerIdentity) -> Addresses:
+    return node.peer_address, node.client_address
+
+
+def copy_refused(copy: PeerIdentity, member: Member | PeerIdentity) -> WrongCluster:
+    """Return the error for a process that runs at the same time as the member whose data it has.  Both sides log it."""
+    where, other = addresses_of(copy), addresses_of(member)
+    which = int(where[0] == other[0] and where[1] != other[1])
+    who = "a second process" if where == other else f"the process at {where[which]}"
+    return WrongCluster(
+        f"{who} has a copy of the data directory of node {member.name!r}, which runs at {other[which]}.  The copy is refused, "
+        f"because the node would vote twice.  {STOP_THE_COPY}"
+    )

@@ -23,7 +23,7 @@ class Admission:
     """Answers nodes that ask to join."""
 
     def __init__(self, formed: Bootstrap, members: Iterable[Member], join: Callable[[PeerIdentity], None]) -> None:
-        """`join` passes on that a node asks.  The answer comes with `set_members` or `refuse_join`."""
+        """`join` passes on that a node asks.  The answer comes with `set_members` or `refuse_join`, or `join` raises it."""
         self._formed = formed
         self._join = join
         self._members = tuple(members)

@@ -4,10 +4,13 @@ If the node is not a member of a cluster yet, it forms or joins one (`new_node`)
 
 If its state differs from that of a majority (`StateDiverged`), the node restarts without its state.  It keeps its log, and gets the
 leader's state (`replica.healing`).
+
+A node at a new address may be a copy.  It stops if the original answers at the old address, before the log has the new one.
 """
 
 import asyncio
 import logging
+import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,11 +22,14 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import JOIN, PEER, Hello, LostEntries, NodeStatus, PeerIdentity, Welcome
 from coord_core.raft.membership import at_end
+from coord_core.replica.known_peers import addresses_of, copy_refused
+from coord_core.replica.membership import everyone
 from coord_core.server.bootstrapping import forget_incarnation, read_or_draw_incarnation
 from coord_core.server.connections import AcceptedConnection, ConnectionHandler
-from coord_core.server.joining import ClusterSearch
+from coord_core.server.joining import ClusterSearch, runs_elsewhere
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.member_node import MemberNode
+from coord_core.server.new_cluster import all_members
 from coord_core.server.new_node import NewNode
 from coord_core.server.peers import ConnectionSettings
 from coord_core.server.progress import RESTARTING, STARTING, WAITING_FOR_DISK, Progress
@@ -43,6 +49,8 @@ SLOW_START_S = 10.0
 
 #: How often a node looks whether the copy of its former files is still there.
 LOOK_AGAIN_S = 10.0
+#: How often a node at a new address looks whether the log has it, and until then whether it also runs at its old one.
+RECORDED_POLL_S = 1.0
 
 
 class DiskNode:
@@ -67,6 +75,8 @@ class DiskNode:
         # Set while the node restarts without its state.
         self._restarting: asyncio.Task[None] | None = None
         self._noting: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._process_id = secrets.token_hex(8)
         # The reason for that, until it is on disk.
         self._diverged: StateDiverged | None = None
 
@@ -93,7 +103,10 @@ class DiskNode:
             await self._listeners.bind(self._parts.credentials)
         if restored is not None:
             await self.storage.run(lambda: forget_incarnation(self._data_dir))
+            await self._check_not_copy(restored)
             self._run(restored)
+            self._watching = asyncio.get_running_loop().create_task(self._watch_old_address(restored), name="old address")
+            self._watching.add_done_callback(self._parts.stop_if_failed)
         else:
             await self._start_joining()
         await self._listeners.serve()
@@ -122,6 +135,28 @@ class DiskNode:
                 "and all others with --join and its address; or all nodes with the same --founders, and --join with all addresses"
             )
             raise InvalidConfig(fault, faults=[fault])
+
+    def _moved_from(self, restored: Restored) -> Member | None:
+        """Return this node as its log has it, if it has other addresses now."""
+        recorded = all_members(restored)[restored.bootstrap.identity.node_id]
+        return None if addresses_of(recorded) == addresses_of(self._as_peer(recorded.incarnation)) else recorded
+
+    async def _check_not_copy(self, restored: Restored) -> None:
+        """Raise `WrongCluster` if this node runs at its old address, too.  The copy of a cluster of one disturbs nobody."""
+        recorded = self._moved_from(restored)
+        if recorded is not None and len(everyone(at_end(restored.metadata, restored.entries))) > 1:
+            own = self._as_peer(recorded.incarnation, node_id=recorded.node_id)
+            if await runs_elsewhere(self._connection_settings(restored.bootstrap.identity.cluster_id, own), recorded):
+                raise copy_refused(own, recorded)
+
+    async def _watch_old_address(self, restored: Restored) -> None:
+        """Repeat `_check_not_copy` until the log has the new addresses: the original may only be restarting."""
+        recorded = self._moved_from(restored)
+        while recorded is not None:
+            await asyncio.sleep(RECORDED_POLL_S)
+            if self._is_recorded(self._as_peer(recorded.incarnation, node_id=recorded.node_id)):
+                return
+            await self._check_not_copy(restored)
 
     # --- form or join a cluster ---------------------------------------------------------------------------------------------------
 
@@ -172,6 +207,7 @@ class DiskNode:
             stats=parts.stats,
             audit=parts.audit,
             failed=parts.fail,
+            has_moved=self._moved_from(restored) is not None,
         )
         self.member_node.admission.take_over(self._new.take_waiting())
         if restored.lost is not None:
@@ -199,7 +235,7 @@ class DiskNode:
         """Return how this node introduces itself to others."""
         addresses = self._listeners.peer_address, self._listeners.client_address
         version = min(self._config.hold_version or VERSION_MAX, VERSION_MAX)
-        return PeerIdentity(self._config.name, incarnation, *addresses, node_id, replaces, version, VERSION_MAX)
+        return PeerIdentity(self._config.name, incarnation, *addresses, node_id, replaces, version, VERSION_MAX, self._process_id)
 
     async def _report_change(self, settings: ConnectionSettings, members: tuple[Member, ...]) -> None:
         """Report this node's new addresses, or its new release, to the cluster."""
@@ -216,7 +252,19 @@ class DiskNode:
             self.member_node.join(settings.own)
         search = ClusterSearch(settings, final=NodeRemoved)
         search.add([*self._config.join, *others])
-        await search.found()
+        found = asyncio.ensure_future(search.found())
+        try:
+            # If all nodes have moved, nobody may answer.  The old addresses must not be asked for ever: others may use them.
+            while not found.done() and not self._is_recorded(settings.own):
+                await asyncio.wait([found], timeout=RECORDED_POLL_S)
+        finally:
+            found.cancel()
+            await search.end()
+        if found.done() and not found.cancelled():
+            found.result()
+
+    def _is_recorded(self, own: PeerIdentity) -> bool:
+        return self.member_node is not None and self.member_node.has_recorded(own)
 
     def _connection_settings(self, cluster_id: str, own: PeerIdentity) -> ConnectionSettings:
         return ConnectionSettings(cluster_id, own, self._parts.credentials, self._config.limits)
@@ -341,7 +389,7 @@ class DiskNode:
             self.member_node.stop()
 
     async def end_tasks(self) -> None:
-        for task in (self._joining, self._reporting, self._restarting, self._noting):
+        for task in (self._joining, self._reporting, self._restarting, self._noting, self._watching):
             if task is not None:
                 task.cancel()
                 await asyncio.wait([task])

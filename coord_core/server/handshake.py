@@ -116,6 +116,8 @@ def check_identity(peer: PeerIdentity | None) -> PeerIdentity:
             raise InvalidRequest(f"{what} {text[:TEXT_MAX]!r} is not an address to which others can connect")
     if not (0 < len(peer.incarnation) <= TEXT_MAX and peer.incarnation.isascii() and peer.incarnation.isprintable()):
         raise InvalidRequest("the incarnation is invalid")
+    if len(peer.process_id) > TEXT_MAX:
+        raise InvalidRequest("the process id is invalid")
     if not 0 <= peer.node_id < _NUMBER_END or not 0 < peer.machine_version < _NUMBER_END:
         raise InvalidRequest(f"node id {peer.node_id} or machine version {peer.machine_version} is invalid")
     if not 0 <= peer.known_version < _NUMBER_END:

@@ -24,7 +24,8 @@ from coord_core.errors import (
     Unavailable,
     error_from_wire,
 )
-from coord_core.protocol.messages import JOIN, PeerIdentity, Refused, Welcome, make_hello
+from coord_core.protocol.members import Member
+from coord_core.protocol.messages import CLIENT, JOIN, PeerIdentity, Refused, Welcome, make_hello
 from coord_core.server.connections import AcceptedConnection
 from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.outgoing import connect_to_node
@@ -38,6 +39,8 @@ log = logging.getLogger("coord.server")
 #: How long a node waits for an answer before it connects again.  So it notices connections that the network has lost.
 ANSWER_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_S = 2.0
+#: How long a node at a new address waits for an answer at its old one.  Its start can take that much longer.
+ORIGINAL_TIMEOUT_S = 1.0
 #: Maximum pause before a node asks again, at first and later.  It may wait for hours until somebody approves it.
 PAUSE_S_MAX, LATER_PAUSE_S_MAX = 0.2, 1.0
 #: A node that cannot join logs this again after this time, then as a warning: the address may be wrong.
@@ -278,6 +281,29 @@ class ClusterSearch:
 
     def _add_members_of(self, welcome: Welcome) -> None:
         self.add(member.peer_address for member in welcome.members if member.peer_address)
+
+
+async def runs_elsewhere(settings: ConnectionSettings, recorded: Member) -> bool:
+    """Return whether another process answers as this node at the client address that the log has.
+
+    It asks as a client.  A node of an older release would take the Hello of a node for a change of its own address.
+    """
+    credentials = settings.credentials
+    try:
+        connection, welcome = await connect_to_node(
+            recorded.client_address,
+            make_hello(CLIENT),
+            credentials,
+            timeout_s=ORIGINAL_TIMEOUT_S,
+            frame_bytes_max=settings.limits.client_frame_bytes_max,
+            on_payload=lambda _: None,
+            fault_of_names=lambda names: names.fault_for(recorded.name, must_name=credentials.nodes_need_names),
+        )
+    except CoordError:
+        return False
+    connection.close()
+    is_same_node = welcome.cluster_id == settings.cluster_id and welcome.node == recorded.name
+    return is_same_node and welcome.process_id != settings.own.process_id
 
 
 def _why_waiting(address: str, welcome: Welcome) -> str:

@@ -27,6 +27,7 @@ from coord_core.protocol.messages import (
 from coord_core.protocol.topics import TOPICS_LISTED_MAX
 from coord_core.raft import RaftConfig
 from coord_core.replica import KnownPeers, PeerMessage, Replica, ReplicaConfig, ReplicaStatus, SnapshotConfig, WarmStart
+from coord_core.replica.known_peers import addresses_of, copy_refused
 from coord_core.server.admission import Admission
 from coord_core.server.audit import Audit, Audited
 from coord_core.server.clients import ClientConnection, Clients, apply_changed_tokens
@@ -67,15 +68,20 @@ class MemberNode:
         complete: Callable[[ReplicaStatus], ReplicaStatus] | None = None,
         warm: WarmStart | None = None,
         lease_ms_max: int = 0,
+        has_moved: bool = False,
     ) -> None:
-        """`own`: this node as a member.  `complete`: as in `NodeLoop`.  `warm`, `lease_ms_max`: as in `Replica`."""
+        """`own`: this node as a member.  `complete`: as in `NodeLoop`.  `warm`, `lease_ms_max`: as in `Replica`.
+
+        `has_moved`: as in `KnownPeers`.
+        """
         self.cluster_id = restored.bootstrap.identity.cluster_id
         self._config = config
         self._own = own
+        self._identity = settings.own
         self._storage = storage
         self._credentials = credentials
         self._audit = audit
-        self._known_peers = KnownPeers(restored.members, restored.metadata.index)
+        self._known_peers = KnownPeers(restored.members, restored.metadata.index, has_moved=has_moved)
         self._began_ms = now_ms()
         self._version = release()
         # The seed affects only when this node starts an election.  The simulator has its own seed.
@@ -94,9 +100,9 @@ class MemberNode:
         self._clients = Clients(config.limits, self._loop, self._status_for_clients)
         self._samples = Samples(stats)
         self._clients.samples = self._samples.latest
-        self._peers = Peers(settings, self._known_peers.everyone(), self._loop, self._peer_disconnected)
+        self._peers = Peers(settings, self._known_peers.everyone(), self._loop, self._peer_disconnected, self._known_peers)
         self._peers.start()
-        self.admission = Admission(restored.bootstrap, restored.members, self.join)
+        self.admission = Admission(restored.bootstrap, restored.members, self._hear)
         # Why nobody can get a lock, for clients.
         self._stopped_by = ""
         self._looking = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._look_at_health)
@@ -134,6 +140,16 @@ class MemberNode:
         if stopped_by != self._stopped_by:
             self._stopped_by = stopped_by
             self.tell_members()
+        if not self._config.has_engine:
+            self._report_addresses()
+
+    def _report_addresses(self) -> None:
+        """Report this node's addresses again wherever others are used, such as those of a copy that has stopped."""
+        own, recorded = self._identity, self._known_peers.members.get(self._own.node_id)
+        is_wrong = recorded is not None and addresses_of(recorded) != addresses_of(own)
+        if is_wrong:
+            self.join(own)
+        self._peers.report_addresses(to_all=is_wrong)
 
     def refuse_join(self, caller: PeerIdentity, error: CoordError) -> None:
         self.admission.refuse_join(caller, error)
@@ -153,35 +169,43 @@ class MemberNode:
         apply_changed_tokens(self._clients.connected(), self._credentials)
 
     def accept_peer(self, connection: AcceptedConnection, hello: Hello) -> IncomingPeer:
-        """Raises `WrongCluster` if the caller is not another member with its present incarnation, `NodeRemoved` if it was
-        removed.
+        """Raises `WrongCluster` if the caller is not another member with its present incarnation, or is a copy of one; `Busy` if
+        it may be a copy; `NodeRemoved` if it was removed.
         """
         member = check_peer(hello, self._own, self._known_peers, self._loop.status().durable_commit)
+        assert hello.peer is not None, "checked with the member"
         if member.node_id not in self._known_peers.members:
-            self._connect_early(member)
-        elif hello.peer is not None:
-            self.join(hello.peer)
+            self._known_peers.expect(member)
+            self._peers.set_members(self._known_peers.everyone())
+        else:
+            self._hear(hello.peer)
         connection.who = f"node {member.name} at {connection.who}"
         connection.parser.limit = self._config.limits.peer_frame_bytes_max
-        return self._peers.accept(connection, member)
+        return self._peers.accept(connection, member, hello.peer)
+
+    def _hear(self, caller: PeerIdentity) -> None:
+        """Another node asks to join, or reports its addresses.  Raises an error if it is, or may be, a copy of a member."""
+        member = self._known_peers.member_of(caller)
+        if caller.incarnation == self._own.incarnation and caller.name == self._own.name:
+            if caller.process_id != self._identity.process_id:
+                raise copy_refused(caller, self._identity)
+        elif member is not None:
+            try:
+                self._known_peers.hear(member, caller, now_ms())
+            finally:
+                for doubted in self._known_peers.take_probes():
+                    self._peers.probe(doubted)
+            # The node with a new address may be the leader: connect there before the log has the change.
+            self._peers.set_members(self._known_peers.everyone())
+        self.join(caller)
 
     def join(self, caller: PeerIdentity) -> None:
-        """A node asks to join, or reports a new address."""
-        known = self._known_peers.members.get(NodeId(caller.node_id))
-        is_known = known is not None and known.incarnation == caller.incarnation
-        if is_known and caller.node_id != self._own.node_id:
-            # The node with the new address may be the leader: connect there before the log has the change.
-            self._connect_early(caller.as_member(NodeId(caller.node_id)))
+        """If this node leads, or does so soon, let the log have a node as it describes itself."""
         self._loop.join(caller)
 
     def has_recorded(self, caller: PeerIdentity) -> bool:
         """Return whether the log has this member as it describes itself."""
         return self._known_peers.members.get(NodeId(caller.node_id)) == caller.as_member(NodeId(caller.node_id))
-
-    def _connect_early(self, member: Member) -> None:
-        """Use the address that a member has reported, until the log has it."""
-        self._known_peers.expect(member)
-        self._peers.set_members(self._known_peers.everyone())
 
     def _peer_disconnected(self, peer: NodeId) -> None:
         if self._known_peers.hung_up(peer):
@@ -195,8 +219,8 @@ class MemberNode:
         if to_member and all(member.node_id != self._own.node_id for member in members):
             # This node has joined, but has not applied the entry that adds it.
             members = (*members, self._own)
-        name, version = self._own.name, known.machine_version
-        return Welcome(protocol_version, self.cluster_id, name, members, leader, version, self._stopped_by, VERSION_MAX)
+        name, version, process_id = self._own.name, known.machine_version, self._identity.process_id
+        return Welcome(protocol_version, self.cluster_id, name, members, leader, version, self._stopped_by, VERSION_MAX, process_id)
 
     def status(self, seq: int = 0) -> NodeStatus:
         known, room = self._loop.status(), self._storage.room
@@ -248,6 +272,9 @@ class MemberNode:
             copying=names_of(known.copying),
             lag=lag_of(known),
             lost=known.lost,
+            process_id=self._identity.process_id,
+            client_address=self._identity.client_address,
+            copies=self._known_peers.copies(now_ms()),
         )
 
     def lost_entries_deleted(self) -> None:

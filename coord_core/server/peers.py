@@ -4,7 +4,7 @@ So it is always clear which connection is used, and if one breaks in one directi
 repeats its messages until they are answered, so a link that is down or full drops messages.
 
 The rule: Raft messages are accepted only from a member with its present incarnation, if they are addressed to this node and come
-from the node on the other side.  Everything else closes the connection.
+from the node on the other side.  Everything else closes the connection.  `replica.known_peers` decides which process is the member.
 """
 
 import asyncio
@@ -13,12 +13,13 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 import msgspec
 
 from coord_core.config import LimitsConfig
-from coord_core.errors import CoordError, NodeRemoved, ProtocolError, Unavailable, UnsupportedVersion, error_from_wire
+from coord_core.errors import Busy, CoordError, NodeRemoved, ProtocolError, Unavailable, UnsupportedVersion, error_from_wire
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import PEER, PeerIdentity, Refused, make_hello
@@ -28,6 +29,7 @@ from coord_core.server.connections import AcceptedConnection
 from coord_core.server.credentials import Credentials
 from coord_core.server.handshake import check_welcome
 from coord_core.server.log_limiter import LogLimiter
+from coord_core.server.loop import now_ms
 from coord_core.server.outgoing import NODE_SILENCE_S_MAX, connect_to_node
 from coord_core.types import NodeId
 from coord_core.wire import codec
@@ -67,6 +69,16 @@ class Events(Protocol):
     def fail(self, error: BaseException) -> None: ...
 
 
+class Contacts(Protocol):
+    """Learns which peers are there: the methods of `KnownPeers` with these names."""
+
+    def reached(self, member: Member, process_id: str | None, now_ms: int) -> None: ...
+
+    def probed(self, member: Member, process_id: str | None, began_ms: int, now_ms: int) -> None: ...
+
+    def believes(self, node: NodeId, caller: PeerIdentity) -> bool: ...
+
+
 @dataclass(frozen=True, slots=True)
 class ConnectionSettings:
     """What this node needs to connect to others."""
@@ -86,6 +98,7 @@ class Peers:
         members: Mapping[NodeId, Member],
         events: Events,
         on_disconnected: Callable[[NodeId], None],
+        contacts: Contacts,
     ) -> None:
         """`on_disconnected` is called when a peer has no connection to this node any more."""
         self._settings = settings
@@ -97,7 +110,10 @@ class Peers:
         self._former: set[PeerLink] = set()
         # The connection on which each peer sends.
         self._incoming: dict[NodeId, IncomingPeer] = {}
-        self._known = frozenset(members)
+        # These, and those that have not sent anything yet.
+        self._accepted: set[IncomingPeer] = set()
+        self._contacts = contacts
+        self._probes: dict[NodeId, asyncio.Task[None]] = {}
         self._started = self._stopped = False
         self.set_members(members)
 
@@ -110,21 +126,58 @@ class Peers:
         """Connect to these nodes at their present addresses, and close all other connections."""
         if self._stopped:
             return
-        self._known = frozenset(members)
         for node, link in list(self._links.items()):
             if members.get(node) != link.member:
                 self._drop(self._links.pop(node))
-        for node, incoming in list(self._incoming.items()):
-            if node not in members:
-                del self._incoming[node]
-                incoming.connection.abort()
+        self._close_others()
         for node, member in members.items():
             # A node that has replaced another one may have its address.  It must not connect to itself.
             is_elsewhere = member.peer_address != self._settings.own.peer_address
             if node != self._own and is_elsewhere and node not in self._links:
-                self._links[node] = PeerLink(self._settings, member, self._events)
+                self._links[node] = PeerLink(self._settings, member, self._events, self._reached)
                 if self._started:
                     self._links[node].start()
+
+    def _close_others(self) -> None:
+        """Close the connections of removed nodes, and of processes that do not count as their member any more."""
+        for incoming in [each for each in self._accepted if not self._contacts.believes(each.peer, each.caller)]:
+            self._accepted.discard(incoming)
+            if self._incoming.get(incoming.peer) is incoming:
+                del self._incoming[incoming.peer]
+            incoming.connection.abort()
+
+    def _reached(self, member: Member, process_id: str | None) -> None:
+        self._contacts.reached(member, process_id, now_ms())
+        self._close_others()
+
+    def probe(self, member: Member) -> None:
+        """Find out on a new connection which process answers at the member's address.  It learns this node's addresses, too."""
+        if not self._stopped and member.node_id not in self._probes:
+            task = self._probes[member.node_id] = asyncio.get_running_loop().create_task(self._probe(member, now_ms()))
+            task.add_done_callback(partial(self._probe_ended, member.node_id))
+
+    async def _probe(self, member: Member, began_ms: int) -> None:
+        process_id = None
+        if member.peer_address != self._settings.own.peer_address:
+            with suppress(CoordError):
+                connection, process_id = await connect_to_member(self._settings, member)
+                connection.close()
+        if process_id == "" and member.node_id not in self._incoming:
+            # An older release does not say which process it is.  It may be the one that calls, under another name of its port.
+            process_id = None
+        self._contacts.probed(member, process_id, began_ms, now_ms())
+        self._close_others()
+
+    def _probe_ended(self, node: NodeId, task: "asyncio.Task[None]") -> None:
+        del self._probes[node]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._events.fail(error)
+
+    def report_addresses(self, *, to_all: bool) -> None:
+        """Tell this node's addresses again to the peers that it reaches, and that do not connect to it: they may use others."""
+        for node, link in self._links.items():
+            if link.is_up and (to_all or node not in self._incoming):
+                self.probe(link.member)
 
     def _drop(self, link: "PeerLink") -> None:
         link.stop()
@@ -136,8 +189,11 @@ class Peers:
         self._stopped = True
         for link in self._links.values():
             link.stop()
+        for probe in self._probes.values():
+            probe.cancel()
 
     async def stopped(self) -> None:
+        await asyncio.gather(*self._probes.values(), return_exceptions=True)
         await asyncio.gather(*(link.stopped() for link in (*self._links.values(), *self._former)))
 
     def send(self, messages: Sequence[PeerMessage]) -> None:
@@ -163,13 +219,14 @@ class Peers:
         """Return the nodes that do not answer.  Nodes that refuse this one are not among them."""
         return {node for node, link in self._links.items() if link.is_silent}
 
-    def accept(self, connection: AcceptedConnection, member: Member) -> "IncomingPeer":
+    def accept(self, connection: AcceptedConnection, member: Member, caller: PeerIdentity) -> "IncomingPeer":
         """Receive the messages of `member` on this connection.
 
         Its first message closes an earlier connection.  Until then, that one stays: the other side may look for another node at
         this address, and close the connection when it has read Welcome.
         """
-        incoming = IncomingPeer(connection, member.node_id, self._own, self._events, self._take_over, self._forget)
+        incoming = IncomingPeer(connection, member.node_id, caller, self._own, self._events, self._take_over, self._forget)
+        self._accepted.add(incoming)
         self._incoming.setdefault(member.node_id, incoming)
         if member.node_id in self._links:
             # A node that connects can be connected to.
@@ -181,14 +238,13 @@ class Peers:
         former = self._incoming.get(incoming.peer)
         if former is incoming:
             return
-        if incoming.peer not in self._known:
-            raise Unavailable(f"node {incoming.peer} was removed while it connected")
         self._incoming[incoming.peer] = incoming
         if former is not None:
             former.connection.abort()
 
     def _forget(self, incoming: "IncomingPeer") -> bool:
         """Return whether the peer was using this connection."""
+        self._accepted.discard(incoming)
         if self._incoming.get(incoming.peer) is not incoming:
             return False
         del self._incoming[incoming.peer]
@@ -203,6 +259,7 @@ class IncomingPeer:
         self,
         connection: AcceptedConnection,
         peer: NodeId,
+        caller: PeerIdentity,
         own: NodeId,
         events: Events,
         take_over: "Callable[[IncomingPeer], None]",
@@ -210,6 +267,7 @@ class IncomingPeer:
     ) -> None:
         self.connection = connection
         self.peer = peer
+        self.caller = caller
         self._own = own
         self._events = events
         self._take_over = take_over
@@ -244,8 +302,12 @@ class IncomingPeer:
 class PeerLink:
     """The outgoing connection to one peer.  It is opened again whenever it is lost."""
 
-    def __init__(self, settings: ConnectionSettings, member: Member, events: Events) -> None:
+    def __init__(
+        self, settings: ConnectionSettings, member: Member, events: Events, reached: Callable[[Member, str | None], None]
+    ) -> None:
+        """`reached` gets the id of the process that has answered; None if the member has not, or the connection is lost."""
         self._settings = settings
+        self._reached = reached
         self.member = member
         # A node of release 0.1.0 closes the connection if it gets an unknown message.
         self._knows_all = member.machine_version >= VERSION_MAX
@@ -265,6 +327,10 @@ class PeerLink:
         #: The link is down because the peer does not answer.
         self.is_silent = False
         self._log_limiter = LogLimiter(REPEAT_S)
+
+    @property
+    def is_up(self) -> bool:
+        return self._connection is not None
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._run(), name=f"link to {self.member.name}")
@@ -316,6 +382,7 @@ class PeerLink:
                 return
             except CoordError as error:
                 self._note_failure(error)
+                self._reached(self.member, None)
                 # Not after the first failure: the node may only be slow.
                 self.is_silent = failures > 0 and is_temporary(error)
                 await self._back_off(failures)
@@ -331,6 +398,7 @@ class PeerLink:
             self._connection = None
             self.down_since = asyncio.get_running_loop().time()
             self._overflowing = False
+            self._reached(self.member, None)
             log.info("the connection to node %s is lost: %s", self.member.name, error_or_none or "closed by the other side")
             self._events.unreachable(self.member.node_id)
             self._events.peer_lost(self.member.node_id)
@@ -347,21 +415,9 @@ class PeerLink:
 
     async def _connect(self) -> "asyncio.Future[Exception | None]":
         """Connect and check the other node.  Returns a future that is set when the connection is lost."""
-        settings, member = self._settings, self.member
-        connection, welcome = await connect_to_node(
-            member.peer_address,
-            make_hello(PEER, settings.cluster_id, peer=settings.own),
-            settings.credentials,
-            timeout_s=CONNECT_TIMEOUT_S,
-            frame_bytes_max=settings.limits.client_frame_bytes_max,
-            on_payload=_raise_refusal,
-            fault_of_names=lambda names: names.fault_for(member.name, must_name=settings.credentials.nodes_need_names),
-        )
-        try:
-            check_welcome(welcome, settings.cluster_id, member)
-        except CoordError:
-            connection.close()
-            raise
+        member = self.member
+        connection, process_id = await connect_to_member(self._settings, member)
+        self._reached(member, process_id)
         lost: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         connection.watch(lambda error: None if lost.done() else lost.set_result(error))
         self._connection = connection
@@ -374,7 +430,7 @@ class PeerLink:
         Errors that somebody must fix are warnings or errors, and are repeated from time to time: the other node may not notice
         them.
         """
-        is_passing = is_temporary(error)
+        is_passing = is_temporary(error) or isinstance(error, Busy)
         if (is_passing and error.message != self.last_error) or (not is_passing and self._log_limiter.should_log(error.message)):
             level = logging.INFO if is_passing else logging.WARNING if isinstance(error, Unavailable) else logging.ERROR
             where = f"{self.member.name} at {self.member.peer_address}"
@@ -384,6 +440,25 @@ class PeerLink:
     def _ended(self, task: "asyncio.Task[None]") -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._events.fail(error)
+
+
+async def connect_to_member(settings: ConnectionSettings, member: Member) -> tuple[OutgoingConnection, str]:
+    """Return a connection to the member, and the id of its process.  Raises an error if nobody answers, or another node."""
+    connection, welcome = await connect_to_node(
+        member.peer_address,
+        make_hello(PEER, settings.cluster_id, peer=settings.own),
+        settings.credentials,
+        timeout_s=CONNECT_TIMEOUT_S,
+        frame_bytes_max=settings.limits.client_frame_bytes_max,
+        on_payload=_raise_refusal,
+        fault_of_names=lambda names: names.fault_for(member.name, must_name=settings.credentials.nodes_need_names),
+    )
+    try:
+        check_welcome(welcome, settings.cluster_id, member)
+    except CoordError:
+        connection.close()
+        raise
+    return connection, welcome.process_id
 
 
 def is_temporary(error: CoordError) -> bool:

@@ -3,6 +3,7 @@ from pathlib import Path
 
 import pytest
 
+from coord_core.replica import known_peers
 from tests.server.support import Nodes
 
 
@@ -12,3 +13,9 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
     found = Nodes(tmp_path)
     yield found
     await found.stop_all()
+
+
+@pytest.fixture
+def quick_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes accept the new address of a member as soon as its old one does not answer."""
+    monkeypatch.setattr(known_peers, "MOVE_AFTER_MS", 0)

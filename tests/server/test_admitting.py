@@ -1,13 +1,12 @@
 """Joining and reconnecting under difficulties: twins, a new leader, a token that changes, nodes that die on the way."""
 
 import asyncio
-import shutil
 from pathlib import Path
 
 import pytest
 
 import coord_core
-from coord_core.errors import InvalidRequest, NodeSuspect, WrongCluster
+from coord_core.errors import InvalidRequest, WrongCluster
 from coord_core.server.server import Server
 from tests.server.support import Nodes, until
 
@@ -27,24 +26,6 @@ async def test_of_two_new_nodes_with_one_name_one_is_let_in(nodes: Nodes, tmp_pa
     await until(lambda: [member.name for member in first.status().members] == [*NAMES, "n4"], "one node more")
     for twin in twins:
         await twin.stop()
-
-
-async def test_of_a_node_and_its_clone_one_stops(nodes: Nodes, tmp_path: Path) -> None:
-    """Both have the same id, and could vote twice in one term.  One has acknowledged what the other does not have."""
-    await nodes.cluster(*NAMES)
-    await nodes.stop("n3")
-    shutil.copytree(nodes.config("n3").data_dir or "", tmp_path / "clone")
-    original = await nodes.start("n3")
-    clone = await Server(nodes.config("n3", data_dir=tmp_path / "clone", listen="127.0.0.1:0")).start()
-    ends = [asyncio.ensure_future(each.wait_stopped()) for each in (original, clone)]
-    async with await coord_core.connect_async(f"coord://{nodes.running['n1'].client_address}") as client:
-        while not any(end.done() for end in ends):
-            await client.value("/v").set(b"x")
-    assert isinstance(next(end for end in ends if end.done()).exception(), NodeSuspect)
-    await clone.stop()
-    await original.stop()
-    nodes.running.pop("n3")
-    await asyncio.wait(ends)
 
 
 async def test_a_node_joins_while_the_leader_changes(nodes: Nodes) -> None:

@@ -1,6 +1,7 @@
 """Nodes come, move, are replaced and go, in a cluster that works all the while: real servers, real disks."""
 
 import asyncio
+import contextlib
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -9,7 +10,7 @@ import pytest
 
 import coord_core
 from coord_core.config import SnapshotsConfig
-from coord_core.errors import InvalidRequest, NodeRemoved, WrongCluster
+from coord_core.errors import Busy, InvalidRequest, NodeRemoved, WrongCluster
 from coord_core.protocol.administration import Administration, RemoveMember, TransferLeadership
 from coord_core.protocol.messages import Administer, PeerIdentity, Redirect, Reply
 from coord_core.protocol.results import Done, Failed
@@ -216,6 +217,7 @@ async def test_a_lost_disk_is_replaced_under_a_new_id(nodes: Nodes, tmp_path: Pa
     await write(nodes, 3)
 
 
+@pytest.mark.usefixtures("quick_moves")
 async def test_a_node_that_moved_is_found_where_it_is_now(nodes: Nodes) -> None:
     """It tells the cluster; clients and nodes that come later are told the new address."""
     first, *_ = await nodes.cluster(*NAMES)
@@ -233,6 +235,7 @@ async def test_a_node_that_moved_is_found_where_it_is_now(nodes: Nodes) -> None:
     await write(nodes, 3)
 
 
+@pytest.mark.usefixtures("quick_moves")
 async def test_a_node_that_moved_is_stopped_by_no_stranger_at_an_old_address(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -261,6 +264,7 @@ async def test_a_node_that_moved_is_stopped_by_no_stranger_at_an_old_address(
     await stranger.stop()
 
 
+@pytest.mark.usefixtures("quick_moves")
 async def test_a_node_that_is_back_where_it_was_is_dialled_there(nodes: Nodes) -> None:
     """It was started with a wrong address once, and not every node heard of it by the log."""
     await nodes.cluster(*NAMES)
@@ -269,9 +273,14 @@ async def test_a_node_that_is_back_where_it_was_is_dialled_there(nodes: Nodes) -
     hearer = nodes.running[other]._member_node
     assert hearer is not None
     known = hearer._known_peers.members[id_of(leader, name)]
-    hearer.join(PeerIdentity(name, known.incarnation, "127.0.0.1:1", known.client_address, known.node_id))
-    assert hearer._peers._links[known.node_id].member != known
     await nodes.stop(name)
+
+    def is_misled() -> bool:
+        with contextlib.suppress(Busy):
+            hearer._hear(PeerIdentity(name, known.incarnation, "127.0.0.1:1", known.client_address, known.node_id))
+        return hearer._peers._links[known.node_id].member != known
+
+    await until(is_misled, "the wrong address")
     await nodes.start(name)
     await until(lambda: hearer._peers._links[known.node_id].member == known, "the node to be dialled where it is")
 

@@ -21,7 +21,7 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
 from coord_core.raft.messages import Append, Configuration, Entry, EntryKind, Heartbeat, SnapshotMetadata, VoteReply, VoteRequest
 from coord_core.replica import PeerMessage, SnapshotAck, SnapshotChunk, SnapshotOffer
-from coord_core.replica.known_peers import UNKNOWN_PEERS_MAX
+from coord_core.replica.known_peers import UNKNOWN_PEERS_MAX, KnownPeers
 from coord_core.server import handshake, outgoing
 from coord_core.server.credentials import Credentials
 from coord_core.server.peers import ConnectionSettings, PeerLink, Peers, decode_peer_message, encode_peer_messages
@@ -84,6 +84,7 @@ async def cluster_without_n3(nodes: Nodes) -> tuple[Server, Member, str]:
     status = server.status()
     await nodes.stop("n3")
     await nodes.leader()
+    await until(lambda: "n3" in server.status().unreached, "the loss of n3")
     return server, status.members[2], status.cluster_id
 
 
@@ -271,7 +272,8 @@ async def fake() -> AsyncIterator[tuple[FakePeer, Peers, Recorder]]:
     member = await fake_peer.listen()
     own = PeerIdentity("n1", "life of n1", "h:1", "h:2", 1)
     settings = ConnectionSettings("c" * 32, own, Credentials(ServerConfig()), LimitsConfig(peer_unsent_bytes_max=1_000_000))
-    links = Peers(settings, {NodeId(1): Member(NodeId(1), "n1", "h:1", "h:2", "x"), NodeId(2): member}, recorder, lambda _: None)
+    known = KnownPeers((Member(NodeId(1), "n1", "h:1", "h:2", "x"), member), LogIndex(2))
+    links = Peers(settings, known.everyone(), recorder, lambda _: None, known)
     yield fake_peer, links, recorder
     links.stop()
     await links.stopped()
@@ -297,7 +299,7 @@ async def test_a_link_that_is_to_hurry_and_to_stop_at_one_moment_stops(fake: tup
     """The node that it leads to comes back while this one is shut down, which would wait for the link for ever."""
     _, links, _ = fake
     lost = Member(NodeId(3), "n3", "nowhere", "", "life of n3")
-    link = PeerLink(links._settings, lost, links._events)
+    link = PeerLink(links._settings, lost, links._events, links._reached)
     link.start()
     await until(lambda: link.last_error, "the attempt")  # it pauses now
     link.connect_now()
