@@ -292,7 +292,7 @@ class PermissionDenied(RequestError):
 
 
 class WrongCluster(RequestError):
-    """The node belongs to another cluster. Check the addresses in the URL."""
+    """The node belongs to another cluster, or the URL has nodes of two clusters. Check the addresses in the URL."""
 
 
 class Unsafe(RequestError):

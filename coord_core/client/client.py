@@ -22,6 +22,7 @@ from coord_core.client.operators.oneshot import administer
 from coord_core.client.operators.status import ask_cluster
 from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime import forks
+from coord_core.client.runtime.url_check import two_clusters
 from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
 from coord_core.health.report import ClusterReport
 from coord_core.protocol.administration import Administration
@@ -92,14 +93,23 @@ class AsyncClient(AsyncResourceFactory):
 
         Raises:
             Unavailable: No node answered; try again.
+            WrongCluster: The URL has nodes of two clusters.
         """
+        return (await self._one_cluster()).members
+
+    async def _one_cluster(self) -> ClusterReport:
+        """Return the status, if it is clear which cluster the URL means.  A foreign node may have the address of a member."""
         report = await self.status()
         if not report.members:
             raise next(
                 (node.error for node in report.nodes if node.error is not None),
                 Unavailable("no node answered: check the addresses in the URL, and that the nodes run"),
             )
-        return report.members
+        own = {member.client_address for member in report.members}
+        if stranger := next((node for node in report.foreign if node.address not in own), None):
+            first = next(node for node in report.nodes if node.status in report.answered)
+            raise two_clusters(first.address, stranger.address, is_copy=stranger in report.copies)
+        return report
 
     async def administer(self, request: Administration, timeout: Seconds = 10.0) -> None:
         """Change the cluster itself, such as its members; works without a session.
@@ -119,7 +129,9 @@ class AsyncClient(AsyncResourceFactory):
         """
         check_administration(request)
         left = patience(timeout)
-        addresses = [member.client_address for member in await self.members()]
+        report = await self._one_cluster()
+        foreign = {node.address for node in report.foreign}
+        addresses = [member.client_address for member in report.members if member.client_address not in foreign]
         await administer(addresses, self._reach().tokens(), self._tls(), request, math.inf if left is None else left)
 
     async def list_locks(

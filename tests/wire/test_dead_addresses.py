@@ -8,8 +8,8 @@ import pytest
 
 from coord_core.client.bus.link import NotTaken, StationLink
 from coord_core.client.client import AsyncClient
-from coord_core.client.operators import oneshot
 from coord_core.client.operators.status import ask_node
+from coord_core.client.runtime import conversation
 from coord_core.config import ServerConfig
 from coord_core.errors import CoordError
 from coord_core.protocol.bus import Station
@@ -74,7 +74,7 @@ async def test_a_dead_address_does_not_keep_anybody_from_the_next(way: Callable[
 
 async def test_a_machine_that_is_off_has_little_time_to_accept_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or `coord status` would take all the time that a busy node may have for its answer."""
-    monkeypatch.setattr(oneshot, "CONNECT_S", 0.1)
+    monkeypatch.setattr(conversation, "CONNECT_S", 0.1)
     with dead_address() as (host, port):
         report = await ask_node(f"{host}:{port}", (), None, None)
     assert report.error is not None

@@ -60,6 +60,7 @@ class Client(ResourceFactory):
 
         Raises:
             Unavailable: No node answered; try again.
+            WrongCluster: The URL has nodes of two clusters.
         """
         return self.run(self._inner.members)
 

@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from coord_core.client.operators.oneshot import converse
+from coord_core.client.runtime.conversation import converse
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.token import Token
 from coord_core.client.url import split_address
 from coord_core.errors import CoordError, ProtocolError
-from coord_core.health.report import ClusterReport, NodeReport
+from coord_core.health.report import ClusterReport, NodeReport, is_same_process, own_address
 from coord_core.protocol.messages import GetStatus, NodeStatus
 from coord_core.wire.happy_eyeballs import look_up
 
@@ -53,22 +53,21 @@ def _unasked(reports: Iterable[NodeReport]) -> list[str]:
     known = list(reports)
     asked = {report.address for report in known}
     said = [report.status for report in known if report.status is not None]
-    names = {(status.cluster_id, status.node) for status in said}
+    # With the address: a copy has the cluster id and the name of its original.
+    answered = {(status.cluster_id, status.node, own_address(status)) for status in said}
     members = [(status.cluster_id, member) for status in said for member in status.members]
-    unasked = [member.client_address for cluster, member in members if (cluster, member.name) not in names]
+    unasked = [each.client_address for cluster, each in members if (cluster, each.name, each.client_address) not in answered]
     unasked = [address for address in unasked if address not in asked]
     return list(dict.fromkeys(address for address in unasked if address))
 
 
 def without_twins(reports: Iterable[NodeReport]) -> tuple[NodeReport, ...]:
     """Leave out second answers of a node that is known by two addresses."""
-    seen: set[tuple[str, str]] = set()
-    kept = []
+    kept: list[NodeReport] = []
     for report in reports:
-        who = None if report.status is None else (report.status.cluster_id, report.status.node)
-        if who not in seen:
+        said = (each.status for each in kept if each.status is not None)
+        if report.status is None or not any(is_same_process(report.status, status) for status in said):
             kept.append(report)
-            seen.update(() if who is None else (who,))
     return tuple(kept)
 
 

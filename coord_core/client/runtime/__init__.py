@@ -3,6 +3,7 @@
 - `driver`: runs a session on asyncio.
 - `connector`: connects to nodes.  `address_resolver`: finds their addresses.  `tls`: certificates.  `connection_errors`:
   says why there is no connection.
+- `conversation`: asks one node without a session.  `url_check`: notices a URL with nodes of two clusters.
 - `clocks`: the clocks of all deadlines.  `told_lease`: the end of a lease, as one process tells it to others.
 - `forks`: detects clients that were made before a fork.  `descriptors`: lists open files.
 - `callbacks`, `running`: call the application's functions.  `callers`: which task or thread calls.

@@ -4,17 +4,19 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 from coord_core.client.runtime.address_resolver import AddressResolver
 from coord_core.client.runtime.clocks import clock_ms
 from coord_core.client.runtime.connection_errors import CLOSED, closed_unheard, reason_of
 from coord_core.client.runtime.tls import NodeTls
+from coord_core.client.runtime.url_check import CHECK_S_MAX, UrlCheck
 from coord_core.client.session.session import ClientSession
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address
-from coord_core.errors import AuthenticationFailed, CoordError, ProtocolError
-from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX, MAGIC, Refused, ServerMessage
+from coord_core.errors import AuthenticationFailed, CoordError, ProtocolError, WrongCluster
+from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX, MAGIC, Refused, ServerMessage, Welcome
 from coord_core.wire.codec import decode_server
 from coord_core.wire.frames import FrameParser
 from coord_core.wire.happy_eyeballs import connection_arguments
@@ -32,6 +34,8 @@ class ServerConnection(asyncio.Protocol):
         self._frames = FrameParser(CLIENT_FRAME_BYTES_MAX)
         self.transport: asyncio.Transport | None = None
         self._is_heard = False
+        # The Welcome and what has followed it, while the URL is checked.
+        self._held: list[ServerMessage] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -43,17 +47,32 @@ class ServerConnection(asyncio.Protocol):
         if connector.connection is not self:
             return
         try:
-            received, now_ms = connector.session.received, clock_ms()
+            received, now_ms = connector.session.received if self._held is None else self._hold, clock_ms()
             for payload in self._frames.feed(data):
                 message = decode_server(payload)
                 if is_first and connector.shows_next_token(message):
                     return
+                if is_first and type(message) is Welcome and connector.checks_url(self, message):
+                    received = self._hold
                 is_first = False
                 received(message, now_ms)
             self._frames.check()
         except ProtocolError as error:
             connector.connection_lost(self, str(error))
         connector.flush()
+
+    def _hold(self, message: ServerMessage, now_ms: int) -> None:
+        if self._held is None and self.transport is not None:
+            self.transport.pause_reading()
+        self._held = [*(self._held or ()), message]
+
+    def release(self) -> None:
+        """Pass on the messages that have waited for the check of the URL."""
+        held, self._held = self._held or [], None
+        for message in held:
+            self._connector.session.received(message, clock_ms())
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         reason = reason_of(exc) if exc else CLOSED
@@ -90,6 +109,7 @@ class Connector:
         self._shown = session.config.token
         self._refused: list[Token] = []
         self.outage_log = OutageLog()
+        self._url_check = UrlCheck(session.config, resolver.tokens, tls)
 
     def own_host(self) -> str | None:
         """Return the address of this end of the connection; None while there is none."""
@@ -114,6 +134,7 @@ class Connector:
         if self._pending is not None and self._dialing is not None:
             self._pending = None
             self._dialing.cancel()
+        self._url_check.cancel()
         connection, self.connection = self.connection, None
         if connection is not None and connection.transport is not None:
             connection.transport.close()
@@ -171,6 +192,26 @@ class Connector:
         self.flush()
         return True
 
+    def checks_url(self, connection: ServerConnection, welcome: Welcome) -> bool:
+        """Start to check the other addresses of the URL, if that is needed.  Return whether the Welcome must wait for it."""
+        if not self._url_check.start(connection.address, welcome, partial(self._url_checked, connection)):
+            return False
+        self.session.welcome_delayed(clock_ms() + round(2_000 * CHECK_S_MAX))
+        return True
+
+    def _url_checked(self, connection: ServerConnection, conflict: WrongCluster | None) -> None:
+        if self.connection is not connection:
+            return
+        if conflict is None:
+            connection.release()
+        elif self._url_check.has_passed:
+            # This client has its cluster.  It skips the copy, as it does a node of another cluster.
+            self.outage_log.two_clusters(conflict.message)
+            self.session.received(Refused(conflict.code, conflict.message), clock_ms())
+        else:
+            self.session.url_refused(conflict, clock_ms())
+        self.flush()
+
     def shows_next_token(self, answer: ServerMessage) -> bool:
         """Connect again if the node refused the token and there is another one; return whether this is so.
 
@@ -208,6 +249,10 @@ class OutageLog:
         """The session will be lost, unless a node accepts the token after all."""
         if self._is_first("token"):
             _log.warning("%s.  The client tries again until the lease of session %s ends", reason, session)
+
+    def two_clusters(self, reason: str) -> None:
+        if self._is_first("clusters"):
+            _log.error("%s.  This client stays with the cluster that it has used", reason)
 
     def no_room(self, reason: str) -> None:
         """A call without a time limit waits until the node has room, and raises nothing."""

@@ -5,8 +5,8 @@
                                                          +----------- leave: back to IDLE ------------+
 
 Only a node that says it leads is READY. From any other node the link goes to the one that it names, or to the next. The first
-node that answers determines the cluster; nodes of other clusters are skipped from then on. `session` decides whether a
-connection is needed, and what is sent on it.
+node that answers determines the cluster; nodes of other clusters are skipped from then on (`runtime.url_check` notices
+a URL with two clusters). `session` decides whether a connection is needed, and what is sent on it.
 
 `Route` decides which node to try next, and how long to wait before. If a node names the leader, the client follows at once.
 Otherwise it tries every known address once, and then waits longer after each attempt. Each delay is drawn from zero to its limit
@@ -222,6 +222,11 @@ class LeaderLink:
         """Return whether the node belongs to another cluster than the first one that answered, although it accepted our Hello."""
         return bool(self.cluster_id) and welcome.cluster_id != self.cluster_id
 
+    def forget_cluster(self) -> None:
+        """The next node that answers determines the cluster again."""
+        self.cluster_id, self.members = self._config.cluster_id, ()
+        self.route.learn(())
+
     def told(self, stopped_by: str) -> None:
         """The node says why nobody can get a lock; an empty text means that it knows no reason."""
         self._failed_since = 0
@@ -240,8 +245,7 @@ class LeaderLink:
         self._is_first_release = not welcome.machine_version
         self.knows_revocations = TABLE.has_record(welcome.known_version, EndRevocation)
         self.learn(welcome.members)
-        own = {member.client_address for member in welcome.members if member.name == welcome.node}
-        if not welcome.leader or (welcome.leader != self.address and welcome.leader not in own):
+        if not leads(welcome, self.address):
             return False
         self.phase = Phase.READY
         return True
@@ -380,6 +384,12 @@ class Route:
         round_over = self._attempts - len(self.addresses)
         self._attempts += 1
         return self.backoff_ms(round_over) if round_over >= 0 else int(self._rng.uniform(0, bound_ms))
+
+
+def leads(welcome: Welcome, address: str) -> bool:
+    """Return whether the node at this address says that it is the leader."""
+    own = {member.client_address for member in welcome.members if member.name == welcome.node}
+    return bool(welcome.leader) and (welcome.leader == address or welcome.leader in own)
 
 
 def _is_recent(failed_ms: int | None, now_ms: int) -> bool:

@@ -406,6 +406,19 @@ class ClientSession:
             self._seq = 0
             self._effects.send.append(self._link.hello())
 
+    def welcome_delayed(self, until_ms: int) -> None:
+        """The node has answered.  The driver checks the URL first, and calls `received` or `url_refused` by this time."""
+        if self._link.phase is Phase.GREETING:
+            self._link.until_ms = until_ms
+
+    def url_refused(self, error: CoordError, now_ms: int) -> None:
+        """The URL names two clusters, and nothing was sent to either: fail the calls.  The next one tries again."""
+        self.now_ms = now_ms
+        self._give_up_opening(error)
+        self._link.leave()
+        self._link.forget_cluster()
+        self._link_lost()
+
     def connection_failed(self, address: str, now_ms: int, reason: str = "", *, by_certificate: bool = False) -> None:
         """The requested connection could not be opened. `by_certificate`: because the node's certificate is not valid."""
         self.now_ms = now_ms

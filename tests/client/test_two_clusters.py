@@ -1,0 +1,130 @@
+"""A URL with nodes of two clusters is an error.  Other addresses that are no members' do no harm."""
+
+import asyncio
+import socket
+
+import pytest
+
+import coord_core
+from coord_core.client.runtime import url_check
+from coord_core.client.runtime.conversation import Conversation
+from coord_core.client.session.leader_link import Route
+from coord_core.errors import WrongCluster
+from coord_core.health.verdict import FindingKind, judge
+from coord_core.protocol.administration import RemoveMember
+from tests.server.conftest import nodes
+from tests.server.support import until
+from tests.server.test_copies import copies, copy_cluster, is_recorded, start
+
+__all__ = ["copies", "nodes"]
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """On a busy machine, a node may need longer than a client waits for it."""
+    monkeypatch.setattr(url_check, "ACCEPT_S_MAX", 1.0)
+
+
+@pytest.fixture
+def in_order(monkeypatch):
+    """Clients try the first address of the URL first."""
+    make = Route.__init__
+
+    def at_first(route, *arguments):
+        make(route, *arguments)
+        route._next = 0
+
+    monkeypatch.setattr(Route, "__init__", at_first)
+
+
+def url(*addresses):
+    return f"coord://{','.join(addresses)}"
+
+
+async def unrelated(nodes, copies, names):
+    await nodes.cluster(*names)
+    await copies.cluster(*names)
+
+
+async def copied(nodes, copies, names):
+    await copy_cluster(nodes, copies, *names)
+    await start(copies, *names)
+    await until(lambda: is_recorded(copies), "the addresses of the copies")
+    await start(nodes, *names)
+
+
+@pytest.mark.usefixtures("in_order")
+@pytest.mark.parametrize("names", [("n1",), pytest.param(("n1", "n2", "n3"), marks=pytest.mark.more)], ids=len)
+@pytest.mark.parametrize(("make", "words"), [(unrelated, "two different clusters"), (copied, "a copy of the other")])
+async def test_every_kind_of_call_fails_whichever_node_is_reached_first(nodes, copies, make, words, names):
+    await make(nodes, copies, names)
+    ours, theirs = ([server.client_address for server in some.running.values()] for some in (nodes, copies))
+    for addresses in [pair for one in ours for other in theirs[:2] for pair in ((one, other), (other, one))]:
+        async with coord_core.AsyncClient(url(*addresses)) as client:
+            calls = client.wait_connected, client.lock("/l").acquire, client.list_sessions, client.members
+            for call in (*calls, lambda: client.administer(RemoveMember(1))):
+                with pytest.raises(WrongCluster, match=words):
+                    await call()
+            report = await client.status()
+            assert sorted(node.address for node in report.foreign) in (sorted(ours), sorted(theirs))
+            assert len(judge(report).of_kind(FindingKind.FOREIGN)) == len(names)
+    assert {server.status().sessions for some in (nodes, copies) for server in some.running.values()} == {0}
+
+
+async def test_blocking_client_fails_too(nodes, copies):
+    await unrelated(nodes, copies, ("n1",))
+
+    def add():
+        with coord_core.connect(url(*(some.running["n1"].client_address for some in (nodes, copies)))) as client:
+            client.counter("/c").add(1)
+
+    with pytest.raises(WrongCluster, match="Remove the addresses of one cluster"):
+        await asyncio.to_thread(add)
+
+
+@pytest.mark.usefixtures("in_order")
+async def test_client_works_when_one_of_the_clusters_has_stopped(nodes, copies):
+    await unrelated(nodes, copies, ("n1",))
+    async with coord_core.AsyncClient(url(*(some.running["n1"].client_address for some in (copies, nodes)))) as client:
+        with pytest.raises(WrongCluster):
+            await client.counter("/c").add(1)
+        await copies.stop_all()
+        assert await client.counter("/c").add(1) == 1
+
+
+@pytest.mark.more
+async def test_connected_client_does_not_go_over_to_a_copy_that_starts_later(nodes, copies, caplog):
+    await copied(nodes, copies, ("n1",))
+    addresses = [some.running["n1"].client_address for some in (nodes, copies)]
+    await copies.stop_all()
+    async with coord_core.AsyncClient(url(*addresses)) as client:
+        count = await client.counter("/c").add(1)
+        await start(copies, "n1")
+        while "stays with the cluster" not in caplog.text:
+            nodes.disconnect_clients()
+            count += 1
+            assert await client.counter("/c").add(1) == count
+    assert copies.running["n1"].status().sessions == 0
+
+
+@pytest.mark.usefixtures("in_order")
+async def test_other_names_of_members_and_dead_or_silent_addresses_are_no_error(nodes):
+    servers = await nodes.cluster("n1", "n2", "n3")
+    aliases = [server.client_address.replace("127.0.0.1", "localhost") for server in servers]
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        others = nodes._free_address(), f"127.0.0.1:{silent.getsockname()[1]}"
+        async with coord_core.AsyncClient(url(*aliases, *others)) as client:
+            assert await client.counter("/c").add(1) == 1
+            assert (await client.status(0.5)).foreign == ()
+
+
+async def test_url_with_only_members_costs_no_further_connection(nodes, monkeypatch):
+    """Also if one of them is down."""
+    greeted = []
+    monkeypatch.setattr(Conversation, "welcome", greeted.append)
+    await nodes.cluster("n1", "n2", "n3")
+    everybody = nodes.url()
+    await nodes.stop("n3")
+    async with coord_core.AsyncClient(everybody) as client:
+        assert await client.counter("/c").add(1) == 1
+    assert greeted == []
