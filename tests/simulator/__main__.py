@@ -17,6 +17,7 @@ wire and the disk's format are missing.  Everything around them is simulated, an
 - `mix`, `named_mixes`, `faults`: how a seed is set up, and the faults that happen in it.
 - `workloads`: what the clients do.
 - `operators`, `upgrades`: nodes join, leave, and get a new release meanwhile.
+- `copies`: nodes that connect by address, move, and have copies.
 - `checkers`, `history`, `linearizability`, `models`: what must hold after every step and over the whole history.
 - `invariants`: what must hold of a state machine between any two entries, also for other tests.
 - `cluster`, `run`: one seed from start to end.

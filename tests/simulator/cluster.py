@@ -39,6 +39,7 @@ from tests.simulator.checkers.stability import StabilityChecks
 from tests.simulator.checkers.streams import StreamChecks
 from tests.simulator.client import ClientProcess
 from tests.simulator.connection import Connection
+from tests.simulator.copies import AddressedNode, Copies
 from tests.simulator.disk import DiskSpeed, SimulatedDisk
 from tests.simulator.invariants import check
 from tests.simulator.mix import Mix
@@ -168,7 +169,7 @@ class Cluster:
         # are.  Before version 2, the end of a large client blocks the whole cluster.
         releases = simulator.stream("releases")
         choice = releases.random()
-        is_new = choice < 0.7 or bool(mix.habits.large_clients) or mix.shared
+        is_new = choice < 0.7 or bool(mix.habits.large_clients) or mix.shared or mix.addressed
         version = VERSION_MAX if is_new else VERSION_FIRST
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_member(number, version) for number in range(1, mix.nodes + 1))
@@ -183,6 +184,7 @@ class Cluster:
         self.servers: dict[str, Node] = {}
         #: The disk that all nodes share; None: each has its own.
         self.database: Database | None = None
+        self._copies = Copies(simulator, self.network, mix.faults_us, watchers.stability.disturbed)
         if mix.shared:
             self._share()
         else:
@@ -251,6 +253,8 @@ class Cluster:
     def _add(self, name: str, client_address: str, bootstrap: Bootstrap) -> Node:
         node = self._node(name, bootstrap)
         self._join(node, client_address)
+        if isinstance(node, AddressedNode):
+            self._copies.add(node)
         return node
 
     def _join(self, node: Node, client_address: str) -> None:
@@ -293,7 +297,8 @@ class Cluster:
         config = _node_config(bootstrap.identity.node_id, self.mix, self.tick_ms)
         skew = self._rng.uniform(-self.mix.tick_skew_max, self.mix.tick_skew_max)
         drift = self._drift()
-        return Node(self.simulator, self.network, config, disk, self.watchers, name=name, drift=drift, pace=self._pace(skew))
+        kind = AddressedNode if self.mix.addressed else Node
+        return kind(self.simulator, self.network, config, disk, self.watchers, name=name, drift=drift, pace=self._pace(skew))
 
     def _pace(self, skew: float = 0.0) -> Pace:
         return Pace(

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from coord_core.types import NodeId
 from tests.simulator.client import ClientProcess
+from tests.simulator.copies import AddressedNode, Copies
 from tests.simulator.disk import STALLED, slow
 from tests.simulator.host import Counts
 from tests.simulator.mix import LASTING, Mix
@@ -76,6 +77,10 @@ class Nemesis:
             "full disk": self._full_disk,
             "damaged disk": self._damaged_disk,
             "transfer": self._transfer,
+            "copies": lambda: self._copies().start_copies(),
+            "displacement": lambda: self._copies().displace(),
+            "move": lambda: self._copies().move(),
+            "restart": lambda: self._copies().restart(),
             "takeover": self._take_over,
             "disk away": self._disk_away,
             "lost tail": self._lose_tail,
@@ -353,6 +358,11 @@ class Nemesis:
             to = self._rng.choice(others)
             self._note(f"tells {node.name} to hand over to {to.name}")
             node.arrive(node.transfer_leadership, to.node_id)
+
+    def _copies(self) -> Copies:
+        node = self._nodes[0]
+        assert isinstance(node, AddressedNode), "the mix must be `addressed`"
+        return node.site
 
     def _take_over(self) -> None:
         """Let a standby take the shared disk from its owner, which works and does not know it."""

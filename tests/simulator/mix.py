@@ -58,6 +58,8 @@ class Mix:
     speed: Speed = QUICK
     #: Whether the nodes share one disk: one owns it, and the others stand by.
     shared: bool = False
+    #: Whether the nodes connect to each other by address, as the faults of `copies` need.
+    addressed: bool = False
     #: Duration of the phase with faults, in virtual time.
     faults_us: int = 20 * SECOND
 

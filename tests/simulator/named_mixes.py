@@ -122,6 +122,15 @@ MEMBERSHIP = replace(
     operator=True,
     snapshots=SnapshotConfig(entries=20, trailing_entries=5, chunk_bytes=500),
 )
+#: Copies of nodes start at other addresses while their originals restart, and nodes move.
+COPIES = replace(
+    MEMBERSHIP,
+    kinds=("copies", "copies", "copies", "displacement", "move", "restart", "blink", "transfer"),
+    every_us=SECOND,
+    operator=False,
+    addressed=True,
+    faults_us=30 * SECOND,
+)
 #: Many subscribers, candidates and members, a tiny ring buffer, and new leaders while joins are being announced.
 STREAMS = replace(
     CRASHES,
@@ -446,6 +455,7 @@ NAMED_MIXES = {
     "revocations": REVOCATIONS,
     "slow revocations": SLOW_REVOCATIONS,
     "pauses": PAUSES,
+    "copies": COPIES,
     "orders": ORDERS,
     "takeovers": TAKEOVERS,
     "former owners": FORMER_OWNERS,

@@ -418,10 +418,13 @@ class Node(Process):
     def _send(self, effects: Effects) -> bool:
         for message in effects.send:
             if self._peers.reaches(message.to):
-                self._network.send(message)
+                self._transmit(message)
             if self._strike(Boundary.BETWEEN_SENDS):
                 return True
         return False
+
+    def _transmit(self, message: PeerMessage) -> None:
+        self._network.send(message)
 
     def _answer(self, effects: Effects) -> bool:
         for number, message in effects.replies:

@@ -32,25 +32,25 @@ class SimulatedPeers:
 
     def __init__(self, restored: Restored) -> None:
         self._bootstrap = restored.bootstrap
-        self._known_peers = KnownPeers(restored.members, restored.metadata.index)
+        self.known = KnownPeers(restored.members, restored.metadata.index)
         self._applicants: list[Applicant] = []
 
     def reaches(self, peer: NodeId) -> bool:
-        return peer in self._known_peers.everyone()
+        return peer in self.known.everyone()
 
     def everyone(self) -> list[NodeId]:
-        return sorted(self._known_peers.everyone())
+        return sorted(self.known.everyone())
 
     def hears(self, caller: NodeId, durable_commit: LogIndex) -> PeerStatus:
         """Return whether the caller is a member.  If its join entry is not applied yet, this node answers it from now on."""
-        status = self._known_peers.status_of(caller, durable_commit)
+        status = self.known.status_of(caller, durable_commit)
         if status is PeerStatus.NOT_ADDED_YET:
-            self._known_peers.expect(Member(caller, f"n{caller}", "", "", ""))
+            self.known.expect(Member(caller, f"n{caller}", "", "", ""))
         return status
 
     def follow(self, members: Iterable[Member], index: LogIndex) -> list[tuple[Applicant, Bootstrap]]:
         """Apply a new list of members.  Returns the applicants that are members now, with their bootstraps."""
-        self._known_peers.follow(members, index)
+        self.known.follow(members, index)
         found = [(applicant, self._begins_with(applicant.identity)) for applicant in self._applicants]
         self._applicants = [applicant for applicant, bootstrap in found if bootstrap is None]
         return [(applicant, bootstrap) for applicant, bootstrap in found if bootstrap is not None]
@@ -69,8 +69,8 @@ class SimulatedPeers:
         return refused
 
     def _begins_with(self, identity: PeerIdentity) -> Bootstrap | None:
-        for member in self._known_peers.members.values():
+        for member in self.known.members.values():
             if (member.name, member.incarnation) == (identity.name, identity.incarnation):
                 own = Identity(self._bootstrap.identity.cluster_id, member.node_id, member.name, member.incarnation)
-                return Bootstrap(own, tuple(self._known_peers.members.values()), self._bootstrap.snapshot)
+                return Bootstrap(own, tuple(self.known.members.values()), self._bootstrap.snapshot)
         return None
