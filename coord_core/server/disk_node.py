@@ -3,7 +3,7 @@
 If the node is not a member of a cluster yet, it forms or joins one (`new_node`).  Then the parts in `member_node` start.
 
 If its state differs from that of a majority (`StateDiverged`), the node restarts without its state.  It keeps its log, and gets the
-leader's state (`replica.healing`).
+leader's state (`replica.healing`).  If another program changes its files (`FilesChanged`), it saves them and restarts.
 
 A node at a new address may be a copy.  It stops if the original answers at the old address, before the log has the new one.
 """
@@ -17,7 +17,16 @@ from pathlib import Path
 
 from coord_core.access import Rights
 from coord_core.config.access import hash_of
-from coord_core.errors import HEALS_WHEN_STARTED, LOG_DIVERGED, InvalidConfig, NodeRemoved, NodeSuspect, StateDiverged, Unavailable
+from coord_core.errors import (
+    HEALS_WHEN_STARTED,
+    LOG_DIVERGED,
+    InvalidConfig,
+    NodeError,
+    NodeRemoved,
+    NodeSuspect,
+    StateDiverged,
+    Unavailable,
+)
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import JOIN, PEER, Hello, LostEntries, NodeStatus, PeerIdentity, Welcome
@@ -38,6 +47,7 @@ from coord_core.storage.api import Restored, Storage, WrongState
 from coord_core.storage.directory import has_database
 from coord_core.storage.disk_space import DiskSpaceLimits
 from coord_core.storage.diverged_copy import note_lost_entries, read_lost_entries
+from coord_core.storage.file_check import FilesChanged
 from coord_core.storage.sqlite import SqliteStorage
 from coord_core.storage.suspect_file import mark_suspect
 
@@ -65,14 +75,14 @@ class DiskNode:
         self._listeners = parts.listeners
         self._open_storage = open_storage or self._open_sqlite
         self._listen_first_s = listen_first_s
-        #: None until the node is a member of a cluster, and while it restarts without its state.
+        #: None until the node is a member of a cluster, and while it restarts.
         self.member_node: MemberNode | None = None
         self.storage = StorageThread(asyncio.get_running_loop())
         # What this node is before it is a member.
         self._new = NewNode(parts.config, parts.fail)
         self._joining: asyncio.Task[None] | None = None
         self._reporting: asyncio.Task[None] | None = None
-        # Set while the node restarts without its state.
+        # Set while the node restarts.
         self._restarting: asyncio.Task[None] | None = None
         self._noting: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -297,7 +307,7 @@ class DiskNode:
         member_node = self.member_node
         if member_node is None:
             is_restarting = self._restarting is not None
-            raise Unavailable("this node restarts to replace its state") if is_restarting else self._new.refusal(hello)
+            raise Unavailable("this node restarts to repair its data") if is_restarting else self._new.refusal(hello)
         handler: ConnectionHandler
         if hello.role == PEER:
             handler = member_node.accept_peer(connection, hello)
@@ -311,7 +321,7 @@ class DiskNode:
         assert caller is not None, "checked by the handshake"
         if self._restarting is not None:
             # It has a cluster, so it must not answer like a new node.
-            raise Unavailable("this node restarts to replace its state")
+            raise Unavailable("this node restarts to repair its data")
         if member_node is None and hello.cluster_id:
             # A member of a cluster, which reports its address or release.  It must not count as a founder of a new cluster.
             raise self._new.refusal(hello)
@@ -324,17 +334,24 @@ class DiskNode:
         handler.welcome_sent(join_request)
         return join_request
 
-    # --- restart without a wrong state --------------------------------------------------------------------------------------------
+    # --- restart with repaired data -----------------------------------------------------------------------------------------------
 
     def survives(self, error: BaseException) -> bool:
-        """If only its state is wrong, the node stops all communication that is based on it, and continues with its log."""
+        """If only its state is wrong, the node stops all communication that is based on it, and continues with its log.
+
+        If its files were changed, it stops all communication until they are saved and loaded again.
+        """
         member_node = self.member_node
-        if not isinstance(error, StateDiverged) or member_node is None:
+        if not isinstance(error, StateDiverged | FilesChanged) or member_node is None:
             return False
-        kept = "its vote" if error.message.startswith(LOG_DIVERGED) else "its log"
-        log.critical("node %s discards its state and keeps %s: %s", self._config.name, kept, error.message)
+        if isinstance(error, StateDiverged):
+            kept = "its vote" if error.message.startswith(LOG_DIVERGED) else "its log"
+            log.critical("node %s discards its state and keeps %s: %s", self._config.name, kept, error.message)
+            self._diverged = error
+        else:
+            log.critical("node %s saves its data and restarts: %s", self._config.name, error.message)
         member_node.halt()
-        self.member_node, self._diverged = None, error
+        self.member_node = None
         # Until the restart is complete, this node only refuses connections.
         self._new = NewNode(self._config, self._parts.fail)
         self._parts.registry.abort_all()
@@ -342,18 +359,19 @@ class DiskNode:
         self._restarting.add_done_callback(self._parts.stop_if_failed)
         return True
 
-    async def _restart(self, error: StateDiverged, member_node: MemberNode) -> None:
-        if not await self._condemn(error):
+    async def _restart(self, error: StateDiverged | FilesChanged, member_node: MemberNode) -> None:
+        if isinstance(error, StateDiverged) and not await self._condemn(error):
             raise error
         self._diverged = None
         for task in (self._reporting, self._noting):
             if task is not None:
                 task.cancel()
-        await member_node.stopped()
-        await self._parts.registry.emptied()
+        # At once, because closing saves changed files.
+        await self.storage.close()
         former, self.storage = self.storage, StorageThread(asyncio.get_running_loop())
         self.storage.writes = former.writes
-        await former.close()
+        await member_node.stopped()
+        await self._parts.registry.emptied()
         await member_node.forget()
         await self.storage.open(lambda: self._open_storage(self._data_dir))
         restored = await self.storage.run(lambda: self.storage.storage.load())
@@ -400,4 +418,7 @@ class DiskNode:
         suspect = error or self._diverged
         if isinstance(suspect, NodeSuspect):
             await self._condemn(suspect)
-        await self.storage.close()
+        try:
+            await self.storage.close()
+        except NodeError as fault:
+            log.critical("node %s could not save its data: %s", self._config.name, fault.message)

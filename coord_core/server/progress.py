@@ -41,7 +41,7 @@ class Progress:
 STARTING = Progress("starts", advances=True)
 #: The node may be reading a large database, so systemd should wait.
 WAITING_FOR_DISK = Progress("starts, and still waits for its disk: the database is large, or the disk hangs", advances=True)
-RESTARTING = Progress("restarts, because its state differed from a majority's", advances=True)
+RESTARTING = Progress("restarts, because its state differed from a majority's, or its files were changed", advances=True)
 
 
 def founder_progress(missing: Sequence[str]) -> Progress:

@@ -76,6 +76,7 @@ class StorageThread:
         # Start of the present piece of work; None if there is none.
         self._busy_since: float | None = None
         self._room_changed: Callable[[DiskSpace], None] | None = None
+        self._failed: OnError | None = None
         self._reported: DiskSpace | None = None
         # Records to read.  The first one starts the thread.
         self._reads: SimpleQueue[Job | None] = SimpleQueue()
@@ -93,13 +94,13 @@ class StorageThread:
 
         await self.run(work)
 
-    def watch_room(self, changed: Callable[[DiskSpace], None]) -> None:
+    def watch_room(self, changed: Callable[[DiskSpace], None], failed: OnError | None = None) -> None:
         """Call `changed` on the loop: soon, after each change of the level, and, if space is not ample, after each change by 1
-        MiB.
+        MiB.  Call `failed` if the storage fails between writes.
         """
 
         def begin() -> None:
-            self._room_changed, self._reported = changed, None
+            self._room_changed, self._failed, self._reported = changed, failed, None
 
         self._queue.put(begin)
 
@@ -222,8 +223,10 @@ class StorageThread:
             room = self._measured.look()
             if room is not self.room and self._housekeeping is not None:
                 self._size_bytes = self._housekeeping.size_bytes()
-        except Exception:  # noqa: BLE001 - as in `_idle`
+        except Exception as error:  # noqa: BLE001 - the node stops with it, at the latest with its next write
             self._measured = None
+            if self._failed is not None:
+                self._call_back(self._failed, error)
             return
         reported = self._reported
         if room is self.room and reported is not None:
@@ -243,7 +246,7 @@ class StorageThread:
             pause_s = self._housekeeping.idle()
             self._size_bytes = self._housekeeping.size_bytes()
             return pause_s
-        except Exception:  # noqa: BLE001 - the next write raises the error, too, and stops the node
+        except Exception:  # noqa: BLE001 - the next look or write raises the error, too
             return None
 
     def _call_back(self, function: Callable[[*Ts], object], *arguments: *Ts) -> None:

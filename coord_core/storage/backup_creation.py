@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from coord_core.errors import InvalidRequest, StorageCorrupt, StorageFailed
 from coord_core.storage.backup import BACKUP_ID, Backup, refuse_backup, seal
 from coord_core.storage.checkpointed_pages import CHECKPOINTED_PAGES
-from coord_core.storage.commit_marker import CommitMarker
+from coord_core.storage.commit_marker import CommitMarker, MarkerValue
 from coord_core.storage.damage_check import find_fault
 from coord_core.storage.database import SqliteDatabase
 from coord_core.storage.directory import COMMIT_MARKER, DATABASE, NO_ROOM, sync_directory
@@ -88,10 +88,7 @@ def _settle(draft: Path) -> LoadedDatabase | None:
     try:
         with closing(marker), closing(SqliteDatabase(path)) as database:
             bring_up_to_date(database.core, path)
-            if fault := find_fault(path):
-                raise corrupt(path, f"SQLite finds it damaged ({fault})")
-            found = load_verified(database, path, marker.read())
-            _check_records(database, path)
+            found = check_copy(database, path, marker.read())
             database.cursor.execute(f"PRAGMA application_id={BACKUP_ID}")
             database.cursor.execute("PRAGMA journal_mode=DELETE").fetchall()
     except (sqlite3.Error, DBAPIError) as error:
@@ -102,6 +99,15 @@ def _settle(draft: Path) -> LoadedDatabase | None:
             raise failure from error
         what = f"{draft.parent}: no backup was made, because the disk has failed ({error}). Check the disk, and try again."
         raise StorageFailed(what, path=str(draft.parent)) from error
+    return found
+
+
+def check_copy(database: SqliteDatabase, path: Path, marker: MarkerValue) -> LoadedDatabase | None:
+    """Check all that is in a copied database, and return it.  Raises `StorageCorrupt`, and the errors of SQLite."""
+    if fault := find_fault(path):
+        raise corrupt(path, f"SQLite finds it damaged ({fault})")
+    found = load_verified(database, path, marker)
+    _check_records(database, path)
     return found
 
 

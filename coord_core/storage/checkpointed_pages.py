@@ -24,8 +24,8 @@ LIST_BYTES_MAX = 16 * 1024 * 1024
 
 #: https://sqlite.org/fileformat2.html#walformat: magic, version, page size, sequence, salts, checksum.  The salts change each time
 #: that the log is restarted.
-_WAL_HEADER = Struct(">8xI4x8s8x")
-WAL_HEADER_BYTES = _WAL_HEADER.size
+WAL_HEADER = Struct(">8xI4x8s8x")
+WAL_HEADER_BYTES = WAL_HEADER.size
 #: The header of a frame: page number, and salts as above.  A checksum and the page follow.
 _FRAME_HEADER = ">I4x8s8x"
 
@@ -66,7 +66,7 @@ def _pages_in(wal: Path) -> list[int]:
     """Return the numbers of the pages in the log, some perhaps more than once."""
     with wal.open("rb") as file:
         header = file.read(WAL_HEADER_BYTES)
-        page_size, salts = _WAL_HEADER.unpack(header) if len(header) == WAL_HEADER_BYTES else (0, b"")
+        page_size, salts = WAL_HEADER.unpack(header) if len(header) == WAL_HEADER_BYTES else (0, b"")
         if not page_size:  # Preallocated, but never written.
             return []
         frame = Struct(f"{_FRAME_HEADER}{page_size}x")

@@ -16,7 +16,7 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
 
-from coord_core.storage.directory import NO_ROOM, sync_data
+from coord_core.storage.directory import NO_ROOM, is_named, sync_data
 from coord_core.storage.failures import corrupt
 from coord_core.storage.integrity import CHAIN_SIZE
 
@@ -42,16 +42,31 @@ class CommitMarker:
         self._path = path
         self._clock = clock
         self._fd = -1
+        #: What `advance` has written last; empty: nothing yet.
+        self._written = b""
         self._synced_at = float("-inf")
         #: The time of the oldest write that is not synced yet; None if all are.
         self._unsynced_since: float | None = None
 
     def create(self) -> None:
         """Create the file with a number below every transaction.  The caller syncs the directory."""
+        self._replace(_record(MarkerValue(0, bytes(CHAIN_SIZE))))
+
+    def write_again(self) -> None:
+        """Create the file again with the last value, if there is one.  The caller syncs the directory."""
+        if self._written:
+            self.close()
+            self._replace(self._written)
+
+    def is_intact(self) -> bool:
+        """Whether the file is in its place, and has the last value."""
+        return not self._written or (is_named(self._fd, self._path) and os.pread(self._fd, 4096, 0) == self._written)
+
+    def _replace(self, record: bytes) -> None:
         draft = self._path.with_name(self._path.name + ".new")
         fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            os.write(fd, _record(MarkerValue(0, bytes(CHAIN_SIZE))))
+            os.write(fd, record)
             os.fsync(fd)
         finally:
             os.close(fd)
@@ -72,7 +87,9 @@ class CommitMarker:
 
     def advance(self, value: MarkerValue) -> None:
         """Write the value.  Sync it only if earlier values have waited for the whole interval, without a call of `sync_if_due`."""
-        os.pwrite(self._open(), _record(value), 0)
+        record = _record(value)
+        os.pwrite(self._open(), record, 0)
+        self._written = record
         now = self._clock()
         if self._unsynced_since is None:
             self._unsynced_since = now

@@ -18,7 +18,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import StaticPool
 
-from coord_core.storage.directory import allocate, file_size, make_private, open_private
+from coord_core.storage.directory import allocate, file_size, make_private, open_private, sync_data
 from coord_core.storage.statements import BEGIN
 
 _PRAGMAS = (
@@ -34,6 +34,8 @@ _PRAGMAS = (
     # The temporary view (`writer.INSERT_COMMIT`) needs no file in a directory for temporary files, which may be full.
     "PRAGMA temp_store=MEMORY",
 )
+
+_COPY_CACHE_KIB = 256 * 1024
 
 
 class SqliteDatabase:
@@ -64,6 +66,21 @@ class SqliteDatabase:
         """Roll back the transaction after an error, if SQLite has not done it already."""
         if self._raw.in_transaction:
             self.cursor.execute("ROLLBACK")
+
+    @property
+    def changed_rows(self) -> int:
+        """A number that rises with each row that is written or deleted."""
+        return self._raw.total_changes
+
+    def copy_to(self, path: Path) -> None:
+        """Write the content into a new database, durably.  It reads the open files, whatever their names are now."""
+        # The cache may have pages that the files have lost.  Reading the others must not push them out.
+        self.cursor.execute(f"PRAGMA cache_size=-{_COPY_CACHE_KIB}")
+        with open(path, "xb", opener=open_private) as file:
+            with contextlib.closing(_open(path)) as copy:
+                copy.execute("PRAGMA journal_mode=OFF")
+                self._raw.backup(copy)
+            sync_data(file.fileno())
 
     def preallocate_wal(self, size: int) -> None:
         """Reserve disk space for `size` bytes in the WAL.  Raises `OSError`.

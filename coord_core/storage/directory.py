@@ -2,7 +2,7 @@
 
 Files: `coord.db` and `coord.db-wal` (SQLite), `mark` (see `commit_marker`), `reserve`, `suspect` (see `suspect_file`), `moved` (see
 `checkpointed_pages`), `remembered`, and `lock`.  Copy or restore all of them together; only `reserve` and `remembered` may be
-missing.  `live_copy` copies the files of a running node.
+missing.  `live_copy` copies the files of a running node, and `file_check` notices if another program changes them.
 """
 
 import errno
@@ -46,6 +46,7 @@ class DataDirectory:
         self.database = self.path / DATABASE
         self.wal = self.path / WAL
         self.marker = self.path / COMMIT_MARKER
+        self.lock = self.path / LOCK
         self._lock_fd = -1
         try:
             self._make()
@@ -58,6 +59,23 @@ class DataDirectory:
     def sync(self) -> None:
         """Make created, renamed and removed names durable."""
         sync_directory(self.path)
+
+    def is_locked(self) -> bool:
+        """Whether the file that this process has locked is still in the directory."""
+        return is_named(self._lock_fd, self.lock)
+
+    def is_copy(self) -> bool:
+        """Whether the directory at this path was copied from this one while it was locked."""
+        try:
+            return self.lock.read_bytes() == _lock_content()
+        except OSError:
+            return False
+
+    def lock_again(self) -> None:
+        """Lock the directory again if the file was deleted or replaced.  Raises `DataDirInUse` and `OSError`."""
+        if not self.is_locked():
+            self.release()
+            self._lock()
 
     def release(self) -> None:
         """Release the lock.  Idempotent.  The lock file stays, because removing it would race with the next process."""
@@ -72,7 +90,7 @@ class DataDirectory:
 
     def _lock(self) -> None:
         # flock, not fcntl: the kernel releases it when the process ends, and closing another handle does not drop it.
-        self._lock_fd = os.open(self.path / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        self._lock_fd = os.open(self.lock, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -84,13 +102,25 @@ class DataDirectory:
                 pid=int(pid) if pid.isdigit() else None,
             ) from error
         # Overwrite it with the same length: on a full disk, a truncated file might not grow again.
-        os.pwrite(self._lock_fd, f"{os.getpid():<31}\n".encode("ascii"), 0)
+        os.pwrite(self._lock_fd, _lock_content(), 0)
 
     def _check_access(self) -> None:
         """SQLite would not say which file it cannot open, nor why."""
         for file in (self.database, self.wal, self.marker):
             if file.exists() and not os.access(file, os.R_OK | os.W_OK):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(file))
+
+
+def _lock_content() -> bytes:
+    return f"{os.getpid():<31}\n".encode("ascii")
+
+
+def is_named(fd: int, path: Path) -> bool:
+    """Return whether `path` leads to this open file.  Raises `OSError`."""
+    try:
+        return os.path.samestat(os.fstat(fd), path.stat())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def has_database(path: Path) -> bool:

@@ -139,6 +139,9 @@ class Reserve:
         return True
 
     def _measure(self, limits: DiskSpaceLimits) -> None:
+        if self._held and file_size(self._path) < self._held:
+            # Another program has deleted or truncated it.
+            self.give_up()
         if self._is_deceived:
             self._try_again(limits)
         free = self._free_bytes(limits)

@@ -1,8 +1,8 @@
 """Storage in SQLite: one database and one connection.  Each batch is one transaction with one fsync.
 
-A write is acknowledged only after COMMIT has returned and the commit marker is written.  Nothing is tried again: after the first
-error, the storage refuses all calls, and the node stops.  The only exception is a full disk while there is a reserve.
-`_with_reserve` says why that is safe.
+A write is acknowledged only after COMMIT has returned, the files are checked (`file_check`), and the commit marker is written.
+Nothing is tried again: after the first error, the storage refuses all calls, and the node stops.  The only exception is a full disk
+while there is a reserve.  `_with_reserve` says why that is safe.  After `FilesChanged`, `close` saves the data (`rescue`).
 
 This file opens and closes the database, makes checkpoints and handles errors.  The transaction is in `writer`, reading and
 verifying in `verified_load`, the way rows are sealed in `log_rows` and `integrity`, what is known outside the database in
@@ -12,7 +12,7 @@ verifying in `verified_load`, the way rows are sealed in `log_rows` and `integri
 import sqlite3
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -33,9 +33,11 @@ from coord_core.storage.directory import DataDirectory
 from coord_core.storage.disk_space import DiskSpace, DiskSpaceLimits, SpaceLevel
 from coord_core.storage.diverged_copy import keep_diverged_copy, read_lost_entries
 from coord_core.storage.failures import corrupt, failure_of, full, is_full, is_refused_write
+from coord_core.storage.file_check import FileCheck, FilesChanged
 from coord_core.storage.migrate import bring_up_to_date
 from coord_core.storage.record_reader import RecordReader
 from coord_core.storage.remembered import read_remembered, write_remembered
+from coord_core.storage.rescue import close_without_checkpoint, rescue
 from coord_core.storage.reserve import Reserve, file_system_bytes, preallocated
 from coord_core.storage.snapshots import Chunk, Staging, chunk_crc
 from coord_core.storage.statements import SELECT_CHUNK
@@ -101,8 +103,11 @@ class SqliteStorage:
         self._final_errors = _FinalErrors(self)
         #: Why the stored state is wrong; None if it is valid, or if a leader's snapshot has replaced it.
         self._distrust: WrongState | None = None
+        #: Whether the files are open.
+        self._is_open = False
         with self._final_errors:
-            self._database = self._open(is_backup, heals)
+            self._database, self._files = self._open(is_backup, heals, clock)
+        self._is_open = True
         self._reader: RecordReader | None = None
         #: The whole WAL was copied.  The next write restarts it, if nobody reads meanwhile.
         self._restarts_wal = False
@@ -119,7 +124,7 @@ class SqliteStorage:
             # A killed process may have written data without a sync.  It counts as durable from here on, so sync it.
             self._checkpoint()
             if self._distrust is not None:
-                self._with_reserve(lambda: delete_all_records(self._database))
+                self._with_reserve(self._delete, lambda: delete_all_records(self._database))
             writer = self._take_up(found.restored.bootstrap, found.first, found.tail, found.leftovers)
         held = dict(writer.record_table.held)
         return replace(
@@ -138,7 +143,9 @@ class SqliteStorage:
         with self._final_errors:
             data = msgspec.msgpack.encode(bootstrap)
             first = LogStart(bootstrap.snapshot.index, integrity.first_link(data), bootstrap.snapshot.index)
-            self._take_up(bootstrap, first, self._insert_founding(bootstrap, data), [])
+            tail = self._insert_founding(bootstrap, data)
+            self._files.formed()
+            self._take_up(bootstrap, first, tail, [])
 
     def write(self, batch: Batch) -> None:
         with self._final_errors:
@@ -146,12 +153,14 @@ class SqliteStorage:
                 write_remembered(self._directory.path, batch.remembered)
             writer = self._formed()
             if batch.is_empty:
+                self._files.check_if_due()
                 self._marker.touch(MarkerValue(writer.tail.commit_seq, writer.tail.chain))
                 return
             if self._wal_bytes >= CHECKPOINT_BUSY_BYTES:
                 self._checkpoint()
             with self._without_readers() if self._restarts_wal else nullcontext():
                 written = self._with_reserve(writer.write, batch)
+            self._files.committed()
             self._restarts_wal = False
             self._wal_bytes += written
             self._reserve.wrote(written)
@@ -174,6 +183,9 @@ class SqliteStorage:
     def read_records(self, topic: TopicNumber, offset: int, records_max: int, bytes_max: int) -> list[TopicRecord]:
         with self._final_errors:
             if self._reader is None:
+                # It opens the files by their names.
+                if not all(map(self._files.is_in_place, (self._path, self._directory.wal))):
+                    self._files.check()
                 self._reader = RecordReader(self._path)
             return self._reader.read(topic, offset, records_max, bytes_max)
 
@@ -193,12 +205,14 @@ class SqliteStorage:
             writer = self._writer
             # It frees space, but first needs some in the WAL.
             if writer is not None and writer.has_leftovers and self._reserve.space.level is not SpaceLevel.FULL:
-                return 0.0 if self._if_space(lambda: writer.clean_up(IDLE_CHUNKS)) else CLEAN_UP_AGAIN_SECONDS
+                is_done = self._if_space(lambda: self._delete(lambda: writer.clean_up(IDLE_CHUNKS)))
+                return 0.0 if is_done else CLEAN_UP_AGAIN_SECONDS
             return self._marker.sync_if_due()
 
     def look(self) -> DiskSpace:
         """Return the free space, which was measured a moment ago at most.  For the writer thread, which may call it often."""
         with self._final_errors:
+            self._files.check_if_due()
             space = self._reserve.look()
             if self._wal_missing_bytes and self._writer is not None and space.free_bytes >= 2 * self._wal_missing_bytes:
                 self._preallocate_wal()
@@ -209,12 +223,19 @@ class SqliteStorage:
         return self._database.size_bytes()
 
     def close(self) -> None:
-        """Release files and locks.  Idempotent."""
+        """Release files and locks, after saving the data if another program has changed the files.  Idempotent.
+
+        Raises a `NodeError` if that fails.
+        """
         try:
             if self._failure is None:
-                with self._final_errors:
+                with suppress(FilesChanged), self._final_errors:
+                    self._files.check()
                     self._marker.sync_if_written()
+            if self._is_open and isinstance(self._failure, FilesChanged):
+                self._rescue()
         finally:
+            self._is_open = False
             self._failure = self._failure or StorageFailed(f"{self._path}: the storage is closed", path=str(self._path))
             self._marker.close()
             if self._reader is not None:
@@ -223,9 +244,23 @@ class SqliteStorage:
             self._checkpointed.discard_list()
             self._database.close()
             self._checkpointed.discard_list()
+            self._files.close()
             self._directory.release()
 
-    def _open(self, is_backup: bool, heals: bool) -> SqliteDatabase:
+    def _rescue(self) -> None:
+        if self._reader is not None:
+            self._reader.close()
+        self._checkpointed.discard_list()
+        try:
+            self._with_reserve(rescue, self._directory, self._database, self._marker, self._files)
+        except Exception as error:
+            close_without_checkpoint(self._directory, self._database, self._files)
+            if isinstance(error, NodeError):
+                raise
+            what = f"{self._path}: another program has changed the node's files, and their data could not be saved ({error})."
+            raise StorageFailed(f"{what} If the node does not start again, replace it.", path=str(self._path)) from error
+
+    def _open(self, is_backup: bool, heals: bool, clock: Callable[[], float]) -> tuple[SqliteDatabase, FileCheck]:
         with ExitStack() as undo:
             undo.callback(self._directory.release)
             reason = divergence_reason(self._directory.path) if heals else ""
@@ -245,8 +280,9 @@ class SqliteStorage:
             undo.callback(database.close)
             bring_up_to_date(database.core, self._path)
             self._directory.sync()
+            files = FileCheck(self._directory, self._marker, clock)
             undo.pop_all()
-        return database
+        return database, files
 
     def _take_up(self, bootstrap: Bootstrap, first: LogStart, tail: LastTransaction, leftovers: list[Staging]) -> SqliteWriter:
         """Create the writer, which continues after the durable transaction `tail`."""
@@ -291,10 +327,25 @@ class SqliteStorage:
         all of it was copied and synced.
         """
         with self._without_readers():
-            if self._if_space(self._database.checkpoint):
+            # From a truncated WAL, it would copy zeros.
+            self._files.check()
+            try:
+                is_copied = self._if_space(self._database.checkpoint)
+            finally:
+                self._files.database_written()
+            if is_copied:
+                self._files.wal_copied()
                 self._checkpointed.add()
                 self._wal_bytes = 0
                 self._restarts_wal = True
+
+    def _delete(self, transaction: Callable[[], object]) -> bool:
+        """Run a transaction that deletes rows.  If it finds none, it writes nothing."""
+        before = self._database.changed_rows
+        transaction()
+        if self._database.changed_rows != before:
+            self._files.committed()
+        return True
 
     def _without_readers(self) -> AbstractContextManager[object]:
         """Lock out the reader, which would keep the WAL from being completely copied or reused."""
@@ -342,7 +393,12 @@ class SqliteStorage:
 
     def _poison(self, error: BaseException) -> NodeError:
         """Convert `error`, and store the result: every later call raises it."""
-        self._failure = full(self._path, error) if self._lacks_space(error) else failure_of(error, self._path)
+        changed = error if isinstance(error, FilesChanged) else None
+        if changed is None and self._is_open:
+            # That may be the cause: for example, SQLite finds a truncated file damaged.
+            with suppress(OSError):
+                changed = self._files.find_change()
+        self._failure = changed or (full(self._path, error) if self._lacks_space(error) else failure_of(error, self._path))
         return self._failure
 
 

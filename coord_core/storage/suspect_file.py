@@ -51,7 +51,7 @@ def mark_suspect(data_dir: Path, reason: str) -> None:
 
 def clear_suspect(data_dir: Path) -> None:
     """Remove the file durably, after the state was replaced or the directory is complete.  Raises `OSError`."""
-    (data_dir / SUSPECT).unlink()
+    (data_dir / SUSPECT).unlink(missing_ok=True)
     sync_directory(data_dir)
 
 

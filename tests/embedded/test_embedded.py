@@ -68,6 +68,16 @@ def test_what_was_written_is_there_again(url: str):
             assert grant.token > old
 
 
+def test_idle_node_saves_a_deleted_log_and_keeps_its_locks(client: coord_core.Client, directory: Path):
+    wal = directory / "node" / "coord.db-wal"
+    with client.lock("/job") as grant:
+        client.counter("/invoices").add(1)
+        wal.unlink()
+        until(wal.exists, PATIENCE_S, "a new log")
+        assert client.counter("/invoices").add(1) == 2
+        grant.check()
+
+
 def test_node_stops_with_the_last_client_of_the_process(url: str, directory: Path):
     """In order: its address is taken back, its lock is free, its thread is gone."""
     first, second = coord_core.connect(url), coord_core.connect(url)

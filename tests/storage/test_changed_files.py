@@ -1,0 +1,217 @@
+"""Another program deletes or changes the files of an open storage.  Nothing more is acknowledged, and closing saves the data."""
+
+import os
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import count, islice
+from pathlib import Path
+
+import pytest
+
+from coord_core.errors import DataDirInUse, StorageCorrupt, StorageFailed
+from coord_core.storage.api import Batch
+from coord_core.storage.backup_creation import save
+from coord_core.storage.damage_check import find_fault
+from coord_core.storage.directory import COMMIT_MARKER, DATABASE, LOCK, WAL, DataDirectory
+from coord_core.storage.disk_space import DiskSpaceLimits
+from coord_core.storage.file_check import FilesChanged
+from coord_core.storage.reserve import RESERVE
+from coord_core.storage.sqlite import SqliteStorage
+from tests.storage.building import BOOTSTRAP, content, entries, random_batches, state
+
+#: Gets a file, and an older copy of it.
+Change = Callable[[Path, Path], object]
+
+
+def replace_by(path: Path, data: bytes) -> None:
+    draft = path.parent.with_name("draft")
+    draft.write_bytes(data)
+    draft.rename(path)
+
+
+CHANGES: dict[str, Change] = {
+    "deleted": lambda path, old: path.unlink(),
+    "renamed": lambda path, old: path.rename(path.with_name("renamed")),
+    "replaced by a copy": lambda path, old: replace_by(path, path.read_bytes()),
+    "replaced by an old copy": lambda path, old: replace_by(path, old.read_bytes()),
+    "replaced by another file": lambda path, old: replace_by(path, b"another file" * 1_000),
+}
+OVERWRITES: dict[str, Change] = {
+    "emptied": lambda path, old: os.truncate(path, 0),
+    "truncated": lambda path, old: os.truncate(path, min(5_000, path.stat().st_size // 2)),
+    "overwritten by an old copy": lambda path, old: path.write_bytes(old.read_bytes()),
+}
+CASES = [
+    *((name, change) for name in (WAL, DATABASE, COMMIT_MARKER, LOCK) for change in CHANGES),
+    *((name, change) for name in (WAL, DATABASE, COMMIT_MARKER) for change in OVERWRITES),
+]
+
+
+@pytest.fixture(autouse=True)
+def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord_core.storage.rescue.SETTLE_S", 0)
+
+
+class Node:
+    """A storage with a random history.  `old` has a copy of its files from the middle of it."""
+
+    def __init__(self, directory: Path, seed: int) -> None:
+        self.path, self.old = directory / "node", directory / "old"
+        #: The storage's clock stands still unless a test sets it.
+        self.now_s = 0.0
+        self.storage = SqliteStorage(self.path, clock=lambda: self.now_s)
+        self.storage.form(BOOTSTRAP)
+        self._batches, draw = random_batches(seed), random.Random(seed)
+        self.write(draw.randint(1, 5))
+        shutil.copytree(self.path, self.old)
+        self.write(draw.randint(1, 5))
+        self.storage._checkpoint()
+        self.write(draw.randint(2, 5))
+
+    def write(self, batches: int = 1) -> None:
+        for batch, after in islice(self._batches, batches):
+            self.attempted = after
+            self.storage.write(batch)
+            self.acknowledged = after
+
+    def idle(self) -> None:
+        self.now_s += 1
+        self.storage.look()
+
+    def assert_saved(self, path: Path | None = None) -> None:
+        with closing(SqliteStorage(path or self.path)) as storage:
+            assert content(storage) in (self.acknowledged, self.attempted)
+
+
+@pytest.fixture
+def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
+    """Each test has another history."""
+    node = Node(tmp_path, sum(request.node.name.encode()))
+    with closing(node.storage):
+        yield node
+
+
+@pytest.mark.parametrize(("name", "change"), CASES)
+@pytest.mark.parametrize("then", ["idle", pytest.param("close", marks=pytest.mark.more)])
+def test_an_idle_node_saves_its_data(node: Node, name: str, change: str, then: str) -> None:
+    (CHANGES | OVERWRITES)[change](node.path / name, node.old / name)
+    if then == "idle":
+        with pytest.raises(FilesChanged, match=f"{name} was deleted, moved, replaced or overwritten"):
+            node.idle()
+    node.storage.close()
+    node.assert_saved()
+
+
+@pytest.mark.parametrize(("name", "change"), [(name, change) for name, change in CASES if name == WAL or change in CHANGES])
+def test_the_next_write_is_not_acknowledged(node: Node, name: str, change: str) -> None:
+    (CHANGES | OVERWRITES)[change](node.path / name, node.old / name)
+    with pytest.raises(FilesChanged):
+        node.write()
+    node.storage.close()
+    node.assert_saved()
+
+
+def test_a_deleted_file_is_noticed_in_a_directory_that_was_unchanged_for_long(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Then writes only look at the time of the directory."""
+    checked = node.storage._files
+    while checked._checked is None:
+        node.idle()
+    with monkeypatch.context() as patch:
+        patch.setattr(checked, "check", lambda: pytest.fail("a write has checked all files"))
+        node.write(3)
+    (node.path / WAL).unlink()
+    with pytest.raises(FilesChanged):
+        node.write()
+
+
+def test_all_files_are_deleted(node: Node) -> None:
+    for path in node.path.iterdir():
+        path.unlink()
+    node.storage.close()
+    node.assert_saved()
+
+
+def test_the_directory_is_replaced_by_an_old_copy(node: Node) -> None:
+    foreign = (node.old / DATABASE).read_bytes()
+    shutil.rmtree(node.path)
+    node.old.rename(node.path)
+    with pytest.raises(FilesChanged):
+        node.write()
+    node.storage.close()
+    node.assert_saved()
+    assert (node.path / f"{DATABASE}.found").read_bytes() == foreign
+
+
+@pytest.mark.parametrize(
+    "files", [None, {}, {DATABASE: b"1", WAL: b"2", LOCK: b"3"}], ids=["none", "an empty one", "another node's"]
+)
+def test_nothing_is_written_into_another_directory(node: Node, files: dict[str, bytes] | None) -> None:
+    """A mount over the directory looks the same."""
+    moved = node.path.rename(node.path.with_name("moved"))
+    if files is not None:
+        node.path.mkdir()
+        for name, data in files.items():
+            (node.path / name).write_bytes(data)
+    with pytest.raises(FilesChanged):
+        node.write()
+    with pytest.raises(StorageFailed, match="is not the data directory of this node any more"):
+        node.storage.close()
+    assert ({path.name: path.read_bytes() for path in node.path.iterdir()} if node.path.exists() else None) == files
+    node.assert_saved(moved)
+
+
+def test_data_is_saved_although_another_process_has_taken_the_deleted_lock(node: Node) -> None:
+    for name in (LOCK, WAL):
+        (node.path / name).unlink()
+    other = DataDirectory(node.path)
+    with pytest.raises(DataDirInUse):
+        node.storage.close()
+    other.release()
+    node.assert_saved()
+
+
+def test_a_node_whose_data_cannot_be_saved_does_not_start_again(formed: SqliteStorage, tmp_path: Path) -> None:
+    """The truncated log had more than SQLite's cache.  Its zeros must not get into the database."""
+    path = tmp_path / "node"
+    formed.write(Batch(entries(2, 60, size=64 * 1024), state(1)))
+    before = (path / DATABASE).read_bytes()
+    os.truncate(path / WAL, 0)
+    with pytest.raises(FilesChanged):
+        formed.write(Batch(entries(62, 1), state(1)))
+    with pytest.raises(StorageCorrupt, match="could not be saved"):
+        formed.close()
+    assert (path / DATABASE).read_bytes() == before
+    with pytest.raises(StorageCorrupt), closing(SqliteStorage(path)) as storage:
+        storage.load()
+
+
+@pytest.mark.parametrize("name", [WAL, COMMIT_MARKER])
+def test_no_backup_lacks_acknowledged_writes(node: Node, name: str, tmp_path: Path) -> None:
+    (node.path / name).unlink()
+    with pytest.raises(StorageCorrupt, match="cannot be backed up"):
+        save(node.path, tmp_path / "backup")
+    node.storage.close()
+    assert save(node.path, tmp_path / "backup").index == len(node.acknowledged[1]) + 1
+
+
+def test_harmless_changes_are_ignored(node: Node) -> None:
+    for path in list(node.path.iterdir()):
+        os.utime(path, (1, 1))
+        path.chmod(0o700)
+        node.path.with_name(f"link to {path.name}").hardlink_to(path)
+    (node.path / f"{DATABASE}-shm").write_bytes(b"a node has no such file")
+    node.idle()
+    node.write(3)
+    node.storage.close()
+    node.assert_saved()
+    assert find_fault(node.path / DATABASE) == ""
+
+
+def test_a_deleted_reserve_is_made_again(tmp_path: Path) -> None:
+    limits = DiskSpaceLimits(64 * 1024, 1024 * 1024, 0)
+    with closing(SqliteStorage(tmp_path, space=limits, clock=count().__next__)) as storage:
+        (tmp_path / RESERVE).unlink()
+        storage.look()
+        assert (tmp_path / RESERVE).stat().st_size == limits.reserve_bytes
