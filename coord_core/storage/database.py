@@ -33,6 +33,8 @@ _PRAGMAS = (
     "PRAGMA secure_delete=OFF",
     # The temporary view (`writer.INSERT_COMMIT`) needs no file in a directory for temporary files, which may be full.
     "PRAGMA temp_store=MEMORY",
+    # 12 MiB: more than the WAL has between two checkpoints, so that its pages can be saved if it is truncated (`rescue`).
+    "PRAGMA cache_size=-12288",
 )
 
 _COPY_CACHE_KIB = 256 * 1024

@@ -18,7 +18,7 @@ from coord_core.storage.directory import COMMIT_MARKER, DATABASE, LOCK, WAL, Dat
 from coord_core.storage.disk_space import DiskSpaceLimits
 from coord_core.storage.file_check import FilesChanged
 from coord_core.storage.reserve import RESERVE
-from coord_core.storage.sqlite import SqliteStorage
+from coord_core.storage.sqlite import CHECKPOINT_BUSY_BYTES, SqliteStorage
 from tests.storage.building import BOOTSTRAP, content, entries, random_batches, state
 
 #: Gets a file, and an older copy of it.
@@ -172,9 +172,19 @@ def test_data_is_saved_although_another_process_has_taken_the_deleted_lock(node:
     node.assert_saved()
 
 
+def test_the_largest_log_of_a_busy_node_is_saved_from_memory(formed: SqliteStorage, tmp_path: Path) -> None:
+    written = entries(2, CHECKPOINT_BUSY_BYTES // (64 * 1024), size=64 * 1024)
+    formed.write(Batch(written, state(1)))
+    os.truncate(tmp_path / "node" / WAL, 0)
+    formed.close()
+    with closing(SqliteStorage(tmp_path / "node")) as storage:
+        assert content(storage) == (state(1), written)
+
+
 def test_a_node_whose_data_cannot_be_saved_does_not_start_again(formed: SqliteStorage, tmp_path: Path) -> None:
     """The truncated log had more than SQLite's cache.  Its zeros must not get into the database."""
     path = tmp_path / "node"
+    formed._database.cursor.execute("PRAGMA cache_size=10")
     formed.write(Batch(entries(2, 60, size=64 * 1024), state(1)))
     before = (path / DATABASE).read_bytes()
     os.truncate(path / WAL, 0)
