@@ -12,6 +12,7 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import count
 from typing import Any, cast
 
 import msgspec
@@ -119,7 +120,12 @@ class Holding:
         rng, owner = http.rng, Owner(name, 0, name)
         kind = rng.choice(list(PATHS))
         self._reads = kind == READ_WRITE_LOCK and rng.random() < 0.5
-        operation = partial(_operation, kind, owner, not self._reads)
+        submitted = count()
+
+        def operation(wait_ms: int) -> Operation:
+            # The checkers allow one grant for each label.  If its session has ended, a request rightly gets another in a new one.
+            return _operation(kind, Owner(name, 0, f"{name}.{next(submitted)}"), not self._reads, wait_ms)
+
         key = rng.choice(("", name))
         self._claim = Claim(kind, PATHS[kind], operation, owner, rng.choice(TTLS_MS), rng.choice(WAITS_MS), key)
         self._until_s = 0.0
