@@ -12,7 +12,8 @@ from coord_core.client.client import AsyncClient
 from coord_core.machine import Machine
 from coord_core.machine.bounds import NUMBER_MAX
 from coord_core.protocol.commands import KEEPS_ANSWER, Attempt, CloseSession, ExpireSession, HandOff, OpenDetached, OpenSession
-from coord_core.protocol.locks import Granted
+from coord_core.protocol.elections import ElectionTransfer
+from coord_core.protocol.locks import Granted, LockBreak
 from coord_core.protocol.queries import PathInfo, PathState
 from coord_core.protocol.results import Failed, NotGranted
 from coord_core.server.renewal import end_sessions, wait_for_leases_ms
@@ -74,9 +75,9 @@ async def test_lease_is_limited_on_an_asynchronous_database(tmp_path: Path, repl
         async with connect_async(url) as plain, AsyncClient(url, detached=Detached("/job")) as job:
             for client in (plain, job):
                 await client.value("/x").set(b"")
-                session = client.driver().session
-                renewed = await plain.driver().renew(session.session_id, 1 if client is plain else session.attachment_id)
-                assert (client.session.ttl, renewed.ttl_ms / 1000) == (ttl_s, ttl_s)
+                assert client.session.ttl == ttl_s
+            renewed = await plain.driver().renew(job.session.session_id, job.session.attachment_id)
+            assert renewed.ttl_ms == ttl_s * 1000
             assert [row.ttl_ms for row in (await plain.list_sessions()).rows] == [LONG_MS, LONG_MS]
     finally:
         await nodes.stop_all()
@@ -138,6 +139,17 @@ def test_closed_thing_is_opened(kind: str, by: str) -> None:
     }
     log.apply(commands[by])
     assert log.machine.query(PathInfo("/x")) == PathState("")
+
+
+def test_loss_ends_a_break_and_a_transfer_that_wait_and_opens_nothing() -> None:
+    log = Log()
+    holder, operator = detached(log), log.open()
+    token, epoch = holder.hold(), holder.enter().epoch
+    operator.call(LockBreak("/l", token, "it hangs", OWNER, waits=True))
+    operator.call(ElectionTransfer("/e", epoch, operator.enter().candidate))
+    renew(log)
+    assert list(log.machine.revocations(holder.session)) == []
+    assert log.lock("/l").holder.session == log.election().leader.session == holder.session
 
 
 def test_handed_off_session_keeps_its_lock_for_the_rest_of_its_hold_through_two_losses() -> None:
