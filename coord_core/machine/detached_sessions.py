@@ -223,12 +223,14 @@ class DetachedSessions:
     def _take_up(self, command: OpenDetached, attachment: Attachment, detached: DetachedState) -> Result:
         session = self._sessions.get(attachment.session)
         assert session is not None, "the attachments of a line are alive"
-        if attachment.dismissed and command.actor not in detached.actors[:-1]:
-            return failures.detached_dismissed(detached.name)
         if detached.actors[-1] == command.actor and detached.is_attended:
+            if attachment.dismissed:
+                return failures.session_dismissed(session.id)
             return self._opened(session, attachment, resumed=True)
         if command.actor in detached.actors:
             return failures.superseded(detached.name, "process")
+        if attachment.dismissed:
+            return failures.detached_dismissed(detached.name)
         self._change(attachment)
         if detached.is_attended:
             self._actor_left(attachment, detached)

@@ -305,10 +305,12 @@ class Elections:
         for path in due:
             election = self._names.find(path, Election)
             # The entry's command may have elected another candidate.
-            if not isinstance(election, Election) or int(election.leader.epoch) == self._entry.index:
+            if not isinstance(election, Election) or int(election.leader.epoch) == self._entry.index or election.is_revoked:
                 continue
             self._remove_ended(election)
-            if CandidateId(self._entry.index) in islice(election.waiting, 1):
+            if self._entry.version >= VERSION_REVOCATIONS and election.leader.attachment.alive:
+                self._ask_to_leave(path, election)  # the transfer began before the upgrade, and the leader may not know of it
+            elif CandidateId(self._entry.index) in islice(election.waiting, 1):
                 # It has entered in this entry, and its answer said that it waits.  The next entry elects it.
                 self._stay(election)
                 election.leaving = self._timers.set(self._entry.time_ms, partial(self._on_leaving_end, path))

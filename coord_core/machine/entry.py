@@ -35,7 +35,7 @@ class EntryEffects(msgspec.Struct, gc=False):
     expired: bool = False
     #: The sessions whose revocations have changed.
     revoked: list[SessionId] = []
-    #: Before VERSION_REVOCATIONS: the sessions that an operator ends.  Only the leader remembers that.
+    #: Sessions that an operator ends, if the state cannot store that: before VERSION_REVOCATIONS, or without an attachment.
     dismissed: list[SessionId] = []
     #: The kind and path of the streams that got a record, in order, and the subscriptions that ended.
     emitted: list[tuple[str, str]] = []

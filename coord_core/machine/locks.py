@@ -262,11 +262,12 @@ class Locks(Claims[Lock]):
         if lock is None or last is None or last.token != operation.token:
             return _not_holder(operation.path, operation.token, lock)
         broken, holder = LockBroken(operation.path, last.token, last.owner, owner, operation.reason), lock.holder
+        if holder is None and operation.waits:
+            # A closure may also wait for the lease of a replaced process, whatever its reason says.
+            return failures.invalid("wait", f"{operation.path} is closed: to open it now, break it without waiting")
         if holder is None:
             lock.broken = broken
-            # A replaced process is a holder, too, until its lease has ended.
-            if not (operation.waits and isinstance(last, Closure) and last.reason == "replaced"):
-                self._open(operation.path, lock)
+            self._open(operation.path, lock)
         elif not operation.waits:
             lock.broken = broken
             self._hold_ends(lock, holder, "broken")

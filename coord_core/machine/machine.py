@@ -486,6 +486,8 @@ class Machine:
             self._before_change([attachment])
             answer = failures.attachment_closed(session.id, attachment.id)
             self._session_cleanup.end([self._sessions.detach(session, attachment)], answer)
+            if attachment.dismissed:
+                self._dismiss(session)  # the next attachment keeps the mark
         return _DONE
 
     def _tick(self, command: Tick) -> None:

@@ -1,7 +1,7 @@
 """The leader's part of revocations: which ones their processes have acknowledged, and when the next holder waits no longer.
 
-The rule: while a revocation waits and is not acknowledged, the session's lease is not renewed.  So every lease under which the
-process may still believe that it is the holder was granted before the revocation, and ends by the deadline that the session had
+The rule: while a revocation waits and is not acknowledged, no keep-alive renews the session's lease.  So every lease under which
+the process may still believe that it is the holder was granted before the revocation, and ends by the deadline that the session had
 then.  At that deadline, the leader proposes `EndRevocation`.  How long the revocation took to commit does not matter.
 
 A new leader knows neither acknowledgements nor earlier leases.  Processes acknowledge again with each keep-alive, and its first
@@ -14,7 +14,7 @@ from coord_core.replica.leases import Leases
 from coord_core.types import AttachmentId, LogIndex, SessionId
 
 #: Revocations in one answer, so that it fits into a frame.  The client asks for the next ones at once.
-REVOCATIONS_AN_ANSWER = 100
+REVOCATIONS_PER_ANSWER_MAX = 100
 
 
 class RevocationTracker:
@@ -55,7 +55,7 @@ class RevocationTracker:
                 unknown.append(revocation)
             if revocation.waits and not known[revocation.index]:
                 blocking.append(revocation)
-        return unknown[:REVOCATIONS_AN_ANSWER], blocking
+        return unknown[:REVOCATIONS_PER_ANSWER_MAX], blocking
 
     def due(self, lease_ms: int, most: int) -> list[EndRevocation]:
         """Return the commands for up to `most` revocations whose time is over.  Each is returned once, unless it is `retried`."""

@@ -112,6 +112,16 @@ async def test_break_can_wait_for_the_holder(shell, node, is_attached, releases)
     await shell.go(other.check)
 
 
+@pytest.mark.more
+async def test_attached_process_acknowledges_the_break_of_its_only_lock(shell, node):
+    """Otherwise its keeper gets no lease, and loses everything."""
+    child, operator = await holder_of(shell, node, is_attached=True), shell.connect(node)
+    keeper = shell.clients[0].session
+    grant = await shell.go(child.lock("/l").acquire)
+    await shell.go(operator.lock("/l").break_, grant.token, "it hangs", wait=True)
+    assert (keeper.loss, keeper.session_id) == (None, grant.session_id)
+
+
 @ASYNC_ONLY
 async def test_check_raises_as_soon_as_a_break_waits(shell, node):
     lock, operator = shell.connect(node, "/test?ttl=1h").lock("/l"), shell.connect(node)

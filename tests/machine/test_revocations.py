@@ -3,7 +3,7 @@
 import pytest
 
 from coord_core.machine import Machine
-from coord_core.protocol.commands import CloseSession
+from coord_core.protocol.commands import CloseSession, SetMachineVersion
 from coord_core.protocol.elections import LEAVING, ElectionResign, ElectionTransfer
 from coord_core.protocol.locks import Granted, LockBreak, LockBroken
 from coord_core.protocol.results import DetachedOpened, Done, NotGranted
@@ -84,6 +84,18 @@ def test_leader_can_ask_the_cluster_to_wait_for_itself():
     assert log.election().leader.candidate == LEAVING
 
 
+def test_transfer_from_before_the_upgrade_is_revoked_when_its_timer_fires():
+    log = Log(version=3)
+    old = log.open()
+    first, second = old.enter(), log.open().enter()
+    transfer(log.open(), first.epoch)
+    log.apply(SetMachineVersion(4))
+    log.wait(DAY_MS)
+    assert log.election().leader.candidate == LEAVING
+    end_all(old)
+    assert log.election().leader.candidate == second.candidate
+
+
 def test_second_transfer_does_not_start_the_wait_again():
     log = Log()
     old = log.open()
@@ -147,7 +159,7 @@ def test_next_process_of_a_detached_session_does_not_inherit_a_revoked_lock():
     assert isinstance(second.acquire(wait_ms=0), NotGranted)
     end_all(second)
     assert log.lock("/l").closed.reason == "replaced"
-    assert isinstance(break_and_wait(log, token), LockBroken)
+    assert code(break_and_wait(log, token)) == "InvalidRequest"
     assert log.lock("/l").closed.reason == "replaced"
     log.wait(10_000)
     assert isinstance(second.acquire(wait_ms=0), Granted)
@@ -184,12 +196,22 @@ def test_killed_detached_session_ends_when_its_process_has_stopped(how):
     assert (log.machine.session(process.session), log.lock("/l").holder, log.lock("/l").closed) == (None, None, None)
 
 
-@pytest.mark.parametrize("actor", [b"one", b"two"])
-def test_killed_detached_session_gets_no_new_lease(actor):
+def test_kill_outlives_the_first_attachment():
+    log = Log()
+    keeper = log.open()
+    keeper.attach().hold()
+    log.apply(CloseSession(keeper.session, gently=True))
+    keeper.close_attachment()
+    assert log.machine.session(keeper.session).dismissed
+
+
+@pytest.mark.parametrize(("actor", "error"), [(b"one", "SessionExpired"), (b"two", "Busy")])
+def test_killed_detached_session_gets_no_new_lease(actor, error):
+    """Its own process must not try again: on a console, that would hold up the requests of other programs."""
     log = Log()
     process = log.take_up(b"one")
     log.apply(CloseSession(process.session, gently=True))
-    assert code(log.try_take_up(actor)) == "Busy"
+    assert code(log.try_take_up(actor)) == error
     process.exit()
     assert isinstance(log.try_take_up(b"three"), DetachedOpened)
 

@@ -132,7 +132,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
         Raises:
             NotHolder: The lock is not held under this token now. Look up the holder again.
-            InvalidRequest, LimitExceeded: The reason is empty or too long.
+            InvalidRequest, LimitExceeded: The reason is empty or too long, or `wait` was given for
+                a closed lock.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
             UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.

@@ -256,7 +256,8 @@ class AsyncDistributedLock(AsyncLockHandle):
 
         Raises:
             NotHolder: The lock is not held under this token now. Look up the holder again.
-            InvalidRequest, LimitExceeded: The reason is empty or too long.
+            InvalidRequest, LimitExceeded: The reason is empty or too long, or `wait` was given for
+                a closed lock.
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time. The client keeps sending it.
             UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
@@ -270,11 +271,10 @@ class AsyncDistributedLock(AsyncLockHandle):
             raise NotHolder(message, **error.details) from None
         while operation.waits:
             try:
-                state = await self._client.lock_state(self.path, 0)
+                if not await self.is_held(number):
+                    break
             except RetryableError as error:
                 raise OutcomeUnknown(f"the holder of {self.path} was asked to stop, but: {error.message}") from error
-            if not _is_still_with(state, number):
-                break
             await asyncio.sleep(_POLL_INTERVAL_S)
         return broken
 
@@ -354,12 +354,6 @@ class AsyncDistributedLock(AsyncLockHandle):
         if last is not None and last.token == token and last.broken_by is not None:
             raise broken_error(self.path, token, last.broken_by, last.reason)
         return state.holder
-
-
-def _is_still_with(state: LockState, token: FencingToken) -> bool:
-    """Whether a process may still believe that it holds the lock under this token."""
-    last = state.closed if state.closed is not None and state.closed.reason == "replaced" else state.holder
-    return last is not None and last.token == token
 
 
 class HolderView:

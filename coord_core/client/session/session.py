@@ -510,7 +510,7 @@ class ClientSession:
 
     def _expects(self) -> tuple[bool, bool]:
         """Return whether this client waits for answers or changes, and whether it must ask for revocations."""
-        holds = self._link.knows_revocations and bool(self._held or self._revocations.candidates)
+        holds = self._link.knows_revocations and bool(self._held or self._revocations.grants or self._revocations.candidates)
         return bool(self._in_flight or self._subscriptions.followed), holds
 
     # --- answers -----------------------------------------------------------------------------------------------------------------
@@ -668,8 +668,8 @@ class ClientSession:
         if self.session_id is not None and self.attachment_id is not None:
             # A detached session ends with its attachment, but nodes of earlier releases refuse to close that alone.
             stopped = (CloseAttachment if self.config.detached is None else CloseSession)(self.session_id, self.attachment_id)
-            is_more = isinstance(error, Superseded) or self._subscriptions.followed
-            held = None if is_more else [*self._held, *self._revocations.grants]
+            holds_more_than_grants = isinstance(error, Superseded) or self._subscriptions.followed
+            held = None if holds_more_than_grants else [*self._held, *self._revocations.grants]
             self._old_sessions.taken_away(stopped, held, self.ttl_ms, self.now_ms)
         self._end_session(error, SessionState.LOST)
 

@@ -59,6 +59,7 @@ from coord_core.errors import (
     PermissionDenied,
     RetryableError,
     SessionClosed,
+    SessionExpired,
     Superseded,
     Unavailable,
     WrongType,
@@ -202,7 +203,10 @@ class Leases:
         until_s = self.clock() + claim.wait_ms / 1000
         for _ in range(_ATTEMPTS):
             sent_s = self.clock()
-            name, opened = await self._open(claim, Attempt(1))
+            try:
+                name, opened = await self._open(claim, Attempt(1))
+            except SessionExpired:  # An operator ends the session of an earlier request with this key.
+                return NotGranted("moved")
             taking = _Taking(self, claim, opened, sent_s, until_s, hang_up)
             try:
                 result = await taking.run()
@@ -401,6 +405,8 @@ class _Taking:
                 if held and claim.kind == ELECTION and claim.key and not token:
                     await self._leases.stay(opened, claim.path)
                     held = await self._keep_alive()
+            except LockLost:
+                return NotGranted("moved")  # The program of an earlier request with this key may still work.
             except RetryableError as error:
                 if self._is_over():
                     raise OutcomeUnknown(error.message) from None
@@ -467,7 +473,7 @@ def _held(session: SessionId, answer: SessionState | ElectionState) -> FencingTo
     if isinstance(answer, SessionState):
         return FencingToken(0) if answer.holdings else None
     leader = answer.leader
-    # An operator can let another candidate lead.  That one starts a TTL later, so this one gets no more time from now on.
+    # An operator can let another candidate lead.  That one starts when this lease has ended, so it gets no more time.
     leads = leader is not None and leader.session == session and leader.candidate != LEAVING
     return FencingToken(leader.epoch) if leader is not None and leads else None
 

@@ -83,6 +83,21 @@ def test_break_that_waits_refuses_renewals_and_ends_with_the_release(consoles: C
     assert lock.holder() is None
 
 
+@pytest.mark.parametrize("how", ["break", "kill"])
+def test_repeated_request_does_not_get_a_lock_that_is_taken_away(consoles: Consoles, name: str, client, how: str):
+    key, lock = {"Idempotency-Key": name}, client.lock(f"/{name}")
+    held = consoles[0].ask("POST", f"locks/{name}", ttl=600, headers=key)
+    if how == "break":
+        taking = in_thread(lock.break_, held["token"], "it hangs", wait=True)
+    else:
+        taking = in_thread(client.end_session, lock.holder().session)
+    until(lambda: consoles[1].ask("PUT", f"locks/{name}", lease=held["lease"]).status == 410, what="a refusal")
+    assert consoles[0].ask("POST", f"locks/{name}", ttl=600, headers=key).status == 423
+    assert lock.holder().token == held["token"]
+    assert consoles[0].ask("DELETE", f"locks/{name}", lease=held["lease"]).status == 204
+    assert taking.result()
+
+
 @pytest.mark.more
 def test_request_ends_soon_after_its_wait_although_no_node_answers():
     """Also if it asks for a long TTL."""

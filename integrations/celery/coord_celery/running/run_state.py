@@ -122,7 +122,8 @@ class RunState:
 
     def _on_lock_broken(self, enforce: Callable[[], None], broken: LockBroken) -> None:
         """Treat a break of this run's lock like the end of its lease."""
-        if self.fence and broken.token == self.token:
+        grant = self.grant
+        if self.fence and grant is not None and grant.broken() == broken:
             logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, broken.describe())
             enforce()
 
