@@ -15,6 +15,7 @@ from coord_core.machine import VERSION_MAX, Applied
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import (
     Attempt,
+    ClearLostWrites,
     CloseAttachment,
     CloseSession,
     ExpireSession,
@@ -22,6 +23,7 @@ from coord_core.protocol.commands import (
     OpenAttachment,
     OpenDetached,
     OpenSession,
+    RecordLostWrites,
     SetMachineVersion,
     Tick,
 )
@@ -35,7 +37,7 @@ from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import ClaimRefused
 from coord_core.protocol.unions import Call, Command, Operation
 from coord_core.protocol.values import ValueConflict
-from coord_core.types import AttachmentId, LogIndex, RequestNumber, SessionId
+from coord_core.types import AttachmentId, LogIndex, NodeId, RequestNumber, SessionId
 from tests.machine.operations import KINDS, OPERATIONS, Asked
 
 #: About so many processes live at a time.
@@ -97,6 +99,8 @@ class Everything:
         self._waiting: dict[tuple[int, int], tuple[Process, Operation, LogIndex]] = {}
         # What the leader proposes when leases are over.
         self._revoked: deque[EndRevocation] = deque(maxlen=20)
+        # Whether the machine has the newest version; the last entry; and how many of the next ones must have no request.
+        self._is_newest, self._last_index, self._reserved = False, 0, 0
         self._time_ms = 0
 
     # --- what the clients send ---------------------------------------------------------------------------------------------------
@@ -106,6 +110,11 @@ class Everything:
         draw = self.random
         self._time_ms += draw.choice((0, 0, 1, 5, 20))
         stamp = self._time_ms - draw.choice((0, 0, 0, 15))
+        if self._reserved:
+            self._reserved -= 1
+            return stamp, Tick()
+        if self._is_newest and draw.random() < 0.003:
+            return stamp, self._lose_writes()
         command = draw.choice(self._sent) if self._sent and draw.random() < 0.05 else self._command()
         self._sent.append(command)
         return stamp, command
@@ -126,6 +135,13 @@ class Everything:
         if self._revoked and chance > 0.95 - 0.01 * crowd:
             return self._revoked.popleft()
         return self._call()
+
+    def _lose_writes(self) -> Command:
+        if self.random.random() < 0.5:
+            return ClearLostWrites()
+        # The next indexes become tokens of waiters, so no request may have them.
+        self._reserved = len(self._waiting) + 20
+        return RecordLostWrites(1, self._last_index, 0, "diverged", "n1", "cluster", NodeId(1))
 
     def _open(self) -> Command:
         draw = self.random
@@ -228,7 +244,8 @@ class Everything:
 
     def hear(self, index: LogIndex, command: Command, applied: Applied) -> None:
         """Let the clients hear of most of what was answered."""
-        result = applied.result
+        result, self._last_index = applied.result, index
+        self._is_newest |= command == SetMachineVersion(VERSION_MAX)
         if applied.effects is not None:
             self._revoked.extend(EndRevocation(session, index) for session in applied.effects.revoked)
         if isinstance(command, Call):
