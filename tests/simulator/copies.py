@@ -231,6 +231,8 @@ class Copies:
         self._images: dict[AddressedNode, SimulatedDisk] = {}
         self._addresses = 0
         self._busy_until_us = 0
+        #: No node restarts meanwhile: its new connections would hide that the others do not recover by themselves.
+        self._is_displacing = False
 
     def add(self, node: AddressedNode) -> None:
         """Add a founder."""
@@ -261,8 +263,8 @@ class Copies:
     def restart(self, node: AddressedNode | None = None) -> None:
         """Restart a node that the others have reached since its last start."""
         node = node or self._rng.choice(self.originals)
-        if node.up and not node.stopped and self._simulator.now_us - node.started_us > SECOND:
-            down_us = self._rng.randint(100, MOVE_AFTER_MS // 2) * MILLISECOND
+        if node.up and not self._is_displacing and self._simulator.now_us - node.started_us > SECOND:
+            down_us = self._rng.randint(1, self._rng.choice((30, MOVE_AFTER_MS // 2))) * MILLISECOND
             self._disturbed(self._simulator.now_us + down_us)
             node.kill()
             self._simulator.after(down_us, node.start_again)
@@ -273,11 +275,18 @@ class Copies:
             return
         node = self._rng.choice(self.originals)
         copy = self._copy(node)
-        copy.is_mute = True
+        copy.is_mute = self._is_displacing = True
         node.stop()
         copy.start()
         self._simulator.after(ABSENCE_US, self._stop_copies)
         self._simulator.after(ABSENCE_US, node.resume)
+        self._simulator.after(ABSENCE_US + MOVE_US, self._check_return, node)
+
+    def _check_return(self, node: AddressedNode) -> None:
+        """The node itself may still be catching up."""
+        self._is_displacing = False
+        if not all(each.reaches_all() for each in self.originals if each is not node):
+            raise Violation(f"{node.name} has not got its place back {MOVE_US / SECOND:g} s after its copy has died")
 
     def move(self) -> None:
         """Restart one node, or all, at new peer addresses."""

@@ -125,7 +125,7 @@ MEMBERSHIP = replace(
 #: Copies of nodes start at other addresses while their originals restart, and nodes move.
 COPIES = replace(
     MEMBERSHIP,
-    kinds=("copies", "copies", "copies", "displacement", "move", "restart", "blink", "transfer"),
+    kinds=("copies", "copies", "copies", "displacement", "move", "restart", "restart", "transfer"),
     every_us=SECOND,
     operator=False,
     addressed=True,
