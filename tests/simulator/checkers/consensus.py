@@ -175,6 +175,9 @@ class ConsensusChecks:
         earlier = self.votes.setdefault((node.node_id, term), candidate)
         if earlier != candidate:
             raise Violation(f"{node.name} voted twice in term {term}: for n{earlier} and for n{candidate}")
+        stored = node.disk.hard_state
+        if stored.term == term and stored.voted_for != candidate:
+            raise Violation(f"{node.name} sends its vote for n{candidate} in term {term}, which is not on its disk")
 
     # --- what it says of itself ---------------------------------------------------------------------------------------------------
 
