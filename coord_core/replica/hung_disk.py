@@ -83,7 +83,7 @@ class HungDiskDetector:
         self._silent_ticks = 0
 
     def written(self, *, has_entries: bool = False) -> None:
-        """Like `answered`, for a write."""
+        """Like `answered`, for a write of the log or a probe.  Parts of snapshots are too large to show the disk's speed."""
         if has_entries or not self._is_shared:
             self._writes.append(self._silent_ticks)
             self._unwritten_ticks = 0

@@ -411,7 +411,7 @@ class Replica:
 
     def staged(self) -> None:
         """The write of `Effects.stage` is durable."""
-        self._health.disk.written()
+        self._health.disk.answered()
         self._records.stored("stage")
         self._snapshots.staged()
         if (adopted := self._snapshots.adopted()) is not None:
