@@ -76,6 +76,9 @@ VERSION_UNFINISHED_CALLS = 2
 #: From this version on, the state records lost writes.
 VERSION_LOST_WRITES = 4
 
+#: From this version on, the first command of a term has a random number.  Earlier releases cannot read such an entry.
+VERSION_TERM_NONCE = 4
+
 #: From this version on, the leader can limit the leases of a session.
 VERSION_LIMITED_LEASES = 4
 

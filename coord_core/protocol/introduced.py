@@ -205,7 +205,7 @@ Vitals lacking terms acknowledged overruled
 _FOURTH = """
 RecordLostWrites first last found_ms kept node cluster_id node_id
 ClearLostWrites
-Vitals lost write_ms disk_is_slow
+Vitals lost write_ms disk_is_slow committed ahead
 LostEntries first last found_ms kept node
 OpenSession lease_ms_max
 OpenDetached lease_ms_max

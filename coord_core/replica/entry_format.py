@@ -1,4 +1,7 @@
-"""The format of a log entry: the leader's timestamp in cluster time, then the command as the client encoded it."""
+"""The format of a log entry: the leader's timestamp in cluster time, then the command as the client encoded it.
+
+The first command of a term has a random number before that, so that two leaders of one term write different data (`log_check`).
+"""
 
 from struct import Struct
 
@@ -8,6 +11,14 @@ from coord_core.wire.codec import UNDECODABLE, command_decoder, decode_without_u
 
 TIMESTAMP_BYTES = 8
 _TIMESTAMP = Struct(">Q")
+#: The first byte of an entry with a random number.  No timestamp is so large.
+_HAS_NONCE = 0xFF
+_NONCE = Struct(">BQ")
+
+
+def nonce_prefix(nonce: int) -> bytes:
+    """Return the prefix with a random number of 64 bits.  The timestamp follows."""
+    return _NONCE.pack(_HAS_NONCE, nonce)
 
 
 def timestamp_prefix(time_ms: int) -> bytes:
@@ -22,6 +33,8 @@ def decode_entry(data: bytes) -> tuple[int, Command]:
     leaders check commands before they propose them, and storages have checksums.  Fields that this release does not know are left
     out, as on every other node (`decode_without_unknown_fields`).
     """
+    if data[0] == _HAS_NONCE:
+        data = data[_NONCE.size :]
     (time_ms,), command = _TIMESTAMP.unpack_from(data), data[TIMESTAMP_BYTES:]
     try:
         return time_ms, command_decoder.decode(command)

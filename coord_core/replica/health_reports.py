@@ -77,6 +77,10 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     #: The usual time for a write to the sender's disk, in whole ticks, and whether that disk is slow (`hung_disk`).
     write_ms: int = 0
     disk_is_slow: bool = False
+    #: From a follower: its last committed entry.
+    committed: int = 0
+    #: From a leader: the members whose `committed` was after the end of its log, with that index and the first one after the end.
+    ahead: tuple[tuple[NodeId, int, LogIndex], ...] = ()
 
 
 @dataclass(slots=True)
@@ -122,6 +126,8 @@ class ClusterHealth:
         self.terms: tuple[tuple[LogIndex, Term, int], ...] = ()
         self.acknowledged: tuple[tuple[NodeId, LogIndex], ...] = ()
         self.overruled: tuple[NodeId, ...] = ()
+        self.committed = 0
+        self.ahead: tuple[tuple[NodeId, int, LogIndex], ...] = ()
         self.lost: LostEntries | None = None
         #: Whether the leader answers requests for a state; None: it has not reported yet.
         self.leader_sends_state: bool | None = None
@@ -275,6 +281,8 @@ class ClusterHealth:
             lost=self.lost,
             write_ms=self.disk.write_ms,
             disk_is_slow=self.disk.is_slow,
+            committed=self.committed,
+            ahead=self.ahead,
         )
 
     def take_facts(self) -> list[Fact]:

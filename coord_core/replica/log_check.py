@@ -7,6 +7,7 @@ each node remembers two things besides its log, and tells them to the others in 
   not vote again on that directory (`NodeSuspect`).
 - *Where each term begins in the log*, also in the part that is compacted, with a checksum of its first data.  Every leader has all
   committed entries (Raft, 5.4).  If a node's committed entries contradict the leader's, some nodes have forgotten theirs.
+  The same holds if they go beyond the end of the leader's log.
 
 Then two histories exist, and clients rely on the one that a majority has.  Each follower tells the leader whether it has found a
 contradiction.  If a majority agrees with the leader, the others replace their logs and their states (`healing`).  If a majority
@@ -55,6 +56,8 @@ class LogCheck:
         self._compared_in = NO_TERM
         #: By member, what it has reported as `Vitals.lacking`, since the last change of the leader.
         self._lacking: dict[NodeId, int] = {}
+        #: On a leader: `Vitals.ahead`, by member.  It stays true when the log grows.
+        self._ahead: dict[NodeId, tuple[NodeId, int, LogIndex]] = {}
         self._stored = known
         self._ticks = 0
 
@@ -87,7 +90,8 @@ class LogCheck:
     def _add_checksums(self) -> None:
         """Add the checksums of data that has been applied since the last call, and is still in the log.
 
-        Without them, two leaders of the same term that began at the same index would look like one.
+        Without them, two leaders of the same term that began at the same index would look like one.  That data has a random
+        number (`entry_format`), because commands and timestamps can be equal.
         """
         raft = self._raft
         ends = [start[0] for start in self._terms[1:]] + [max(self._until, raft.applied_index) + 1]
@@ -104,12 +108,14 @@ class LogCheck:
 
     def role_changed(self) -> None:
         self._lacking.clear()
+        self._ahead.clear()
 
     def report(self, health: ClusterHealth) -> None:
         """Add to this node's next reports what the others must know."""
         self._add_checksums()
         raft = self._raft
         health.terms, health.acknowledged, health.overruled = (), (), ()
+        health.committed, health.ahead = self._committed(), tuple(self._ahead.values())
         if not (progress := raft.progress()):
             health.lacking = -1 if self._compared_in != raft.term else 0 if raft.forgotten is None else raft.forgotten.first
             if raft.leader_id == NO_NODE and not raft.awaits_log:
@@ -125,6 +131,9 @@ class LogCheck:
         agreeing = (raft.node_id, *(node for node, first in self._lacking.items() if not first))
         if raft.own_term_committed and self._is_majority(*agreeing):
             health.overruled = tuple(node for node, first in self._lacking.items() if first > 0)
+
+    def _committed(self) -> int:
+        return 0 if self._raft.awaits_log else max(self._until, self._raft.commit_index)
 
     def _remember(self, node: NodeId, index: LogIndex) -> None:
         if index > self._acknowledged.get(node, 0):
@@ -149,7 +158,8 @@ class LogCheck:
 
     def _heard_without_leader(self, report: Vitals) -> bool:
         """A node that knows no leader says what it remembers.  If there is none, tell it the same, once."""
-        is_checked = not self._raft.awaits_log and self._raft.forgotten is None
+        # With a leader, a majority has gone on.  If the sender has entries that it lacks, the cluster needs this node to say so.
+        is_checked = self._raft.leader_id == NO_NODE and not self._raft.awaits_log and self._raft.forgotten is None
         if is_checked and self._first_difference(report) is None:
             self._remember_all(report)
         is_news = report.sender not in self._lacking
@@ -159,19 +169,23 @@ class LogCheck:
     def _heard_member(self, report: Vitals) -> bool:
         is_news = self._lacking.get(report.sender) != report.lacking
         self._lacking[report.sender] = report.lacking
+        # Only the leader can see this: its report may be older than the entries of a follower.
+        if is_ahead := report.committed > self._raft.last_index and report.lacking <= 0:
+            self._ahead[report.sender] = report.sender, report.committed, LogIndex(self._raft.last_index + 1)
         contradicting = {node: first for node, first in self._lacking.items() if first > 0}
         if contradicting and self._is_majority(*contradicting):
             self._replace_log(LogIndex(min(contradicting.values())))
-        return is_news and bool(contradicting)
+        return is_ahead or (is_news and bool(contradicting))
 
     def _heard_leader(self, report: Vitals) -> bool:
         if self._raft.awaits_log:
             # Its terms are those of the wrong log.
             return False
         self._add_checksums()
-        if self._raft.forgotten is None and (first := self._first_difference(report)) is not None:
-            self._raft.lacks_entries(first)
         is_news = self._compared_in != report.term
+        if self._raft.forgotten is None and (first := self._first_difference(report) or self._first_ahead(report)) is not None:
+            self._raft.lacks_entries(first)
+            is_news = True
         self._compared_in = report.term
         if (forgotten := self._raft.forgotten) is not None:
             if self._raft.node_id in report.overruled:
@@ -217,6 +231,11 @@ class LogCheck:
             first=int(first),
             last=int(last),
         )
+
+    def _first_ahead(self, report: Vitals) -> LogIndex | None:
+        """Return the first committed entry that was after the end of the leader's log, unless this log was replaced since."""
+        own = self._raft.node_id, self._committed()
+        return next((first for node, committed, first in report.ahead if (node, committed) == own), None)
 
     def _first_difference(self, report: Vitals) -> LogIndex | None:
         """Return the first committed entry that is known to differ from that in the sender's log."""

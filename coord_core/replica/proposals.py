@@ -4,6 +4,7 @@ In its turns, a leader takes commands from two bounded queues (`request_queues`)
 Any other node redirects the clients to the leader.
 """
 
+import random
 from collections import deque
 from itertools import count, repeat
 
@@ -13,7 +14,7 @@ from coord_core.access import Rights
 from coord_core.errors import CoordError, UnsupportedVersion
 from coord_core.machine import VERSION_MAX, Machine
 from coord_core.machine.bounds import WINDOW_CONTROL_MAX
-from coord_core.machine.versions import VERSION_LIMITED_LEASES
+from coord_core.machine.versions import VERSION_LIMITED_LEASES, VERSION_TERM_NONCE
 from coord_core.protocol.commands import OpenDetached, OpenSession, SetMachineVersion, leaders_part
 from coord_core.protocol.messages import Redirect, Reply, ServerMessage
 from coord_core.protocol.results import Failed
@@ -21,13 +22,14 @@ from coord_core.protocol.topics import TopicAppend, TopicPublish
 from coord_core.protocol.unions import Call, Command
 from coord_core.protocol.upgrade_errors import not_known, refusal
 from coord_core.protocol.versions import TABLE
+from coord_core.raft.constants import NO_TERM
 from coord_core.raft.messages import Entry
 from coord_core.raft.node import RaftNode
 from coord_core.raft.refusals import ProposalBusy, Transferring
 from coord_core.raft.state import RaftRole
 from coord_core.replica.disk_admission import DiskAdmission
 from coord_core.replica.effects import Effects
-from coord_core.replica.entry_format import decode_entry, timestamp_prefix
+from coord_core.replica.entry_format import decode_entry, nonce_prefix, timestamp_prefix
 from coord_core.replica.facts import LogFills
 from coord_core.replica.leader_state import LeaderState
 from coord_core.replica.loss_reports import LossReports
@@ -63,6 +65,7 @@ class Proposals:
         pending: PendingRequests,
         losses: LossReports,
         work: Work,
+        rng: random.Random,
         lease_ms_max: int = 0,
     ) -> None:
         self._lease_ms_max = lease_ms_max
@@ -74,6 +77,9 @@ class Proposals:
         self._pending = pending
         self._losses = losses
         self._work = work
+        self._rng = rng
+        #: The last term in which this node has proposed a command.
+        self._begun = NO_TERM
         self._control = CommandQueue(limits.control_requests_max, limits.command_bytes_max)
         self._commands = CommandQueue(limits.commands_max, limits.command_bytes_max)
         #: The commands in the log that are not applied yet, in order: index, term and timestamp of each.
@@ -158,7 +164,7 @@ class Proposals:
         if not self._has_recorded_losses(machine, stamp_ms) or not self._reaches_target(machine, effects):
             return
         if own:
-            self._propose_own(leader_state, now_ms, stamp_ms)
+            self._propose_own(leader_state, machine.version, now_ms, stamp_ms)
         if leader_state.raises_version:
             return
         for queue in (self._control, self._commands):
@@ -170,7 +176,7 @@ class Proposals:
                 self._limit_leases(taken)
             if queue.waiting:
                 self._work.add(Proposals)
-            if taken and not self._append(stamp_ms, taken):
+            if taken and not self._append(stamp_ms, machine.version, taken):
                 effects.replies.extend((proposal.origin[0], _busy(proposal.origin)) for proposal in taken)
 
     def _limit_leases(self, proposals: list[Proposal]) -> None:
@@ -185,7 +191,7 @@ class Proposals:
         if machine.index < self._loss_index:
             return False
         command = self._losses.command(machine)
-        if command is not None and self._append(stamp_ms, [Proposal(NOBODY, command, type(command), encode_command(command))]):
+        if command is not None and self._append(stamp_ms, machine.version, [_own(command)]):
             self._loss_index = self._raft.last_index
         return command is None
 
@@ -205,14 +211,14 @@ class Proposals:
             return False
         return missing <= FILLERS_A_TURN
 
-    def _propose_own(self, leader_state: LeaderState, now_ms: int, stamp_ms: int) -> None:
+    def _propose_own(self, leader_state: LeaderState, version: int, now_ms: int, stamp_ms: int) -> None:
         own = leader_state.own_commands(now_ms, self._membership.machine_version())
         if not own:
             return
         for command in own:
             if type(command) is SetMachineVersion:
                 self._membership.version_proposed(command.version)
-        if not self._append(stamp_ms, [Proposal(NOBODY, command, type(command), encode_command(command)) for command in own]):
+        if not self._append(stamp_ms, version, [_own(command) for command in own]):
             leader_state.not_proposed(own)
         else:
             # There may be more: each turn ends a limited number of sessions.
@@ -232,12 +238,18 @@ class Proposals:
                 effects.replies.append((proposal.origin[0], Reply(proposal.origin[1], refused)))
         return known
 
-    def _append(self, stamp_ms: int, proposals: list[Proposal]) -> bool:
+    def _append(self, stamp_ms: int, version: int, proposals: list[Proposal]) -> bool:
         prefix = timestamp_prefix(stamp_ms)
+        entries = [prefix + proposal.raw for proposal in proposals]
+        if self._begun != self._raft.term:
+            first = proposals[0].command
+            if (first.version if type(first) is SetMachineVersion else version) >= VERSION_TERM_NONCE:
+                entries[0] = nonce_prefix(self._rng.getrandbits(64)) + entries[0]
         try:
-            index, term = self._raft.propose([prefix + proposal.raw for proposal in proposals])
+            index, term = self._raft.propose(entries)
         except (ProposalBusy, Transferring):
             return False
+        self._begun = term
         self._proposed.extend(zip(count(index), repeat(term), repeat(stamp_ms), proposals, strict=False))
         return True
 
@@ -277,6 +289,10 @@ class Proposals:
     def drain_waiting(self) -> list[Origin]:
         """This node does not lead: empty the queues, and return the clients."""
         return [*_drained(self._control), *_drained(self._commands)]
+
+
+def _own(command: Command) -> Proposal:
+    return Proposal(NOBODY, command, type(command), encode_command(command))
 
 
 def _drained(queue: CommandQueue) -> list[Origin]:

@@ -30,6 +30,7 @@ write is durable and acknowledged: every command waits for that acknowledgement,
 import random
 from collections import deque
 from collections.abc import Sequence
+from copy import copy
 
 import msgspec
 
@@ -184,6 +185,7 @@ class Replica:
             self._pending,
             self._losses,
             work,
+            copy(rng),  # Election timeouts do not depend on the commands.
             config.lease_ms_max,
         )
         self._lease_clock = LeaseClock(now_ms)

@@ -84,7 +84,7 @@ class MemberNode:
         self._known_peers = KnownPeers(restored.members, restored.metadata.index, has_moved=has_moved)
         self._began_ms = now_ms()
         self._version = release()
-        # The seed affects only when this node starts an election.  The simulator has its own seed.
+        # The seed decides when this node starts an election, and the random numbers of its terms.  The simulator has its own seed.
         seed = random.Random(secrets.randbits(64))
         replica = Replica(_replica_config(config, own, lease_ms_max), restored, rng=seed, now_ms=now_ms(), warm=warm)
         self._loop = NodeLoop(

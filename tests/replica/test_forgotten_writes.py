@@ -14,7 +14,7 @@ from coord_core.protocol.locks import LockAcquire, LockRelease
 from coord_core.protocol.messages import LostEntries
 from coord_core.protocol.results import Done
 from coord_core.raft.messages import Append, InstallSnapshot
-from coord_core.replica import SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
+from coord_core.replica import RoleChanged, SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
 from coord_core.replica.proposals import FILLERS_A_TURN
 from coord_core.server.progress import lag_of
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
@@ -393,3 +393,102 @@ def test_a_node_that_lacks_its_state_reports_the_entries_that_it_gives_up() -> N
     nodes.passes = lambda message: not (isinstance(message, Vitals) and message.overruled)
     nodes.wait(lambda: nodes.noted(StateReplaced) and nodes.are_level())
     assert len(nodes.reports()) == 3
+
+
+class Twins(Loss):
+    """Three nodes with two histories of one term, whose first `alike` commands are equal, and have equal timestamps.
+
+    `knowing` is down.  It has `lost` more commands, and the others have `later` more.
+    """
+
+    def __init__(self, snapshots: SnapshotConfig, alike: int, lost: int, later: int, version: int = VERSION_MAX) -> None:
+        self.version = version
+        Forgetters.__init__(self, 3, snapshots)
+        self.knowing = self.elect()
+        self.others = set_back, away = self.knowing % 3 + 1, (self.knowing + 1) % 3 + 1
+        self.load(3)
+        self.wait(self.are_level)
+        for node in (1, 2, 3):
+            self.crash(node)
+        copy, requests = self.disks[set_back].clone(), self._requests
+        term = self._write_history(self.knowing, set_back, alike, lost, size=10)
+        self.last = self.replicas[self.knowing].status().last_index
+        self.crash(self.knowing)
+        self.crash(set_back)
+        self.disks[set_back], self._requests = copy, requests
+        self.answers.clear()
+        assert self._write_history(away, set_back, alike, later, size=11) == term
+
+    def _write_history(self, leader: int, follower: int, alike: int, more: int, size: int) -> int:
+        self.start(leader)
+        self.start(follower)
+        self.elect_first(leader)
+        self.load(alike)
+        self.load(more, size)
+        self.advance(2_000)
+        return self.replicas[leader].status().term
+
+    def elect_first(self, node: int) -> None:
+        self.replicas[node]._raft.campaign()
+        self.settle(20)
+
+
+@pytest.mark.parametrize("snapshots", [SMALL, NONE], ids=["snapshots", "no snapshots"])
+@pytest.mark.parametrize("alike", [1, 70])
+@pytest.mark.parametrize(
+    ("lost", "later", "is_elected"),
+    [(40, 0, False), (40, 2, False), (2, 2, False), (1, 40, False), (40, 2, True), (2, 2, True)],
+    ids=["only lost entries", "longer", "as long", "shorter", "longer and elected", "as long and elected"],
+)
+def test_a_loss_is_found_if_both_histories_of_a_term_begin_alike(
+    monkeypatch: pytest.MonkeyPatch, snapshots: SnapshotConfig, alike: int, lost: int, later: int, is_elected: bool
+) -> None:
+    """A new leader goes on from the last timestamp, and clients send their unanswered commands again."""
+    monkeypatch.setattr("coord_core.replica.replica.COMPARE_EVERY", 4_096)
+    nodes = Twins(snapshots, alike, lost, later)
+    nodes.start(nodes.knowing)
+    if is_elected:
+        nodes.restart(*nodes.others)
+        nodes.elect_first(nodes.knowing)
+        assert any(fact.role == "leader" and fact.term > 3 for fact in nodes.noted(RoleChanged, nodes.knowing))
+    nodes.wait(lambda: len(nodes.reports()) == 3, 10_000)
+    assert nodes.token() > nodes.last
+    assert_equal(nodes)
+    assert set(nodes.found) == {nodes.knowing}
+
+
+@pytest.mark.parametrize("snapshots", [SMALL, NONE], ids=["snapshots", "no snapshots"])
+@pytest.mark.parametrize(
+    ("alike", "later", "version"), [(0, 0, VERSION_MAX), (1, 2, 3)], ids=["no command yet", "with an older release"]
+)
+def test_committed_entries_after_the_end_of_the_leaders_log_are_lost(
+    snapshots: SnapshotConfig, alike: int, later: int, version: int
+) -> None:
+    """The beginnings of the terms show no difference."""
+    nodes = Twins(snapshots, alike, 40, later, version)
+    nodes.start(nodes.knowing)
+    nodes.wait(nodes.reports, 10_000)
+    assert nodes.token() > nodes.last
+    assert_equal(nodes)
+
+
+def test_delayed_reports_about_a_longer_log_do_not_replace_the_new_one() -> None:
+    nodes = Twins(SMALL, 0, 40, 0)
+    nodes.sent.clear()
+    nodes.start(nodes.knowing)
+    nodes.wait(lambda: len(nodes.reports()) == 3 and nodes.are_level())
+    delayed = [each for each in nodes.sent if isinstance(each, Vitals)]
+    nodes.restart(nodes.knowing)
+    for message in delayed:
+        nodes.replicas[message.to].receive(message)
+        nodes.advance(TICK_MS)
+    assert nodes.found == [nodes.knowing]
+
+
+def test_a_wrong_state_is_no_loss() -> None:
+    nodes = Forgetters()
+    wrong = nodes.elect() % 3 + 1
+    nodes.load(30)
+    nodes.flip_bit(wrong)
+    nodes.heal(wrong)
+    assert nodes.disks[wrong].lost is None
