@@ -12,13 +12,13 @@ from coord_core.wire.codec import UNDECODABLE, command_decoder, decode_without_u
 TIMESTAMP_BYTES = 8
 _TIMESTAMP = Struct(">Q")
 #: The first byte of an entry with a random number.  No timestamp is so large.
-_HAS_NONCE = 0xFF
+HAS_NONCE = 0xFF
 _NONCE = Struct(">BQ")
 
 
 def nonce_prefix(nonce: int) -> bytes:
     """Return the prefix with a random number of 64 bits.  The timestamp follows."""
-    return _NONCE.pack(_HAS_NONCE, nonce)
+    return _NONCE.pack(HAS_NONCE, nonce)
 
 
 def timestamp_prefix(time_ms: int) -> bytes:
@@ -33,7 +33,7 @@ def decode_entry(data: bytes) -> tuple[int, Command]:
     leaders check commands before they propose them, and storages have checksums.  Fields that this release does not know are left
     out, as on every other node (`decode_without_unknown_fields`).
     """
-    if data[0] == _HAS_NONCE:
+    if data[0] == HAS_NONCE:
         data = data[_NONCE.size :]
     (time_ms,), command = _TIMESTAMP.unpack_from(data), data[TIMESTAMP_BYTES:]
     try:

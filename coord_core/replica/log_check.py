@@ -5,7 +5,7 @@ each node remembers two things besides its log, and tells them to the others in 
 
 - *What each member has acknowledged.*  If the log of a member ends before that, its disk was set back.  The member stops, and must
   not vote again on that directory (`NodeSuspect`).
-- *Where each term begins in the log*, also in the part that is compacted, with a checksum of its first data.  Every leader has all
+- *Where each term begins in the log*, also in the part that is compacted, with checksums of its first data.  Every leader has all
   committed entries (Raft, 5.4).  If a node's committed entries contradict the leader's, some nodes have forgotten theirs.
   The same holds if they go beyond the end of the leader's log.
 
@@ -20,10 +20,11 @@ from collections.abc import Sequence
 
 from coord_core.errors import LOG_DIVERGED, START_ANEW, NodeSuspect, StateDiverged
 from coord_core.raft.constants import NO_NODE, NO_TERM
-from coord_core.raft.messages import Entry
+from coord_core.raft.messages import COMMAND, Entry
 from coord_core.raft.node import RaftNode
 from coord_core.raft.quorum import active
 from coord_core.raft.state import RaftRole
+from coord_core.replica.entry_format import HAS_NONCE
 from coord_core.replica.health_reports import REPEAT_TICKS, ClusterHealth, Vitals
 from coord_core.storage.remembered import Remembered, TermStart
 from coord_core.types import LogIndex, NodeId, Term
@@ -32,6 +33,9 @@ from coord_core.types import LogIndex, NodeId, Term
 TERMS_KEPT = 64
 #: How many entries after the beginning of a term are searched for the first one with data.
 SEARCHED_MAX = 64
+#: The two halves of the checksum of a `TermStart`.
+_FIRST_DATA = 0xFFFF_FFFF
+_NONCE = _FIRST_DATA << 32
 
 
 class LogCheck:
@@ -49,6 +53,8 @@ class LogCheck:
         self._until = LogIndex(max(raft.commit_index, min(known.until, raft.last_index)))
         for entry in raft.entries(raft.first_index, LogIndex(self._until + 1)):
             self._note(entry.index, entry.term)
+            if entry.kind == COMMAND and entry.data and entry.data[0] == HAS_NONCE:
+                self.note_nonce(entry)
         self._add_checksums()
         #: By member: the last committed entry that it has acknowledged.  Never after the entries for which `_terms` is right.
         self._acknowledged = {node: LogIndex(min(index, self._until)) for node, index in known.acknowledged.items()}
@@ -72,6 +78,12 @@ class LogCheck:
             self._replace_log(entry.index)
         self._note(entry.index, entry.term)
 
+    def note_nonce(self, entry: Entry) -> None:
+        """The entry with the random number of its term is committed.  The first data alone can be equal in two histories."""
+        for position, (index, term, checksum) in enumerate(self._terms):
+            if term == entry.term and not checksum & _NONCE:
+                self._terms[position] = (index, term, checksum | (zlib.crc32(entry.data) or 1) << 32)
+
     def check_before_replacement(self) -> None:
         """The state that this node lacks has arrived.  Raises `StateDiverged` if it would replace committed entries unreported."""
         if (forgotten := self._raft.forgotten) is not None:
@@ -90,19 +102,18 @@ class LogCheck:
     def _add_checksums(self) -> None:
         """Add the checksums of data that has been applied since the last call, and is still in the log.
 
-        Without them, two leaders of the same term that began at the same index would look like one.  That data has a random
-        number (`entry_format`), because commands and timestamps can be equal.
+        Without them, two leaders of the same term that began at the same index would look like one.
         """
         raft = self._raft
         ends = [start[0] for start in self._terms[1:]] + [max(self._until, raft.applied_index) + 1]
         for position, ((index, term, checksum), end) in enumerate(zip(self._terms, ends, strict=True)):
             # The first start may be in the middle of its term.
-            if checksum or index + 1 < raft.first_index or (position == 0 and index > 1):
+            if checksum & _FIRST_DATA or index + 1 < raft.first_index or (position == 0 and index > 1):
                 continue
             following = raft.entries(LogIndex(index + 1), LogIndex(min(index + 1 + SEARCHED_MAX, end)))
             data = next((entry.data for entry in following if entry.data), b"")
             if data:
-                self._terms[position] = (index, term, zlib.crc32(data) or 1)
+                self._terms[position] = (index, term, checksum | (zlib.crc32(data) or 1))
 
     # --- reports ------------------------------------------------------------------------------------------------------------------
 
@@ -249,7 +260,7 @@ class LogCheck:
             if theirs[1] != own[1]:
                 return index
             # If the starts differ, one of them is that of a snapshot.
-            if theirs[0] == own[0] and theirs[2] != own[2] and theirs[2] and own[2]:
+            if theirs[0] == own[0] and any(_differ(theirs[2] & half, own[2] & half) for half in (_FIRST_DATA, _NONCE)):
                 return LogIndex(index + 1)
         return None
 
@@ -285,3 +296,8 @@ class LogCheck:
         After a restart, those that it had applied before count, too.  Without a majority, it cannot apply them again.
         """
         return LogIndex(max(self._until, min(self._raft.applied_index, self._raft.durable_index)))
+
+
+def _differ(one: int, other: int) -> bool:
+    """Whether two checksums are known, and not equal."""
+    return one != other and 0 not in (one, other)

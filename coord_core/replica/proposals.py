@@ -78,8 +78,8 @@ class Proposals:
         self._losses = losses
         self._work = work
         self._rng = rng
-        #: The last term in which this node has proposed a command.
-        self._begun = NO_TERM
+        #: The last term in which this node has proposed a command with a random number.
+        self._nonce_term = NO_TERM
         self._control = CommandQueue(limits.control_requests_max, limits.command_bytes_max)
         self._commands = CommandQueue(limits.commands_max, limits.command_bytes_max)
         #: The commands in the log that are not applied yet, in order: index, term and timestamp of each.
@@ -241,15 +241,14 @@ class Proposals:
     def _append(self, stamp_ms: int, version: int, proposals: list[Proposal]) -> bool:
         prefix = timestamp_prefix(stamp_ms)
         entries = [prefix + proposal.raw for proposal in proposals]
-        if self._begun != self._raft.term:
-            first = proposals[0].command
-            if (first.version if type(first) is SetMachineVersion else version) >= VERSION_TERM_NONCE:
-                entries[0] = nonce_prefix(self._rng.getrandbits(64)) + entries[0]
+        if has_nonce := self._nonce_term != self._raft.term and version >= VERSION_TERM_NONCE:
+            entries[0] = nonce_prefix(self._rng.getrandbits(64)) + entries[0]
         try:
             index, term = self._raft.propose(entries)
         except (ProposalBusy, Transferring):
             return False
-        self._begun = term
+        if has_nonce:
+            self._nonce_term = term
         self._proposed.extend(zip(count(index), repeat(term), repeat(stamp_ms), proposals, strict=False))
         return True
 

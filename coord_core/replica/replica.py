@@ -65,7 +65,7 @@ from coord_core.raft.state import RaftRole
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.disk_admission import DiskAdmission
 from coord_core.replica.effects import Effects, ReplicaStatus, with_records
-from coord_core.replica.entry_format import decode_entry
+from coord_core.replica.entry_format import HAS_NONCE, decode_entry
 from coord_core.replica.facts import LeaderReady, RoleChanged, SessionsEnded, Stalled, VersionRaised
 from coord_core.replica.fetches import Fetches, RecordRead
 from coord_core.replica.healing import Healing
@@ -777,6 +777,8 @@ class Replica:
             if entry.kind != COMMAND or not entry.data:
                 self._apply_own(entry, now_ms, lease_ms, effects)
                 continue
+            if entry.data[0] == HAS_NONCE:
+                self._log_check.note_nonce(entry)
             if self._leader_state is None:
                 (time_ms, command), origin = decode_entry(entry.data), NOBODY
             else:

@@ -16,7 +16,8 @@ from coord_core.types import LogIndex, NodeId, Term
 
 REMEMBERED = "remembered"
 
-#: Index of a term's first entry, the term, and the CRC-32 of the first data after that; 0: not known.
+#: Index of a term's first entry, the term, and two CRC-32s: in the low half that of the first data after that entry, in the high
+#: half that of the term's entry with a random number.  0: not known.
 TermStart: TypeAlias = tuple[LogIndex, Term, int]
 
 

@@ -11,10 +11,11 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import ClearLostWrites
 from coord_core.protocol.locks import LockAcquire, LockRelease
-from coord_core.protocol.messages import LostEntries
+from coord_core.protocol.messages import LostEntries, PeerIdentity
 from coord_core.protocol.results import Done
 from coord_core.raft.messages import Append, InstallSnapshot
 from coord_core.replica import RoleChanged, SnapshotConfig, SnapshotOffer, StateReplaced, Vitals
+from coord_core.replica.log_check import SEARCHED_MAX
 from coord_core.replica.proposals import FILLERS_A_TURN
 from coord_core.server.progress import lag_of
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
@@ -423,10 +424,14 @@ class Twins(Loss):
         self.start(leader)
         self.start(follower)
         self.elect_first(leader)
+        self.begin_term(leader)
         self.load(alike)
         self.load(more, size)
         self.advance(2_000)
         return self.replicas[leader].status().term
+
+    def begin_term(self, leader: int) -> None:
+        """Write what comes before the first command."""
 
     def elect_first(self, node: int) -> None:
         self.replicas[node]._raft.campaign()
@@ -469,6 +474,28 @@ def test_committed_entries_after_the_end_of_the_leaders_log_are_lost(
     nodes.start(nodes.knowing)
     nodes.wait(nodes.reports, 10_000)
     assert nodes.token() > nodes.last
+    assert_equal(nodes)
+
+
+@pytest.mark.parametrize("snapshots", [SMALL, NONE], ids=["snapshots", "no snapshots"])
+@pytest.mark.parametrize("first", ["a change of the members", "many empty entries"])
+def test_a_loss_is_found_if_a_term_does_not_begin_with_a_command(snapshots: SnapshotConfig, first: str) -> None:
+    """Both leaders record the same news of a member, such as its address, or fill the log."""
+
+    class Late(Twins):
+        def begin_term(self, leader: int) -> None:
+            replica = self.replicas[leader]
+            before = replica.status()
+            if first == "many empty entries":
+                replica._raft.propose([b""] * 2 * SEARCHED_MAX)
+            else:
+                moved = before.members[self.others[0] - 1]
+                replica.join(PeerIdentity(moved.name, moved.incarnation, "new:1", "new:2", moved.node_id, False, VERSION_MAX))
+            self.wait(lambda: replica.status().applied_index > before.last_index)
+
+    nodes = Late(snapshots, 1, 2, 4)
+    nodes.start(nodes.knowing)
+    nodes.wait(lambda: len(nodes.reports()) == 3, 10_000)
     assert_equal(nodes)
 
 
