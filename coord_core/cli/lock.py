@@ -114,7 +114,7 @@ def lock(
     Exit codes:
       3         no node answers, or none leads
       75        the lock was not acquired
-      76        the lease was lost, and COMMAND was ended
+      76        the lease was lost or the lock was broken, and COMMAND was ended
       126, 127  COMMAND cannot be started
       128 + N   signal N ended COMMAND
     """

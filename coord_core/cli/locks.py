@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coord_core.cli.client import client_of, run
+from coord_core.cli.client import announced, client_of, run
 from coord_core.cli.durations import show_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import RowPrinter, command_to_continue, limit_option, print_pages, write_rows
@@ -158,7 +158,9 @@ def break_lock(settings: Settings, name: str, token: int, reason: str, wait: boo
     Exit codes: 5 nobody holds the lock; 6 it is held under another token, so look again.
     """
     client = client_of(settings)
-    broken: LockBroken = run(client, _break(client, name, token, reason, wait=wait))
+    waits = f"coord: waiting until the holder of {name} has stopped, or its lease has ended; Ctrl-C does not undo the break"
+    breaking = _break(client, name, token, reason, wait=wait)
+    broken: LockBroken = run(client, announced(settings, waits, breaking) if wait else breaking)
     if settings.output in ("json", "jsonl"):
         write_json(
             {"name": name, "token": token, "holder": owner_text(broken.holder), "by": owner_text(broken.by), "reason": reason}
@@ -243,6 +245,8 @@ def _shown(path: str, state: "AnyLockState") -> dict[str, Any]:
     if document["kind"] == "lock":
         holders = () if found.holder is None else (found.holder,)
         document |= {"limit": 1, "taken": len(holders), "closed": _closed(found.closed), "last": _last(found.last)}
+        if found.breaking is not None:
+            document["breaking"] = {"by": owner_text(found.breaking.by), "reason": found.breaking.reason}
         document |= {"holders": [_party(party) for party in holders], "holders_total": len(holders)}
     elif document["kind"] == "barrier":
         document |= {"parties": found.parties, "holders": [], "holders_total": 0}

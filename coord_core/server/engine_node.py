@@ -14,6 +14,7 @@ import asyncio
 import logging
 import secrets
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
@@ -195,7 +196,7 @@ class EngineNode:
             if not isinstance(shared, RenewableStorage):
                 raise
             wait_s_min = WAIT_S_MIN if is_asynchronous(self._url) else UNLIMITED_WAIT_S_MIN
-            await self._when_up(lambda: renew_cluster(self.storage, shared, wait_s_min=wait_s_min))
+            await self._when_up(lambda: renew_cluster(self.storage, shared, time.time, wait_s_min, UNLIMITED_WAIT_S_MIN))
         return await self._load_cluster(standby, shared)
 
     async def _load_cluster(self, standby: Standby, shared: SharedStorage) -> tuple[Restored, WarmStart | None]:

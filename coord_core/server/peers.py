@@ -159,9 +159,13 @@ class Peers:
     async def _probe(self, member: Member, began_ms: int) -> None:
         process_id = None
         if member.peer_address != self._settings.own.peer_address:
-            with suppress(CoordError):
+            try:
                 connection, process_id = await connect_to_member(self._settings, member)
                 connection.close()
+            except CoordError:
+                # The member counts as silent now.  If its link stayed up, nothing would ever show that it answers again.
+                if (link := self._links.get(member.node_id)) is not None:
+                    link.reconnect()
         if process_id == "" and member.node_id not in self._incoming:
             # An older release does not say which process it is.  It may be the one that calls, under another name of its port.
             process_id = None
@@ -344,6 +348,11 @@ class PeerLink:
     def connect_now(self) -> None:
         """Do not wait any longer for the next attempt to connect."""
         self._connect_now.set()
+
+    def reconnect(self) -> None:
+        """Drop the present connection, if there is one."""
+        if self._connection is not None:
+            self._connection.transport.abort()
 
     def stop(self) -> None:
         if self._task is not None:

@@ -22,6 +22,7 @@ from collections.abc import Callable
 import msgspec
 
 from coord_core.machine import Machine, SessionView
+from coord_core.machine.versions import VERSION_LIMITED_LEASES
 from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX, HTTP_SESSION_SUFFIX, KEEPS_ANSWER, ExpireSession, Tick
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.server.new_cluster import Content, beginning, end_of, founding_after, machine_of
@@ -43,15 +44,22 @@ _RECORDS = 1_000
 
 
 async def renew_cluster(
-    storage: StorageThread, shared: RenewableStorage, clock: Callable[[], float] = time.time, wait_s_min: float = WAIT_S_MIN
+    storage: StorageThread,
+    shared: RenewableStorage,
+    clock: Callable[[], float] = time.time,
+    wait_s_min: float = WAIT_S_MIN,
+    older_wait_s_min: float = 0.0,
 ) -> None:
     """Make the new cluster.  For the owner, after `load` has raised `LostTail`; after this, `load` returns the new cluster.
 
-    `clock`: returns the seconds since 1970.  Raises `Unavailable` if the database is away; then call it again.
+    `clock`: returns the seconds since 1970.  `older_wait_s_min`: the wait if the machine's version cannot limit leases yet.
+    Raises `Unavailable` if the database is away; then call it again.
     """
     restored = await storage.run(shared.load_remains)
     assert restored is not None, "a storage without a cluster has lost nothing"
     machine, fresh = await storage.run(lambda: machine_of(restored))
+    if machine.version < VERSION_LIMITED_LEASES:
+        wait_s_min = max(wait_s_min, older_wait_s_min)
     wait_ms = await storage.run(lambda: wait_for_leases_ms(machine, round(wait_s_min * 1000)))
     log.warning(
         "the database may have lost acknowledged writes.  In %.0f s, when all leases have ended, the cluster continues with what "

@@ -67,6 +67,8 @@ class Conversation:
         self._connection: OutgoingConnection | None = None
         self._answer: asyncio.Future[ServerMessage] = asyncio.get_running_loop().create_future()
         self._is_welcome = False
+        #: The greeting of the node that `ask` has reached.
+        self.welcomed: Welcome | None = None
         #: Why nobody can get a lock, as far as the node knows.
         self.stopped_by = ""
 
@@ -90,7 +92,7 @@ class Conversation:
 
     async def ask(self, message: ClientMessage, welcome_s: float | None) -> ServerMessage:
         async with asyncio.timeout(welcome_s):
-            connection, _ = await self._connect()
+            connection, self.welcomed = await self._connect()
         try:
             connection.watch(self._lost)
             connection.transport.write(encode_messages([message]))

@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from coord_core.client.runtime.conversation import Conversation, converse
+from coord_core.client.runtime.conversation import Conversation
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.session.leader_link import leads
 from coord_core.client.session.settings import SessionConfig
@@ -123,11 +123,14 @@ class UrlCheck:
         if theirs.cluster_id != welcome.cluster_id or _is_same_process(welcome, theirs):
             return False
         # In this order: during a failover, the first one may have led before the other one, but not after it.
-        return await self._is_confirmed(other) and await self._is_confirmed(address)
+        return await self._is_confirmed(other, theirs) and await self._is_confirmed(address, welcome)
 
-    async def _is_confirmed(self, address: str) -> bool:
+    async def _is_confirmed(self, address: str, welcome: Welcome) -> bool:
         """Return whether the node answers a linearizable read.  A deposed leader may say that it leads, but cannot do that."""
-        answer = await converse(address, self._tokens(), self._tls, Ask(1, SessionInfo(SessionId(1))), None)
+        conversation = Conversation(address, self._tokens(), self._tls)
+        answer = await conversation.ask(Ask(1, SessionInfo(SessionId(1))), None)
+        if conversation.welcomed is None or conversation.welcomed.process_id != welcome.process_id:
+            return False  # a load balancer has chosen another node
         return isinstance(answer, Told) and isinstance(answer.answer, SessionState)
 
 

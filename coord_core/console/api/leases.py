@@ -352,7 +352,8 @@ class Leases:
                 continue
             if not kept.ttl_ms and kind != ELECTION:
                 # The session must not end here: the next holder waits until the program has stopped.
-                raise LockLost(f"an operator takes the {kind} away: stop the work that needs it, then release it")
+                reason = "".join(f' ("{each.broken.reason}")' for each in kept.revocations if each.broken)
+                raise LockLost(f"an operator has broken the {kind}{reason}, and waits for your DELETE")
             return sent_s, _held(session, state) if kept.ttl_ms else None
         raise Unavailable("the cluster has not answered in time")
 

@@ -77,6 +77,7 @@ def test_break_that_waits_refuses_renewals_and_ends_with_the_release(consoles: C
     held, lock = consoles[0].ask("POST", f"locks/{name}", ttl=600), client.lock(f"/{name}")
     breaking = in_thread(lock.break_, held["token"], "it hangs", wait=True)
     until(lambda: consoles[1].ask("PUT", f"locks/{name}", lease=held["lease"]).status == 410, what="a refusal")
+    assert "it hangs" in consoles[0].ask("PUT", f"locks/{name}", lease=held["lease"])["detail"]
     assert lock.holder().token == held["token"], "the refusal may get lost, so the program may still work"
     assert consoles[0].ask("DELETE", f"locks/{name}", lease=held["lease"]).status == 204
     assert breaking.result().token == held["token"]
