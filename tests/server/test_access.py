@@ -325,6 +325,9 @@ ACTIONS: dict[str, dict[str, Action]] = {
         "command": lambda cluster, token: end_session(cluster, token, by_command=True),
     },
     "remove nodes, and move the leadership": {"command": move_leadership},
+    "end the warning about lost writes": {
+        "command": lambda cluster, token: cluster.command(token, "status", "--clear-lost-writes"),
+    },
 }
 
 
