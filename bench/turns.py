@@ -131,9 +131,9 @@ class Node:
             stats=LoopStats(),
             failed=_fail,
         )
-        identity = PeerIdentity(own.name, own.incarnation, own.peer_address, own.client_address, own.node_id)
+        self.identity = identity = PeerIdentity(own.name, own.incarnation, own.peer_address, own.client_address, own.node_id)
         settings = ConnectionSettings("c" * 32, identity, cast(Any, None), LimitsConfig())
-        self.peers = Peers(settings, {each.node_id: each for each in members}, self.loop, lambda _: None)
+        self.peers = Peers(settings, {each.node_id: each for each in members}, self.loop, lambda _: None, cast(Any, self))
         self.clients = Clients(LimitsConfig(), self.loop, cast(Any, None))
         self.send, self.deliver, self.push = self.peers.send, self.clients.deliver, self.clients.push
 
@@ -141,14 +141,16 @@ class Node:
         """Let this node send to another one."""
         parser = FrameParser(LimitsConfig().peer_frame_bytes_max)
         accepted = SimpleNamespace(transport=Socket(self._stepped, _ignore))
-        incoming = other.peers.accept(cast(Any, accepted), self.peers._links[other.node_id].member)
-        incoming.peer = self.node_id
+        incoming = other.peers.accept(cast(Any, accepted), other.peers._links[self.node_id].member, self.identity)
         socket = Socket(self._stepped, lambda data: incoming.payloads(parser.feed(data)))
         self.peers._links[other.node_id]._connection = cast(Any, SimpleNamespace(transport=socket))
 
     # --- its storage and its effects ----------------------------------------------------------------------------------------------
 
-    def watch_room(self, changed: object) -> None:
+    def believes(self, node: NodeId, caller: PeerIdentity) -> bool:
+        return True
+
+    def watch_room(self, changed: object, failed: object) -> None:
         pass
 
     def write(self, batch: Batch, done: Callable[[], object], failed: object) -> None:
