@@ -58,10 +58,10 @@ def test_a_cluster_starts_on_slow_disks_and_its_leader_knows_them(nodes: int) ->
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.more), pytest.param(3, marks=pytest.mark.more)])
 def test_disks_that_seem_to_hang_with_every_write_keep_their_leader(seed: int) -> None:
-    """Until they have finished two writes, the nodes cannot know that."""
+    """Until they have finished two writes, the nodes cannot know that.  A hand-over that starts then takes some more writes."""
     cluster = started(seed)
     set_speed(cluster, 6_000)
-    wait(cluster, 30)
+    wait(cluster, 66)
     leaders, entries = len(cluster.watchers.consensus.leaders), len(cluster.watchers.consensus.committed)
     for _ in range(30):
         wait(cluster, 1)
