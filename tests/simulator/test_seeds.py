@@ -16,7 +16,7 @@ from tests.simulator.simulator import Simulator
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds",
-    [range(6, 11), pytest.param(range(1, 6), marks=pytest.mark.more), pytest.param(range(11, 21), marks=pytest.mark.more)],
+    [range(1, 6), pytest.param(range(6, 21), marks=pytest.mark.more)],
     ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}",
 )
 def test_nothing_promised_is_broken(seeds: range) -> None:
@@ -28,7 +28,7 @@ def test_nothing_promised_is_broken(seeds: range) -> None:
     assert [report.undecided for report in reports] == [0] * len(reports), "histories of keys that were not judged"
     assert len({report.digest for report in reports}) == len(reports)
     assert sum(report.leaders for report in reports) > 3 * len(reports)
-    assert sum(report.expired for report in reports) >= len(reports)
+    assert sum(report.expired for report in reports) > len(reports)
     assert sum(report.entries for report in reports) > 50 * len(reports)
     assert sum(report.operations for report in reports) > 50 * len(reports)
     assert {report.mix.nodes for report in reports} == {3, 5}
