@@ -148,7 +148,7 @@ class Session:
 
     @property
     def lease_ms(self) -> int:
-        """The TTL as its clients are told: for how long they may believe in a lease."""
+        """The TTL in answers to its clients: for how long they may believe in a lease."""
         return min(self.ttl_ms, self.lease_ms_max) if self.lease_ms_max > 0 else self.ttl_ms
 
     @property

@@ -28,7 +28,7 @@ What each brought:
         ends keeps what it holds until its processes have stopped (`machine._close_session`)
         a client can learn whether there was a value when it deleted it (`values`)
     4   the state records acknowledged writes that a majority has lost, and waiters get new tokens after that (`lost_writes`)
-        the lease that a session's client is told can be shorter than its TTL (`sessions`)
+        the lease in answers to a session's client can be shorter than its TTL (`sessions`)
         a lock or a leadership that is taken away is revoked, and only the holder or the leader ends that (`revocations`)
         a session remembers that an operator ends it, and a detached one ends with its attachment (`machine._close_session`)
 """

@@ -106,7 +106,7 @@ class AsyncGrant:
         return self._client.believes_held(self.path, self.token)
 
     def broken(self) -> LockBroken | None:
-        """Return who has broken the lock and why; None if this process knows of no break.
+        """Return the operator and the reason of a break; None if this process knows of none.
 
         The client learns of a break with its next keep-alive, and knows it until the lock is
         released here. Sends nothing.
