@@ -23,8 +23,8 @@ _LOTS_MAX, _KEYS_MAX = 50, 500
 #: Keys whose tasks the history names, and tasks of each.
 _NAMED_KEYS_MAX, _NAMED_MAX = 50, 200
 _CELERY = re.compile(r"(.*)/celery/apps/[^/]+/waiting")
-#: The plugin adds the number of a retry, and of a replacement, to the id of a task: see `coord_celery.paths.parked_id`.
-_PIECE = re.compile(r"(.*?)(\.\d+)?(\+\d+)?")
+#: The plugin adds the number of a retry, a replacement and a message to the id of a task: see `coord_celery.paths.parked_id`.
+_PIECE = re.compile(r"(.*?)(\.\d+)?(\+\d+)?(#[0-9a-f]{12})?(~spare)?")
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
+from celery import Celery
 from coord_celery.cleanup import CleanupThread
 from coord_celery.running import conflict_policy
-from coord_celery.tasks.task import GuardedTask
 
 from coord_core import DistributedLock, DistributedValue, ParkingLot
 
@@ -20,7 +20,7 @@ REQUESTS = (
     (DistributedValue, "get", "set", "compare_and_set", "delete"),
     (DistributedLock, "acquire", "release", "holder", "closure"),
     (ParkingLot, "park", "unpark"),
-    (GuardedTask, "publish_unasked"),
+    (Celery, "send_task"),
     (conflict_policy, "publish_again"),
     (CleanupThread, "put"),
 )

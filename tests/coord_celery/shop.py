@@ -16,7 +16,7 @@ from celery import Celery, Task, current_task
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.messages import ATTEMPT_HEADER, TaskMessage
-from coord_celery.running import conflict_policy, runner
+from coord_celery.running import admission, conflict_policy
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
@@ -122,7 +122,7 @@ def make_app(environment):
     )
     app.conf.update(json.loads(environment.get("SHOP_SETTINGS", "{}")))
     if wait_s := environment.get("SHOP_SAME_TASK_WAIT"):
-        runner.SAME_TASK_WAIT_S = float(wait_s)
+        admission.SAME_TASK_WAIT_S = float(wait_s)
     if pause_s := environment.get("SHOP_PAUSE"):
         conflict_policy.REQUEUE_S_MAX = float(pause_s)
     if "SHOP_QUEUES" in environment:

@@ -38,6 +38,7 @@ def test_headers_stay_as_released() -> None:
         "JOINED_HEADER": "coord_joined",
         "PROJECT_HEADER": "coord_project",
         "PUBLISHED_HEADER": "coord_published",
+        "GIVEN_ID_HEADER": "coord_given_id",
         "TENANT_HEADER": "coord_tenant",
         "ENTRY_HEADER": "coord_entry",
         "DUE_HEADER": "coord_due",

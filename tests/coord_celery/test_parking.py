@@ -9,6 +9,7 @@ from celery.app.trace import trace_task
 from celery.exceptions import TaskRevokedError
 from celery.signals import before_task_publish
 from coord_celery import SingletonConflict
+from coord_celery.messages import NUMBER_HEADER
 from coord_celery.waiting.parking import decode_message
 
 from tests.coord_celery.conftest import assert_no_overlap, on_both_brokers
@@ -35,6 +36,23 @@ def held(shop, name):
         return result, gate
 
     return hold
+
+
+@pytest.fixture
+def deliver_again(shop):
+    """Send a copy of a task's message, as a broker does: it has the same number."""
+    sent = {}
+
+    def note(body, headers, **_):
+        sent[headers["id"]] = headers["task"], body[0], {NUMBER_HEADER: headers.get(NUMBER_HEADER)}
+
+    def deliver_again(result):
+        task, args, headers = sent[result.id]
+        shop.app.send_task(task, args, task_id=result.id, headers=headers)
+
+    before_task_publish.connect(note)
+    yield deliver_again
+    before_task_publish.disconnect(note)
 
 
 def test_duplicates_wait_without_a_worker_and_run_in_order(shop, name, held):
@@ -118,10 +136,10 @@ def test_message_that_is_too_large_to_wait_goes_back_to_the_broker(shop, name, h
 
 
 @pytest.mark.parametrize("task", ["in_turn_acknowledged_late", "skipped_acknowledged_late", "strict_acknowledged_late"])
-def test_second_delivery_of_a_task_that_ends_well_is_dropped(shop, name, held, task):
+def test_second_delivery_of_a_task_that_ends_well_is_dropped(shop, name, held, deliver_again, task):
     """The broker took it for lost while it ran.  Its result is that of the run."""
     first, gate = held(task)
-    shop.app.send_task(f"{SHOP}.{task}", (name,), task_id=first.id)
+    deliver_again(first)
     shop.wait_parked(first)
     shop.open_gate(gate)
     token = first.get(timeout=60)
@@ -132,12 +150,12 @@ def test_second_delivery_of_a_task_that_ends_well_is_dropped(shop, name, held, t
     assert first.state == states.SUCCESS
 
 
-def test_second_delivery_waits_however_many_do(shop, name, held):
+def test_second_delivery_waits_however_many_do(shop, name, held, deliver_again):
     """If it were skipped, the running task would have a result already."""
     first, gate = held("guarded_and_redelivered")
     second = shop.app.send_task(f"{SHOP}.guarded_and_redelivered", (name,))
     shop.wait_parked(second)
-    shop.app.send_task(f"{SHOP}.guarded_and_redelivered", (name,), task_id=first.id)
+    deliver_again(first)
     shop.wait_parked(first, second)
     assert first.state == states.PENDING
     shop.open_gate(gate)
@@ -145,10 +163,10 @@ def test_second_delivery_waits_however_many_do(shop, name, held):
     assert [run.task_id for run in shop.runs_of(name)] == [first.id, second.id]
 
 
-def test_second_delivery_waits_for_as_long_as_the_first_runs(shop, name, held):
+def test_second_delivery_waits_for_as_long_as_the_first_runs(shop, name, held, deliver_again):
     """`wait_timeout` does not apply to it: otherwise the running task would fail."""
     first, gate = held("in_turn_impatiently")
-    shop.app.send_task(f"{SHOP}.in_turn_impatiently", (name,), task_id=first.id)
+    deliver_again(first)
     shop.wait_parked(first)
     time.sleep(1)  # twice its `wait_timeout`
     shop.wait_parked(first)

@@ -109,7 +109,7 @@ def test_call_waits_with_growing_pauses_for_a_release(app, declare, monkeypatch)
     sync.backend.store_result("first", None, states.SUCCESS)
     clock = SimpleNamespace(time=time.time, monotonic=lambda: now[0], sleep=sleep)
     monkeypatch.setattr("coord_celery.publishing.publish.time", clock)
-    assert sync.delay(7).id == "first"
+    assert sync.delay(7).id != "first", "the call is sent, and waits in a worker"
     assert pauses == sorted(pauses)
     assert pauses[0] < 0.01
     assert len(pauses) < 30
@@ -163,7 +163,7 @@ def test_lost_task_is_sent_by_the_next_call_if_the_broker_is_down_at_first(app, 
     purge(app)
     later(PAUSE_S + 1)
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", lambda *_, **__: 1 / 0)
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             sync.delay(7)
     assert sync.delay(7).id == run_next(sync) == lost.id
@@ -275,7 +275,7 @@ def test_scheduled_task_keeps_its_key_if_the_publish_of_an_earlier_one_fails(app
     sync = declare()
     scheduled = sync.apply_async((7,), countdown=3600)
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", lambda *_, **__: 1 / 0)
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             sync.delay(7)
     assert sync.apply_async((7,), countdown=3600).id == scheduled.id
@@ -287,7 +287,7 @@ def test_key_of_a_scheduled_task_is_free_after_its_run_if_the_publish_of_an_earl
     sync = declare()
     scheduled = sync.apply_async((7,), countdown=2)
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", lambda *_, **__: 1 / 0)
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             sync.delay(7)
     reservation = app.coord_link.client().value(reservation_path("sync", "account=7"))
@@ -359,7 +359,7 @@ def set_worker_clock(monkeypatch):
     """Let the workers' clock differ from the publishers'."""
 
     def set_worker_clock(ahead_s):
-        monkeypatch.setattr("coord_celery.running.conflict_policy.time", SimpleNamespace(time=lambda: time.time() + ahead_s))
+        monkeypatch.setattr("coord_celery.running.replacing.time", SimpleNamespace(time=lambda: time.time() + ahead_s))
 
     return set_worker_clock
 
@@ -439,7 +439,7 @@ def test_failed_publish_leaves_the_older_task_in_force(app, declare, ran, monkey
     sync = declare(on_duplicate="replace")
     sync.delay(7, "old")
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", lambda *_, **__: 1 / 0)
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             sync.delay(7, "lost")
     run_next(sync)
@@ -458,7 +458,7 @@ def test_older_task_runs_while_the_newer_one_is_not_sent_yet(app, declare, ran, 
         raise OSError("the broker is down")
 
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", fail)
+        broken.setattr(type(app), "send_task", fail)
         for _ in range(2):
             with pytest.raises(OSError, match="the broker is down"):
                 sync.delay(7, "lost")
@@ -469,7 +469,7 @@ def test_older_task_is_still_replaceable_after_a_failed_publish(app, declare, ra
     sync = declare(on_duplicate="replace")
     sync.delay(7, "old")
     with monkeypatch.context() as broken:
-        broken.setattr(type(app.tasks["sync"]), "publish_unasked", lambda *_, **__: 1 / 0)
+        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             sync.delay(7, "lost")
     sync.delay(7, "new")

@@ -14,9 +14,9 @@ from coord_celery.publishing.reservation import (
     reserve,
     withdraw_task_later,
 )
-from coord_celery.running.conflict_policy import AlternativeResult, check_reservation
+from coord_celery.running import replacing
 from coord_celery.running.copies import run_record_path
-from coord_celery.running.run_state import RunState
+from coord_celery.running.run_state import AlternativeResult, RunState
 
 PATH = "/sync/queued"
 NOW = 1000.0
@@ -98,7 +98,7 @@ def test_second_message_of_a_parked_task_that_has_run_leaves_its_result_alone(va
     def run():
         return RunState(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")
 
-    assert check_reservation(run()) == AlternativeResult(None)
+    assert replacing.check(run()) == AlternativeResult(None)
     values.value(run_record_path(task, "7")).compare_and_set(0, b"", ttl=600)
     with pytest.raises(Ignore):
-        check_reservation(run())
+        replacing.check(run())

@@ -73,7 +73,7 @@ def test_release_waits_for_its_answer_only_if_the_end_of_the_task_is_reported(ta
     assert waited == [True, False]
 
 
-def test_task_that_has_waited_costs_no_more_when_its_turn_comes(task, said, client):
+def test_task_that_has_waited_only_removes_its_spare_when_its_turn_comes(task, said, client):
     task.delay()
     with client.lock(task.guard.gate_path(task.name, task.coord_key((), {}))):
         run_next(task)
@@ -81,7 +81,7 @@ def test_task_that_has_waited_costs_no_more_when_its_turn_comes(task, said, clie
         decode_message(next(pieces).message).with_turn(expired=False).publish(task.app, producer)
     said.clear()
     run_next(task)
-    assert said == ["AcquireFor", "ReleaseFor"]
+    assert said == ["AcquireFor", "Unpark", "ReleaseFor"]
 
 
 def test_task_that_has_waited_gives_back_its_lock_though_it_would_not_wait_any_more(task, client):

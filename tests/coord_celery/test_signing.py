@@ -189,7 +189,7 @@ def test_worker_says_that_nothing_is_signed_if_others_can_reach_the_cluster(sett
 def test_worker_and_beat_say_it_when_they_start(monkeypatch, caplog):
     app = init_app(Celery("shop", set_as_current=False))
     app.conf.coord_url = "coord://h1/shop"
-    worker = SimpleNamespace(pool_cls=BasePool, app=app, hub=None, use_eventloop=False)
+    worker = SimpleNamespace(optimization="default", pool_cls=BasePool, app=app, hub=None, use_eventloop=False)
     CoordStep(SimpleNamespace(steps=[])).start(worker)  # the next step connects
     monkeypatch.setattr("coord_celery.beat.scheduler.BeatElection", Mock())
     Scheduler(app)

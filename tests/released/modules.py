@@ -17,7 +17,8 @@ INTERNAL = {
     """,
     "coord_celery": """
         app beat.* bootsteps cleanup commands.* events.bootsteps events.buffer events.consumers events.dispatcher events.handlers
-        events.recorder events.records events.settings link messages paths project publishing.* redis_restart running.* safe_redis
+        events.recorder events.records events.settings link messages paths project publishing.* redis_restart revoked running.*
+        safe_redis
         settings signing tasks.* waiting.* worker.*
     """,
     "coord_airflow": """

@@ -4,26 +4,27 @@ import logging
 from typing import Any
 from weakref import WeakValueDictionary
 
-from celery import Celery, signals
+from celery import Celery, signals, states
+from celery.exceptions import TaskRevokedError
 
 from coord_celery.bootsteps import CoordStep, CoordThreadsStep
 from coord_celery.events.bootsteps import DispatcherStep, EventsStep, HandlersStep
 from coord_celery.link import AppLink
-from coord_celery.messages import TENANT_HEADER, ParkedHeader, Reservation, own_headers, receive
-from coord_celery.paths import reservation_path
-from coord_celery.publishing.reservation import withdraw_later, withdraw_task_later
+from coord_celery.messages import receive
+from coord_celery.publishing.publish import Sender
 from coord_celery.redis_restart import RedisRestartStep
+from coord_celery.revoked import record_own_commands
 from coord_celery.running import runner
 from coord_celery.running.copies import acknowledge_former
 from coord_celery.safe_redis import SafeRedisStep
-from coord_celery.tasks.call_key import key_of_message
-from coord_celery.tasks.task import GuardedTask, SingletonTask
-from coord_celery.waiting.parking import unpark_later
+from coord_celery.tasks.task import GuardedTask
+from coord_celery.worker.arrival_order import give_ticket
+from coord_celery.worker.unstarted import abandon
 
 logger = logging.getLogger("coord.celery")
 
-#: Main process: the requests of tasks that belong to a tenant, by task id.  An entry disappears with its request.
-_of_tenants: "WeakValueDictionary[str, Any]" = WeakValueDictionary()
+#: Main process: the requests of guarded tasks, by task id.  An entry disappears with its request.
+_requests: "WeakValueDictionary[str, Any]" = WeakValueDictionary()
 
 
 def init_app(app: Celery) -> Celery:
@@ -41,6 +42,8 @@ def init_app(app: Celery) -> Celery:
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
         app.steps["consumer"].update((DispatcherStep, RedisRestartStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
+        app.send_task = Sender(app)
+        record_own_commands(app)
     _connect_signals()
     return app
 
@@ -52,40 +55,32 @@ def _connect_signals() -> None:
     signals.task_revoked.connect(_on_revoked, weak=False, dispatch_uid="coord_celery.revoked")
     signals.task_failure.connect(_on_failure, weak=False, dispatch_uid="coord_celery.failure")
     signals.task_retry.connect(_on_retry, weak=False, dispatch_uid="coord_celery.retry")
-    signals.task_unknown.connect(_on_unknown, weak=False, dispatch_uid="coord_celery.unknown")
+    signals.task_unknown.connect(_on_discarded, weak=False, dispatch_uid="coord_celery.unknown")
+    signals.task_rejected.connect(_on_discarded, weak=False, dispatch_uid="coord_celery.rejected")
 
 
 def _on_received(request: Any = None, **_: Any) -> None:
     if isinstance(request.task, GuardedTask):
         receive(request)
-        if TENANT_HEADER in request.request_dict:
-            _of_tenants[request.id] = request
+        give_ticket(request)
+        _requests[request.id] = request
         acknowledge_former(request.message)
 
 
-def _on_postrun(task: Any = None, task_id: str = "", state: str | None = None, **_: Any) -> None:
+def _on_postrun(task: Any = None, task_id: str = "", state: str | None = None, retval: Any = None, **_: Any) -> None:
     if isinstance(task, GuardedTask):
-        runner.end(task, task_id, state)
+        runner.end(task, task_id, state, retval)
 
 
-def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
-    """Main process: the task will not run, so its key becomes free.  This is the event loop: do it in the background."""
-    if not isinstance(sender, GuardedTask):
-        return
-    headers = (request.headers or {}) | own_headers(vars(request))
-    reservation, parked_header = Reservation.from_headers(headers), ParkedHeader.from_headers(headers)
-    if reservation is not None:
-        withdraw_later(sender.coord_link, reservation)
-    if parked_header is not None:
-        unpark_later(sender, parked_header.key, request)
+def _on_revoked(sender: Any = None, request: Any = None, expired: bool = False, **_: Any) -> None:
+    if isinstance(sender, GuardedTask):
+        abandon(sender.app, vars(request), states.REVOKED, TaskRevokedError("expired" if expired else "revoked"))
 
 
-def _on_failure(sender: Any = None, task_id: str = "", args: Any = None, kwargs: Any = None, **_: Any) -> None:
-    """Main process: a signal or a time limit has ended the pool process, perhaps before it deleted its reservation."""
-    if isinstance(sender, SingletonTask) and sender.coord_link.must_not_block:
-        request = _of_tenants.get(task_id)
-        path = reservation_path(sender.name, key_of_message(sender, args, kwargs, request.request_dict if request else {}))
-        withdraw_task_later(sender.coord_link, path, task_id)
+def _on_failure(sender: Any = None, task_id: str = "", exception: BaseException | None = None, **_: Any) -> None:
+    """Main process: a signal or a time limit has ended the pool process, perhaps before its task has started."""
+    if isinstance(sender, GuardedTask) and sender.coord_link.must_not_block and (request := _requests.get(task_id)) is not None:
+        abandon(sender.app, request.request_dict, states.FAILURE, exception)
 
 
 def _on_retry(sender: Any = None, request: Any = None, einfo: Any = None, **_: Any) -> None:
@@ -98,9 +93,8 @@ def _on_retry(sender: Any = None, request: Any = None, einfo: Any = None, **_: A
         logger.warning("Task %s[%s] %s", sender.name, request.id, what)
 
 
-def _on_unknown(sender: Any = None, message: Any = None, **_: Any) -> None:
-    """Main process: this worker does not know the singleton task and has discarded its message."""
-    reservation = Reservation.from_headers(getattr(message, "headers", None))
-    link = getattr(getattr(sender, "app", None), "coord_link", None)
-    if reservation is not None and link is not None:
-        withdraw_later(link, reservation)
+def _on_discarded(sender: Any = None, message: Any = None, **_: Any) -> None:
+    """Main process: this worker has discarded a message, because it does not know the task or cannot read the call."""
+    app, headers = getattr(sender, "app", None), getattr(message, "headers", None)
+    if hasattr(app, "coord_link") and isinstance(headers, dict):
+        abandon(app, headers)

@@ -17,15 +17,18 @@ from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery.link import AppLink
+from coord_celery.revoked import record_received_commands
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
+from coord_celery.worker.arrival_order import ArrivalOrder
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.deferred_acks import AckPipe, DeferredAckRequest, defer_acks
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.shared_state import STATE_VARIABLE, SharedState
+from coord_celery.worker.unstarted import keep_results
 from coord_core.client.runtime.greenlets import patched_by
 
 POOL_STEP = "celery.worker.components:Pool"
@@ -63,7 +66,11 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
         DeferredAckRequest.ack_pipe = self._ack_pipe
-        self._defer_acks(worker)
+        self._prepare_requests(worker)
+        record_received_commands()
+        # With `-O fast`, a task can wait in a busy pool process while later ones start.
+        directory = None if self._shared_state is None else self._shared_state.path.parent
+        ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)
@@ -77,16 +84,17 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             return GreenletSession(settings, worker.hub)
         return WorkerSession(settings, self._shared_state, worker.hub)
 
-    def _defer_acks(self, worker: Any) -> None:
-        """Make guarded tasks acknowledge their messages when they start, if possible.
+    def _prepare_requests(self, worker: Any) -> None:
+        """Give guarded tasks the plugin's `Request`.  It acknowledges their messages when they start, if possible.
 
-        It is not possible if there is no event loop to read the pipe of the pool children, nor with
+        That is not possible if there is no event loop to read the pipe of the pool children, nor with
         `worker_deduplicate_successful_tasks`: Celery may then skip a run, and nothing would acknowledge its message.
         """
         can_read_acks = self._ack_pipe is None or worker.use_eventloop
-        if can_read_acks and not worker.app.conf.worker_deduplicate_successful_tasks:
-            for task in worker.app.tasks.values():
-                if isinstance(task, GuardedTask):
+        for task in worker.app.tasks.values():
+            if isinstance(task, GuardedTask):
+                keep_results(task)
+                if can_read_acks and not worker.app.conf.worker_deduplicate_successful_tasks:
                     defer_acks(task)
 
     def listen(self, hub: Any) -> None:
@@ -104,7 +112,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._child_monitor.start()
 
     def stop(self, worker: Any) -> None:
-        AppLink.of_worker = worker.app.coord_link.main = None
+        AppLink.of_worker = ArrivalOrder.of_worker = worker.app.coord_link.main = None
         worker.app.coord_link.must_not_block = False
         if self._dispatcher is not None:
             self._dispatcher.stop()

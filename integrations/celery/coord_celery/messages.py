@@ -10,6 +10,7 @@ import json
 import os
 import re
 import time
+import uuid
 import zlib
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -18,7 +19,8 @@ from typing import Any
 import msgspec
 from celery import Celery
 from celery.utils.quorum_queues import detect_quorum_queues
-from kombu import pools
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import pools, serialization
 from kombu.messaging import Producer
 from kombu.transport.native_delayed_delivery import (
     CELERY_DELAYED_DELIVERY_EXCHANGE,
@@ -43,6 +45,9 @@ CONDITION_HEADER = "coord_while_reserved"
 
 #: Of a singleton task: the tenant whose work it is (`tasks/call_key.py`).
 TENANT_HEADER = "coord_tenant"
+
+#: Set if the caller has chosen the task id, so that other calls can have the same one.
+GIVEN_ID_HEADER = "coord_given_id"
 
 # Headers of a task that was parked, or that a worker has sent back to the broker.
 
@@ -87,11 +92,14 @@ DELIVERY = "coord_delivery"
 #: before its lock is released (`publishing/publish.py`).
 UNREPORTED_END = "coord_unreported_end"
 
+#: The place of the message in the order of arrival (`worker/arrival_order.py`).
+TICKET = "coord_ticket"
+
 #: What belongs to one message, and not to the next one of the same task.
 _OF_ONE_MESSAGE = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END),
+        *(PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
     }
 )
 
@@ -220,12 +228,22 @@ def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any
 
     A beat gives a number of its own, because the next beat may publish the same message.
     """
-    headers = options.get("headers")
-    if not headers:
-        return {NUMBER_HEADER: new_number()}
+    headers, is_new_call = options.get("headers") or {}, not options.get("retries")
     theirs = {name: value for name, value in headers.items() if name not in _OF_ONE_MESSAGE and not name.startswith(_OF_BROKER)}
-    is_of_beat = task_id and headers.get(NUMBER_HEADER) == task_id and not options.get("retries")
-    return {**theirs, NUMBER_HEADER: task_id if is_of_beat else new_number()}
+    if task_id and is_new_call and headers.get(NUMBER_HEADER) == task_id:
+        return theirs
+    is_given = task_id and (is_new_call or may_share_id(headers))
+    return {**theirs, NUMBER_HEADER: new_number(), **({GIVEN_ID_HEADER: True} if is_given else {})}
+
+
+def may_share_id(headers: dict[str, Any]) -> bool:
+    """Return whether another call can have the task id of this message.  Of `send_task` and other programs, that is not known."""
+    return GIVEN_ID_HEADER in headers or not (NUMBER_HEADER in headers or PARKED_HEADER in headers)
+
+
+def expiry_of(request: Any) -> float | None:
+    """Return when the running task's message expires, in seconds of the wall clock; None if it never does."""
+    return None if not request.expires else float(maybe_make_aware(maybe_iso8601(request.expires)).timestamp())
 
 
 def number_of(request: Any) -> str | None:
@@ -296,6 +314,8 @@ def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
     """
     number, former = number_of(request), (request.properties or {}).get("delivery_tag")
     headers: dict[str, Any] = {} if number is None else {NUMBER_HEADER: number}
+    if number is not None and may_share_id(request.headers or {}):
+        headers[GIVEN_ID_HEADER] = True
     if tenant := (request.headers or {}).get(TENANT_HEADER):  # this worker has named it, if another program has sent the message
         headers[TENANT_HEADER] = tenant
     if isinstance(former, str):
@@ -333,6 +353,21 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         options |= {"expiration": _expiration_s(properties, received), **changes.options}
         encoded = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
         return cls(encoded, kept | headers, {name: value for name, value in options.items() if value is not None})
+
+    def as_new_call(self, app: Celery, request: Any) -> "TaskMessage":
+        """Return a call with the same arguments and route, but a new task id.  It has no result, callbacks or expiry."""
+        task_id, (hard, soft) = str(uuid.uuid4()), request.timelimit or (None, None)
+        texts = {name: self.headers.get(name) for name in ("argsrepr", "kwargsrepr")}  # a caller may hide secrets with them
+        call = app.amqp.as_task_v2(
+            task_id, request.task, request.args, request.kwargs, time_limit=hard, soft_time_limit=soft, ignore_result=True, **texts
+        )
+        serializer = serialization.registry.type_to_name[self.options["content_type"]]
+        content_type, encoding, body = serialization.dumps(call.body, serializer)  # type: ignore[no-untyped-call]
+        kept = {name: value for name, value in self.headers.items() if not name.startswith("coord_") or name == TENANT_HEADER}
+        options = {name: value for name, value in self.options.items() if name not in ("expiration", "reply_to")}
+        options |= {"correlation_id": task_id, "content_type": content_type, "content_encoding": encoding}
+        encoded = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
+        return TaskMessage(encoded, {**kept, **call.headers, NUMBER_HEADER: new_number()}, options)
 
     def delayed(self, app: Celery, pause_s: float) -> "TaskMessage":
         """Return the message with an ETA: a worker keeps it until then, or RabbitMQ if it would do that for the app's own ETAs."""

@@ -6,10 +6,13 @@
 /celery/limited/<task>/<key>/permits     DistributedSemaphore, of a limited task
 /celery/limited/<task>/<key>/rate        RateLimiter
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
+/celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
+/celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
 """
 
 import functools
 import hashlib
+import re
 from collections.abc import Iterator
 from urllib.parse import unquote
 
@@ -25,6 +28,11 @@ NAME_BYTES_MAX = 80
 
 #: Length of the id of a parked task.
 ID_BYTES_MAX = 200
+
+#: Ends the id of a spare (`waiting/parking.py`).
+_SPARE = "~spare"
+#: What `parked_id` adds to a task id: for the message, and for a retry or a replacement.
+_OF_MESSAGE, _OF_ATTEMPT = re.compile(r"#[0-9a-f]{12}$"), re.compile(r"(\.\d+)?(\+\d+)?$")
 
 #: Replaces an empty key or name.
 _EMPTY = "*"
@@ -79,13 +87,39 @@ def app_path(app_name: str | None, leaf: str) -> str:
     return f"{APPS}/{_segment(app_name or '', NAME_BYTES_MAX)}/{leaf}"
 
 
-def parked_id(task_id: str, retries: int, replacements: int) -> str:
+def replies_path(task_id: str) -> str:
+    return f"/celery/replies/{_segment(task_id, ID_BYTES_MAX)}"
+
+
+def is_lock_of(task_name: str, path: str) -> bool:
+    """Return whether a lock or semaphore belongs to a key of this task."""
+    return path.startswith((_task_prefix(ROOT, task_name), _task_prefix(LIMITED_ROOT, task_name)))
+
+
+def parked_id(task_id: str, retries: int, replacements: int, number: str | None = None) -> str:
     """Return the id under which a task is parked.
 
     A retry, and a task that has replaced another with the same task id, has its own, because its message is a different one.
+    `number`: that of the message, if other calls can have the same task id.
     """
     own = f"{_segment(task_id, ID_BYTES_MAX)}.{retries}" if retries else _segment(task_id, ID_BYTES_MAX)
-    return f"{own}+{replacements}" if replacements else own
+    own = f"{own}+{replacements}" if replacements else own
+    return own if number is None else f"{own}#{hashlib.sha256(number.encode()).hexdigest()[:12]}"
+
+
+def spare_id(piece_id: str) -> str:
+    """Return the id of the spare for a parked task."""
+    return piece_id + _SPARE
+
+
+def is_spare(piece_id: str) -> bool:
+    return piece_id.endswith(_SPARE)
+
+
+def task_ids_of(piece_id: str) -> set[str]:
+    """Return the task id of a parked task.  There are two candidates if it ends like the id of a retry."""
+    own = _OF_MESSAGE.sub("", piece_id)
+    return {unquote(own), unquote(_OF_ATTEMPT.sub("", own, count=1))}
 
 
 def listed_paths(client: Client, namespace: str, prefix: str, kind: str) -> Iterator[str]:

@@ -55,7 +55,7 @@ class QueuedTasks:
             call = reserved_call(path)
             present = self._client.value(path).get() if call else None
             queued = QueuedTask.decode(present.value) if present else None
-            if call and present and queued and not self._project.is_other(queued.project):
+            if call and present and queued and not queued.is_abandoned and not self._project.is_other(queued.project):
                 yield ReservedKey(*call, queued, Reservation(path, present.version))
 
     def clear(self, reserved: ReservedKey) -> bool:

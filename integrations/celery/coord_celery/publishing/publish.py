@@ -6,16 +6,20 @@
     member of a canvas       sent without a check, because other tasks already know its id; the run decides
     with `link`              the same with on_duplicate="return": the callback of a dropped duplicate would never be called
     worker's event loop      the same: it must not wait for the cluster
-    task_always_eager        reserves nothing
+    expires before its ETA   the same: it can serve no other call
 
-`send_task` and other producers do not use this code: the run decides.  Nor do tasks that a worker sends back to the broker
+A task that is revoked, has expired or has its result is no reason to drop a call.
+
+Eager calls, `send_task` and other producers reserve nothing: the run decides.  Nor do tasks that a worker sends back to the broker
 (`conflict_policy.py`): they keep their reservation.
 """
 
 import functools
 import logging
+import math
 import threading
 import time
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -28,12 +32,14 @@ from kombu.utils.uuid import uuid
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import CONDITION_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
-from coord_celery.paths import singleton_paths
+from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
+from coord_celery.publishing import replies
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
+from coord_celery.revoked import is_revoked, is_terminated
 from coord_celery.tasks.call_key import key_of_message, name_tenant
-from coord_core import errors
+from coord_core import Client, errors
 
 if TYPE_CHECKING:
     from coord_celery.tasks.task import SingletonTask
@@ -42,6 +48,9 @@ logger = logging.getLogger("coord.celery")
 
 #: Names of tasks whose calls of themselves were logged.
 _own_duplicates: set[str] = set()
+
+#: An option that `GuardedTask` adds to its calls, for `Sender`: whether to look for duplicates.
+RESERVES_OPTION = "coord_reserves"
 
 #: Options that are only used for members of a canvas and for callbacks.
 _CANVAS_OPTIONS = ("group_id", "chord", "chain", "root_id", "parent_id")
@@ -64,11 +73,32 @@ _ask_again_s: "WeakKeyDictionary[Celery, float]" = WeakKeyDictionary()
 _OF_THREAD = ("celery.backends.rpc", "django_celery_results.")
 
 
-def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, options: dict[str, Any]) -> Any:
-    """Publish a call.  For a duplicate, return or raise what `on_duplicate` says."""
-    task_id, link = task_id or uuid(), task.coord_link
-    send = functools.partial(task.publish_unasked, args, kwargs, **options)
-    headers = fresh_headers(task_id, options)
+class Sender:
+    """Takes the place of `app.send_task`, which all calls of a task reach last.
+
+    The task's class may have an `apply_async` that changes a call, or keeps it until a transaction commits.  So the key is reserved
+    only here, when the message is really sent.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._patched = vars(app).get("send_task")
+
+    def __call__(self, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
+        send = functools.partial(self._patched or type(self._app).send_task.__get__(self._app), name, args, kwargs, *more)
+        reserves = options.pop(RESERVES_OPTION, None)
+        task = options.get("task_type") or (None if reserves is None else self._app.tasks.get(name))
+        if task is None or not hasattr(task, "coord_options"):
+            return send(**options)
+        if reserves is False or not hasattr(task, "singleton"):
+            return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
+        return publish(task, args, kwargs, options, functools.partial(send, **options))
+
+
+def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
+    """Publish a call with `send`.  For a duplicate, return or raise what `on_duplicate` says."""
+    headers = fresh_headers(options.get("task_id"), options)
+    task_id, link = options.get("task_id") or uuid(), task.coord_link
     if not options.get("retries"):  # a retry has the tenant of its run
         name_tenant(task, headers)
     if not _asks_first(task, link, options):
@@ -76,7 +106,7 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, 
     key = key_of_message(task, args, kwargs, headers)
     connection = link.connection()
     wanted = _queued_task(task, connection.settings.project, task_id, headers[NUMBER_HEADER], options)
-    found = _reserve(task, connection, key, wanted)
+    found = None if 0 < wanted.expires <= wanted.due else _reserve(task, connection, key, wanted, options)
     if isinstance(found, KeyTaken):
         send_again(task, found, headers, send)
         return _answer_duplicate(task, key, task_id, found.task_id)
@@ -91,12 +121,12 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, task_id: str | None, 
         restore(link, found)
         raise
     if found.replaced is not None and wanted.is_replaceable:
-        confirm(link, found.reservation, wanted)
+        confirm(link, found.reservation, wanted.after(found.replaced))
     return result
 
 
 def _asks_first(task: "SingletonTask", link: AppLink, options: dict[str, Any]) -> bool:
-    if not task.singleton.reserves or task.app.conf.task_always_eager:
+    if not task.singleton.reserves:
         return False
     if link.must_not_block and threading.current_thread() is threading.main_thread():
         return False  # a worker's main process publishes for `retry_on_worker_lost`, or in `on_failure` of a killed task
@@ -112,13 +142,10 @@ def _queued_task(task: "SingletonTask", project: Project, task_id: str, number: 
     singleton, now = task.singleton, time.time()
     eta, expires = options.get("eta"), options.get("expires", task.expires)
     due_s = max(0.0, options.get("countdown") or (0 if eta is None else _seconds_until(task, eta)))
-    ttl = due_s + singleton.queued_ttl
-    if expires is not None:
-        ttl = min(ttl, max(1.0, _seconds_until(task, expires)))
-    is_replaceable, is_retry = singleton.is_replaceable, bool(options.get("retries"))
-    return QueuedTask(
-        task_id, project, now, now + due_s, now + ttl, number=number, is_replaceable=is_replaceable, is_retry=is_retry
-    )
+    expiry = 0 if expires is None else now + _seconds_until(task, expires)
+    until = min(now + due_s + singleton.queued_ttl, expiry or math.inf)
+    kind = {"is_replaceable": singleton.is_replaceable, "is_retry": bool(options.get("retries"))}
+    return QueuedTask(task_id, project, now, now + due_s, until, (), number, expires=expiry, **kind)
 
 
 def _seconds_until(task: "SingletonTask", when: Any) -> float:
@@ -130,47 +157,61 @@ def _seconds_until(task: "SingletonTask", when: Any) -> float:
 
 
 def _reserve(
-    task: "SingletonTask", connection: ProcessConnection, key: str, wanted: QueuedTask, *, is_repeated: bool = False
+    task: "SingletonTask",
+    connection: ProcessConnection,
+    key: str,
+    wanted: QueuedTask,
+    options: dict[str, Any],
+    *,
+    is_repeated: bool = False,
 ) -> KeyReserved | KeyTaken | None:
     """Reserve the key, unless a task is queued or running.  Return None to publish without a reservation."""
-    lock, path = singleton_paths(task.name, key)
-    running = None if task.singleton.is_free_while_running else lock
-    deadline_s = time.monotonic() + RELEASE_S
     try:
-        found = reserve(connection.client(), path, wanted, lock=running)
-        if isinstance(found, KeyTaken):
-            found = _reserve_after_release(task, found, path, wanted, running, deadline_s)
+        found = _reserve_or_find(task, connection.client(), key, wanted, options)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         if isinstance(error, errors.SessionExpired) and not is_repeated:
             # Not applied: the process was asleep for long, and opens a new session.
-            return _reserve(task, task.coord_link.connection(), key, wanted, is_repeated=True)
+            return _reserve(task, task.coord_link.connection(), key, wanted, options, is_repeated=True)
         if not isinstance(error, errors.RetryableError):
-            withdraw_task_later(task.coord_link, path, wanted.task_id)
+            withdraw_task_later(task.coord_link, reservation_path(task.name, key), wanted.task_id)
         if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
             return None
         raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
     if isinstance(found, KeyTaken) and wanted.is_retry:
         # A retry is always sent.  If a newer call may replace it, it has lost its place already, and the worker sees that.
-        return KeyReserved(Reservation(path, 0)) if wanted.is_replaceable else None
+        return KeyReserved(Reservation(reservation_path(task.name, key), 0)) if wanted.is_replaceable else None
     return found
 
 
-def _reserve_after_release(
-    task: "SingletonTask", found: KeyReserved | KeyTaken, path: str, wanted: QueuedTask, running: str | None, deadline_s: float
+def _reserve_or_find(
+    task: "SingletonTask", client: Client, key: str, wanted: QueuedTask, options: dict[str, Any]
 ) -> KeyReserved | KeyTaken:
-    """Reserve again and again while a task that has ended still has the lock `running`.  Return the last result.
+    """Reserve the key, or return a task that will serve the call.
 
     A worker stores the result of a task, and then releases its lock.  A caller that has waited for the result may make the next
-    call in between.  That call is no duplicate: it waits until the lock is released.
+    call in between.  That call is no duplicate.  It waits a moment for the release, and otherwise its task does.
     """
-    pause_s, ended = _PAUSE_S, ""
-    while isinstance(found, KeyTaken) and found.queued is None and time.monotonic() < deadline_s:
-        if found.task_id != ended and not _has_ended(task, found.task_id):
+    lock, path = singleton_paths(task.name, key)
+    running = None if task.singleton.is_free_while_running else lock
+    needs_reply = replies.are_forwarded(task) and not (options.get("ignore_result") or wanted.is_retry)
+    deadline_s, pause_s = time.monotonic() + RELEASE_S, _PAUSE_S
+    despite: set[str] = set()
+    ended = subscribed = None
+    while isinstance(found := reserve(client, path, wanted, lock=running, despite=despite), KeyTaken):
+        if found.queued is None and (found.task_id == ended or _has_ended(task, found.task_id)):
+            ended = found.task_id
+            if time.monotonic() >= deadline_s:
+                despite.add(ended)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+        elif (is_terminated if found.queued is None else is_revoked)(client, found.task_id):
+            despite.add(found.task_id)
+        elif not needs_reply or found.task_id == subscribed:
             break
-        ended = found.task_id
-        time.sleep(pause_s)
-        pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        found = reserve(task.coord_link.client(), path, wanted, lock=running)
+        elif replies.subscribe(task, found.task_id):
+            subscribed = found.task_id  # the next round checks that it has not ended meanwhile
+        else:
+            despite.add(found.task_id)
     return found
 
 

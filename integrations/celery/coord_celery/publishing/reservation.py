@@ -9,7 +9,7 @@ reservation, and never a later one, in one call.
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 from coord_celery.cleanup import cleanup
@@ -51,6 +51,14 @@ class QueuedTask:
     is_replaceable: bool = False
     #: Whether it has run before.
     is_retry: bool = False
+    #: When its message expires; 0: never.
+    expires: float = 0
+    #: Of a replaceable task (`running/replacing.py`): the version of the oldest message that it has replaced and that can still
+    #: run, and the version from which on a replaced message has the turn.  0: there is none.
+    oldest: int = 0
+    turn: int = 0
+    #: It will not run.  The reservation stays for the messages that it has replaced.
+    is_abandoned: bool = False
 
     def ttl(self) -> float:
         """Return for how many seconds to store it from now on; 0 or less if that time is over."""
@@ -60,14 +68,25 @@ class QueuedTask:
         facts = {"state": _QUEUED, "task_id": self.task_id, "project": self.project.text, "number": self.number}
         times = {"since": self.since, "due": self.due, "until": self.until}
         replacing = {"replaceable": True, "instead_of": self.instead_of} if self.is_replaceable else {}
-        return json.dumps({**facts, **times, **replacing, **({"retry": True} if self.is_retry else {})}).encode()
+        rare = {"retry": self.is_retry, "expires": self.expires, "oldest": self.oldest, "turn": self.turn}
+        rare["abandoned"] = self.is_abandoned
+        return json.dumps({**facts, **times, **replacing, **{name: value for name, value in rare.items() if value}}).encode()
+
+    def has_ended(self) -> bool:
+        """Return whether it keeps no other task from being queued, although its value still exists."""
+        now = time.time()
+        return self.is_abandoned or 0 < self.expires <= now or (self.is_replaceable and self.until <= now)
+
+    def after(self, older: "QueuedTask") -> "QueuedTask":
+        """Return what to store when the message is sent, and has replaced the older task."""
+        return replace(self, oldest=older.oldest, turn=older.turn)
 
     def instead(self, older: "QueuedTask") -> "QueuedTask":
         """Return what to store until the message is sent.  It lasts as long as the older task may need it."""
         if not self.is_replaceable:
             return self  # both tasks run
         until = max(self.until, older.until)
-        return replace(self, until=until, instead_of=(older.task_id, *older.instead_of)[:_REPLACED_MAX])
+        return replace(self.after(older), until=until, instead_of=(older.task_id, *older.instead_of)[:_REPLACED_MAX])
 
     def takes_place_of(self, queued: "QueuedTask") -> bool:
         """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate.
@@ -93,6 +112,8 @@ class QueuedTask:
             number = str(facts.get("number", ""))
             is_replaceable, is_retry = bool(facts.get("replaceable")), bool(facts.get("retry"))
             found = cls(task_id, project, since, due, until, tuple(others), number, is_replaceable, is_retry)
+            found = replace(found, expires=float(facts.get("expires", 0)), is_abandoned=bool(facts.get("abandoned")))
+            found = replace(found, oldest=int(facts.get("oldest", 0)), turn=int(facts.get("turn", 0)))
             return found if isinstance(task_id, str) else None
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
             return None
@@ -118,13 +139,16 @@ class KeyTaken:
     queued: QueuedTask | None = None
 
 
-def reserve(client: Client, path: str, wanted: QueuedTask, *, lock: str | None = None) -> KeyReserved | KeyTaken:
+def reserve(
+    client: Client, path: str, wanted: QueuedTask, *, lock: str | None = None, despite: Collection[str] = ()
+) -> KeyReserved | KeyTaken:
     """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
 
     Takes one round trip if the key is free.  A task that starts takes the lock and deletes its reservation in one step
     (`runner.py`), so there is no moment at which the key looks free.
 
-    Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.
+    Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.  Nor do
+    the tasks whose ids are in `despite`.
     """
     expected, replaced = 0, None
     while True:
@@ -140,14 +164,15 @@ def reserve(client: Client, path: str, wanted: QueuedTask, *, lock: str | None =
         expected = 0 if present is None else present.version
         if queued is not None and queued.task_id != wanted.task_id:
             if wanted.takes_place_of(queued):
-                replaced = queued
-            elif queued.until > time.time() or not queued.is_replaceable:
+                replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
+            elif not queued.has_ended() and queued.task_id not in despite:
                 return KeyTaken(queued.task_id, Reservation(path, expected), queued)
         running = None if lock is None else client.lock(lock).holder()
         if running is not None:
-            if running.owner.label != wanted.task_id and not wanted.project.is_other(Project.of_owner(running.owner)):
+            counts = running.owner.label not in (wanted.task_id, *despite)
+            if counts and not wanted.project.is_other(Project.of_owner(running.owner)):
                 return KeyTaken(running.owner.label)
-            lock = None  # the running task publishes its own retry, or belongs to another project
+            lock = None  # for example, the running task publishes its own retry
 
 
 def confirm(link: AppLink, reservation: Reservation, wanted: QueuedTask) -> None:
@@ -209,9 +234,24 @@ def _now_or_later(path: str, act: Callable[[], object]) -> bool:
     return True
 
 
-def withdraw_later(link: AppLink, reservation: Reservation) -> None:
-    """Delete the reservation in the background."""
-    cleanup.put(f"reservation {reservation.path}", lambda: _delete(link, reservation))
+def abandon(link: AppLink, reservation: Reservation, number: str | None) -> None:
+    """Like `withdraw`, for a message that will not run: see `abandon_reservation`."""
+    _now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
+
+
+def abandon_reservation(client: Client, reservation: Reservation, number: str | None) -> None:
+    """Free the key of a message that will not run, also if its reservation was written again.  Tasks that it replaced run."""
+    value = client.value(reservation.path)
+    while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) is not None:
+        if present.version != reservation.version and queued.number != number:
+            return
+        if not queued.oldest:
+            is_done = value.delete(expected=present.version)
+        else:
+            abandoned = replace(queued, is_abandoned=True).encode()
+            is_done = value.compare_and_set(present.version, abandoned, ttl=max(1.0, queued.ttl())) is not None
+        if is_done:
+            return
 
 
 def withdraw_task_later(link: AppLink, path: str, task_id: str) -> None:

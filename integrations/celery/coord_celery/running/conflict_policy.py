@@ -5,6 +5,12 @@
     skip    succeed with None
     fail    fail with `SingletonConflict`
 
+A holder that has finished its work is no conflict (`ending.py`): the task waits for it, unless a cooldown follows.
+
+A task is skipped if `max_waiting` tasks wait that are neither revoked nor expired.  If that limit is only the default of a
+singleton task, the skipped call relies on the one that waits, which may still be revoked or expire.  So it leaves a spare
+(`parking.py`).
+
 If the broker delivers a task again while it runs, the second delivery is parked, whatever the options say.  It is deleted when the
 first one has ended, and runs if the first one's process dies.
 
@@ -14,31 +20,24 @@ delivers it again after a pause.
 
 import logging
 import random
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from celery import states
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.errors import CoordUnavailable, SingletonConflict
-from coord_celery.messages import (
-    ATTEMPT_HEADER,
-    JOINED_HEADER,
-    Condition,
-    Reservation,
-    TaskMessage,
-    headers_of_copies,
-    is_second_number,
-    publish_again,
-)
+from coord_celery.messages import ATTEMPT_HEADER, JOINED_HEADER, TaskMessage, headers_of_copies, is_second_number, publish_again
+from coord_celery.paths import is_spare, task_ids_of
 from coord_celery.project import Project
-from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.revoked import is_revoked
 from coord_celery.running.copies import held_long_s, is_redelivered, number_to_run
-from coord_celery.running.run_state import RunState
-from coord_celery.waiting.parking import WAITING, park, park_joined
+from coord_celery.running.ending import is_any_ending
+from coord_celery.running.results import store_waiting
+from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.waiting.parking import WAITING, park, park_joined, park_spare, waiting_ids
 from coord_celery.worker.deferred_acks import is_unacknowledged
 from coord_core import errors
 from coord_core.protocol.base import Owner
@@ -52,6 +51,11 @@ logger = logging.getLogger("coord.celery")
 REQUEUE_S_MIN = 1.0
 REQUEUE_S_MAX = 40.0
 
+#: Of so many waiting tasks it is checked whether they are revoked, before a task is skipped because of them.
+_CHECKED_MAX = 100
+#: How often a task tries to be parked while other tasks of its key come and go.  Then it goes back to the broker.
+_PARK_ATTEMPTS = 5
+
 
 @dataclass(frozen=True, slots=True)
 class Holder:
@@ -60,19 +64,8 @@ class Holder:
     task_id: str | None
     #: Set if it belongs to another project (`project.py`): then this task can only wait for it.
     other_project: Project | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class AlternativeResult:
-    """What a task returns, or raises, if its body is not called."""
-
-    value: Any = None
-    error: Exception | None = None
-
-    def get(self) -> Any:
-        if self.error is not None:
-            raise self.error
-        return self.value
+    #: All tasks of this project that have the lock or a permit.
+    all_task_ids: tuple[str, ...] = ()
 
 
 def holder_among(run: RunState, owners: Sequence[Owner]) -> Holder | None:
@@ -84,12 +77,12 @@ def holder_among(run: RunState, owners: Sequence[Owner]) -> Holder | None:
         return Holder(run.task_id)
     if others:
         return Holder(None, next(iter(others.values())))
-    return Holder(own[0]) if own else None
+    return Holder(own[0], all_task_ids=tuple(own)) if own else None
 
 
 def parks(run: RunState) -> bool:
     """Whether this run is parked if it has to wait, instead of waiting in the lock's queue."""
-    return run.options.conflict in ("wait", "join") and not is_call(run)
+    return run.options.conflict in ("wait", "join") and not run.is_call
 
 
 def parks_in_order(run: RunState) -> bool:
@@ -103,12 +96,12 @@ def awaits_release(run: RunState) -> bool:
     A retry that may be skipped does: if it were parked, another task could take the lock before it.  A second delivery does not: it
     would get the lock when the first one has ended, and run again.
     """
-    return is_call(run) or not (parks(run) or _is_second_delivery(run))
+    return run.is_call or not (parks(run) or _is_second_delivery(run))
 
 
 def blocks_call(run: RunState, holder: Holder) -> bool:
     """Whether a direct or eager call waits in the lock's queue because of another project's task, whatever its options say."""
-    return holder.other_project is not None and is_call(run)
+    return holder.other_project is not None and run.is_call
 
 
 def queue_timeout_s(run: RunState) -> float | None:
@@ -117,42 +110,7 @@ def queue_timeout_s(run: RunState) -> float | None:
     Only direct and eager calls do that, because their caller waits for them.
     """
     options = run.options
-    return options.wait_timeout if options.conflict in ("wait", "join") and is_call(run) else 0
-
-
-def check_reservation(run: RunState) -> AlternativeResult | None:
-    """Return the result of a task that a newer call has replaced while it was queued (`on_duplicate="replace"`): None as its value.
-
-    Return None if it was not replaced.  Such a task runs only while its key is reserved for it.
-
-    If the reservation is missing, another task may have started in its place.  But this very message may have started, too, and its
-    worker was killed.  So if the broker or a worker has sent it before, it runs: better twice than not at all.
-    """
-    condition = Condition.from_headers(run.request.headers)
-    if condition is None or run.reservation is None:
-        return None
-    run.connection = run.task.coord_link.connection()
-    if _is_reserved(run, run.reservation, condition):
-        return None
-    run.reservation = None
-    check_copies(run)  # a task that was parked may be sent twice, and the result belongs to the first run
-    logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
-    return AlternativeResult()
-
-
-def _is_reserved(run: RunState, reservation: Reservation, condition: Condition) -> bool:
-    assert run.connection is not None
-    present = run.connection.client().value(reservation.path).get()
-    if present is None:
-        has_been_sent = is_redelivered(run.request) or ATTEMPT_HEADER in run.request.headers
-        return has_been_sent or time.time() >= condition.until
-    queued = QueuedTask.decode(present.value)
-    if queued is None or present.version == reservation.version:
-        return True
-    if queued.task_id != run.task_id:
-        return run.task_id in queued.instead_of
-    run.reservation = Reservation(reservation.path, present.version)  # it was written again: see `confirm` and `restore`
-    return True
+    return options.wait_timeout if options.conflict in ("wait", "join") and run.is_call else 0
 
 
 def check_turn(run: RunState) -> AlternativeResult | None:
@@ -163,13 +121,12 @@ def check_turn(run: RunState) -> AlternativeResult | None:
     if run.parked_header is None:
         return None
     run.connection = run.task.coord_link.connection()
-    if run.parked_header.expired and run.options.wait_timeout is not None:
+    has_timed_out, joined = run.parked_header.expired and run.options.wait_timeout is not None, run.headers.get(JOINED_HEADER)
+    if has_timed_out or joined is not None:
+        check_copies(run)
+    if has_timed_out:
         raise SingletonConflict(run.key, None, f"its turn did not come within {run.options.wait_timeout} s")
-    joined = (run.request.headers or {}).get(JOINED_HEADER)
-    if joined is None:
-        return None
-    check_copies(run)
-    return _result_of(run, joined)
+    return None if joined is None else _result_of(run, joined)
 
 
 def check_copies(run: RunState) -> bool:
@@ -219,39 +176,54 @@ def apply_policy(run: RunState, holder: Holder) -> AlternativeResult:
     Raises `SingletonConflict` ("fail"), and `Ignore` or `Retry` if the task runs later.
     """
     how = run.options.conflict
-    if (holder.task_id == run.task_id or holder.other_project) and not is_call(run):
-        return _wait(run, holder)
-    if parks(run):
-        return _join(run, holder.task_id) if how == "join" and holder.task_id else _wait(run, holder)
+    if not run.is_call:
+        if holder.task_id == run.task_id or holder.other_project or how == "wait":
+            return _wait(run, holder, _waiting_max(run, holder))
+        if not run.options.cooldown_s and is_any_ending(run, holder.all_task_ids):
+            return _wait(run, holder, None)
+        if how == "join":
+            return _join(run, holder.task_id) if holder.task_id else _wait(run, holder, _waiting_max(run, holder))
     if how == "skip":
         return _skip(run, f"task {holder.task_id} has the lock, or its cooldown is not over")
     raise SingletonConflict(run.key, holder.task_id)
 
 
-def _wait(run: RunState, holder: Holder) -> AlternativeResult:
-    """Park the task.  Returns if `max_waiting` tasks are already waiting, so that this one is skipped."""
-    task, options = run.task, run.options
-    is_itself = holder.task_id == run.task_id
+def _wait(run: RunState, holder: Holder, limit: int | None) -> AlternativeResult:
+    """Park the task.  Returns if `limit` tasks wait already, so that this one is skipped."""
+    options, is_itself = run.options, holder.task_id == run.task_id
     if not is_itself:  # otherwise the result belongs to the attempt that is running
-        _set_waiting_state(run, holder)
+        store_waiting(run, holder.task_id)
     # For the same reason, a second delivery is not skipped, and does not fail after `wait_timeout`.
     is_copy = is_itself and _is_second_delivery(run)
     # A retry, and a task that has waited before, is never skipped.  If a task was sent again, perhaps the one that waits is itself.
-    never_skipped = is_copy or run.request.retries or run.parked_header or is_second_number(run.number)
-    limit = None if never_skipped else _waiting_max(run, holder)
-    timeout = None if is_copy or holder.other_project else options.parked_s
+    if is_copy or run.request.retries or run.parked_header or is_second_number(run.number):
+        limit = None
     try:
-        client = task.coord_link.client()
-        parked = park(task, client, run.lock_path, timeout=timeout, max_waiting=limit or WAITING_MAX)
+        ahead = _park(run, None if is_copy or holder.other_project else options.parked_s, limit)
+        if options.merges_waiting and holder.other_project is None:
+            park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:
         _not_parked(run, error)
-    if parked is not None:
-        _end_delivery(run)
-    if limit is None:
-        requeue(run, SingletonConflict(run.key, holder.task_id, "no more tasks can wait for this key"))
     if options.conflict == "fail":
         raise SingletonConflict(run.key, holder.task_id, f"{limit} tasks already wait")
     return _skip(run, f"{limit} tasks already wait")
+
+
+def _park(run: RunState, timeout: float | None, limit: int | None) -> str:
+    """Park the task and end its delivery, unless `limit` tasks wait that will run.  Then return the id of the first one's piece."""
+    client, idle = run.task.coord_link.client(), 0
+    for _ in range(_PARK_ATTEMPTS):
+        waiting_max = WAITING_MAX if limit is None else min(WAITING_MAX, limit + idle)
+        if park(run.task, client, run.lock_path, timeout=timeout, max_waiting=waiting_max) is not None:
+            _end_delivery(run)
+        if limit is None:
+            break
+        waiting = waiting_ids(run.task, client, run.lock_path, _CHECKED_MAX)
+        will_run = [each for each in waiting if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
+        known, idle = idle, len(waiting) - len(will_run)
+        if will_run and (len(will_run) >= limit or (len(waiting) == _CHECKED_MAX and idle == known)):
+            return will_run[0]
+    return requeue(run, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
 
 
 def _waiting_max(run: RunState, holder: Holder) -> int | None:
@@ -267,23 +239,12 @@ def _waiting_max(run: RunState, holder: Holder) -> int | None:
 
 def _join(run: RunState, holder_task_id: str) -> NoReturn:
     task = run.task
-    _set_waiting_state(run, Holder(holder_task_id))
+    store_waiting(run, holder_task_id)
     try:
         park_joined(task, task.coord_link.client(), run.lock_path, holder_task_id, timeout=run.options.wait_timeout)
     except errors.CoordError as error:
         _not_parked(run, error)
     _end_delivery(run)
-
-
-def _set_waiting_state(run: RunState, holder: Holder) -> None:
-    """Set the state to WAITING.  This comes before parking, because after that another worker may write the result."""
-    task = run.task
-    if task.ignore_result or run.request.ignore_result:
-        return
-    try:
-        task.update_state(state=WAITING, meta={"key": run.key, "holder_task_id": holder.task_id})
-    except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
-        logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 
 
 def _not_parked(run: RunState, error: errors.CoordError) -> NoReturn:
@@ -306,7 +267,7 @@ def requeue(run: RunState, reason: Exception, *, pause_s: float | None = None) -
     message, but still has the original one, raises `Reject`, so that the broker delivers that again.
     """
     task, request = run.task, run.request
-    if is_call(run) or (isinstance(reason, CoordUnavailable) and run.options.on_unavailable[1] == "fail"):
+    if run.is_call or (isinstance(reason, CoordUnavailable) and run.options.on_unavailable[1] == "fail"):
         raise reason
     attempt = int((request.headers or {}).get(ATTEMPT_HEADER, 0)) + 1
     if pause_s is None:
@@ -336,8 +297,3 @@ def _is_second_delivery(run: RunState) -> bool:
     request = run.request
     is_copy = is_redelivered(request) or is_second_number(run.number)
     return is_copy or not (request.retries or request.replaced_task_nesting)
-
-
-def is_call(run: RunState) -> bool:
-    """Whether this is a direct or eager call: its caller waits for the result, and no broker has a message."""
-    return bool(run.request.called_directly or run.request.is_eager)

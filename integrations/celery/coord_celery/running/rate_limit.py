@@ -36,7 +36,7 @@ def apply_rate_limit(run: RunState) -> None:
     client, path = run.task.coord_link.client(), rate_path(run.task.name, run.key)
     limiter = client.rate_limiter(path, rate, run.options.starts_at_once)
     was_in_line = ATTEMPT_HEADER in (run.request.headers or {})
-    if not limiter.acquire(timeout=None if conflict_policy.is_call(run) else _WAIT_S if was_in_line else 0):
+    if not limiter.acquire(timeout=None if run.is_call else _WAIT_S if was_in_line else 0):
         run.release_lock()
         pause_s = _join_line(client, f"{path}/line", rate * _LINE_SPEED)
         conflict_policy.requeue(run, SingletonConflict(run.key, None, "rate_limit is reached"), pause_s=pause_s)

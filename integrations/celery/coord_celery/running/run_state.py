@@ -11,10 +11,12 @@ from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.link import ProcessConnection
 from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, is_second_number, number_of
 from coord_celery.paths import reservation_path
-from coord_celery.publishing.reservation import withdraw, withdraw_number
-from coord_celery.running.copies import is_delivered_again, message_lock_path, record_run, remembered_s
+from coord_celery.publishing import replies
+from coord_celery.publishing.reservation import abandon, withdraw, withdraw_number
+from coord_celery.running.copies import can_have_copies, is_delivered_again, message_lock_path, record_run, remembered_s
 from coord_celery.running.run_lock import RunLock
 from coord_celery.waiting.parking import unpark
+from coord_celery.worker import arrival_order
 from coord_celery.worker.shared_state import LeaseFence
 from coord_core import Grant, errors
 from coord_core.protocol.locks import LockBroken
@@ -26,9 +28,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger("coord.celery")
 
 
+@dataclass(frozen=True, slots=True)
+class AlternativeResult:
+    """What a task returns, or raises, if its body is not called."""
+
+    value: Any = None
+    error: Exception | None = None
+
+    def get(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
 @dataclass(slots=True, eq=False)
 class RunState:
-    """One run of a guarded task in this thread."""
+    """One message of a guarded task in this thread, or one direct call, from its arrival to its end."""
 
     task: "GuardedTask"
     task_id: str
@@ -37,6 +52,8 @@ class RunState:
     #: Celery's request of this run.
     request: Any = field(init=False)
     key: str = ""
+    #: How many runs the key can have at a time.  None: it has a lock, or no limit.
+    limit: int | None = None
     #: The reservation of the key, until it is deleted or passed on with the message.
     reservation: Reservation | None = None
     #: Set if the task was parked.  None as soon as the message is sent again or no copy of it can run.
@@ -50,8 +67,24 @@ class RunState:
     connection: ProcessConnection | None = None
     #: What the shared state says about this run.
     fence: LeaseFence = LeaseFence.NONE
-    #: The body was called.
+    #: Of an eager call: the run in the same thread whose lock it uses.
+    caller: "RunState | None" = None
+    #: The task's hook, with its arguments.
+    before_start: Callable[[], object] | None = None
+    #: It has not asked to be admitted yet.
+    is_new: bool = True
+    #: It was admitted.
     has_started: bool = False
+    #: Set if the body is not called.
+    alternative: AlternativeResult | None = None
+    #: False from the moment at which it asks to be admitted until it is.
+    calls_hooks: bool = True
+    #: The body has ended, and other tasks follow it (`ending.py`).
+    is_ending: bool = False
+    #: A newer call has the reservation, but this message may run all the same (`replacing.py`).
+    is_replaced: bool = False
+    #: How many calls of `__call__` and of the body have not returned.
+    depth: int = 0
     #: Whether the message is finished when this run ends.  False if the message was sent again or parked.
     is_finished: bool = True
     #: The cooldown that starts when the lock is released.  0 if the task has not run, or will run again: its retry must not wait.
@@ -59,11 +92,36 @@ class RunState:
     #: The fencing token of a run that has ended with its lock.  Threads that it has left behind still use it, so that stores can
     #: refuse their writes.
     ended_with: int | None = None
+    _is_identified: bool = field(default=False, init=False)
     #: Ends the calls of `_on_lock_broken`.
     _stop_listening: Callable[[], None] | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self.request = self.task.request  # each access of the task's attribute searches for it
+
+    @classmethod
+    def of_request(cls, task: "GuardedTask", task_id: str) -> "RunState":
+        """Return the run of the task's present request, with all that its message has in the cluster."""
+        run = cls(task, task_id, ((), {}))
+        if not run.is_call:
+            run.reservation, run.parked_header = Reservation.from_headers(run.headers), ParkedHeader.from_headers(run.headers)
+            run.number = number_of(run.request) if can_have_copies(task) else None
+        return run
+
+    def identify(self) -> None:
+        """Calculate the key and the limit, once.  Raises what the task's functions raise."""
+        if not self._is_identified:
+            self.key, self.limit = self.task.key_of_run(*self.call), self.options.limit_of(self.call)
+            self._is_identified = True
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        return self.request.headers or {}
+
+    @property
+    def is_call(self) -> bool:
+        """Whether this is a direct or eager call: its caller waits for the result, and no broker has a message."""
+        return bool(self.request.called_directly or self.request.is_eager)
 
     @property
     def options(self) -> "GuardOptions":
@@ -77,7 +135,8 @@ class RunState:
 
     @property
     def grant(self) -> Grant | None:
-        return None if self.lock is None else self.lock.grant
+        lock = (self.caller or self).lock
+        return None if lock is None else lock.grant
 
     @property
     def checked_number(self) -> str | None:
@@ -143,6 +202,12 @@ class RunState:
         elif reservation is not None:
             withdraw(self.task.coord_link, reservation)
 
+    def abandon_reservation(self) -> None:
+        """Give up the reservation of a message that does not run."""
+        reservation, self.reservation = self.reservation, None
+        if reservation is not None:
+            abandon(self.task.coord_link, reservation, self.number or number_of(self.request))
+
     def mark_started(self) -> None:
         """The lock was granted, and the reservation deleted in the same step."""
         if not is_second_number(self.number):  # otherwise it may have been written again for another message of the task
@@ -159,12 +224,15 @@ class RunState:
         number = self._number_to_record() if self.is_finished else None
         is_recorded_by_release = number is not None and self.release_records_run and self.grant is not None
         done_for = remembered_s(self.task, number) if is_recorded_by_release else None
+        is_reported = not self.request.get(UNREPORTED_END) or replies.are_forwarded(self.task)
         try:
-            self.withdraw_reservation()
+            self.abandon_reservation()  # if it has not come to its start
             if self.is_finished:
                 self._prevent_copies(None if is_recorded_by_release else number)
         finally:
-            self.release_lock(done_for, wait=done_for is not None or not self.request.get(UNREPORTED_END))
+            self.caller = None
+            self.release_lock(done_for, wait=done_for is not None or is_reported)
+            arrival_order.finish(self.request)
 
     def release_at_start(self) -> None:
         """Release the lock before the body is called (`until="start"`)."""
@@ -210,13 +278,14 @@ class RunState:
         parked_header, self.parked_header = self.parked_header, None
         # A copy that waits for this run would be called after it.  A task that was called has no other place in the queue.
         may_wait = not self.has_started if parked_header is not None else self.task.acks_late or self.number is not None
-        if self.connection is None or not (may_wait or number is not None):
+        # A message that has never asked the cluster, for example because its key function has failed, has only its turn there.
+        if not (may_wait or number is not None) or (self.connection is None and parked_header is None):
             return
         try:
-            client = self.connection.client()
+            client = self.task.coord_link.client()
             if number is not None:
                 record_run(self.task, client, number)
-            if may_wait:
+            if may_wait and not self.is_call:
                 unpark(self.task, client, self.lock_path if parked_header is None else parked_header.key)
             if self.number == self.task_id:  # if a beat has published a copy, that has reserved the key again
                 withdraw_number(self.task.coord_link, reservation_path(self.task.name, self.key), self.task_id)

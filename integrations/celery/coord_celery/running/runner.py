@@ -1,14 +1,19 @@
-"""Runs a guarded task: takes the lock of its key, or a permit, and releases it afterwards.
+"""The life cycle of a message in a pool process: it is admitted, starts and ends.
 
-The task's `__call__` takes the lock, with this process's own attachment to the worker's session.  `task_postrun` releases it, after
-Celery has stored the result and published callbacks, the rest of a chain, or a retry.  If the pool process dies in between, the
-main process closes its attachment (`child_monitor.py`); if that dies too, the session expires.
+Celery calls `before_start`, then the task's `__call__`, which calls the body.  The first of these three that has to be under the
+lock calls `_start`.  `task_postrun` calls `end`, after Celery has stored the result, called the other hooks, and published
+callbacks, the rest of a chain, or a retry.  If the pool process dies in between, the main process closes its attachment
+(`child_monitor.py`); if that dies too, the session expires.
+
+Usually `GuardedTask.__call__` starts the run, and `before_start` is put off until then.  There are two exceptions:
+
+- A subclass has a `__call__` that comes first, and hooks.  Then `before_start` starts the run, so that Celery's order is kept.
+- `key` or `limit` is a function, and needs the context that a later `__call__` enters, such as Flask's app context.  Then the body
+  starts the run, inside of this context.
 
 Direct calls, `sync_user(7)` instead of `sync_user.delay(7)`, are plain function calls, as in Celery.  They take the lock only with
 the setting `coord_eager`, and for `sync_user.map(...)`, `starmap` and `chunks`: these are published, and then one task calls the
 other for each item.
-
-`conflict_policy.py` decides what happens to a task that does not get the lock.
 """
 
 import contextlib
@@ -16,38 +21,30 @@ import logging
 import random
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from celery import _state, states
+from celery.exceptions import Reject, Retry
 
-from coord_celery.errors import CoordUnavailable, LockLost, SingletonError
-from coord_celery.messages import DELIVERY, ParkedHeader, Reservation, number_of
-from coord_celery.publishing.reservation import withdraw
-from coord_celery.running import conflict_policy
-from coord_celery.running.copies import can_have_copies, run_record_path
-from coord_celery.running.rate_limit import apply_rate_limit
-from coord_celery.running.run_lock import RunLock, key_lock
-from coord_celery.running.run_state import RunStack, RunState
+from coord_celery.errors import LockLost
+from coord_celery.messages import DELIVERY
+from coord_celery.publishing import replies
+from coord_celery.running import admission, ending, results
+from coord_celery.running.run_state import AlternativeResult, RunStack, RunState
 from coord_celery.worker.shared_state import LeaseFence
 from coord_celery.worker.watchdog import LOST_SIGNAL
-from coord_core import Grant, Job, errors
+from coord_core import errors
 
 if TYPE_CHECKING:
     from coord_celery.tasks.task import GuardedTask
 
 logger = logging.getLogger("coord.celery")
 
-#: How long a retry waits in the lock's queue, in seconds, if the attempt before it has the lock.  That attempt is just ending: the
-#: retry was faster than the release.
-SAME_TASK_WAIT_S = 3.0
-
-#: How often to ask again for a lock that was refused, but then has no holder.
-ATTEMPTS = 3
-
-_FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
-
 _runs = RunStack()
+
+#: The runs of all threads that wait for their body to start them.
+_in_context: set[RunState] = set()
 
 #: Names of tasks that have ended without asking for their lock.
 _unguarded: set[str] = set()
@@ -57,6 +54,10 @@ _MAPS = ("celery.map", "celery.starmap")
 
 #: Names of tasks whose direct calls were logged.
 _called_directly: set[str] = set()
+
+
+class _NotStarted(BaseException):
+    """Leaves the context of a task whose body is not called.  It is no `Exception`, so that `autoretry_for` does not catch it."""
 
 
 def current(task: "GuardedTask") -> RunState | None:
@@ -73,8 +74,7 @@ def current_or_fail(task: "GuardedTask") -> RunState | None:
     Raises `InvalidRequest` if that is not known: an earlier run may have started this thread, or one that runs beside others.
     """
     run = current(task)
-    # A thread that runs tasks itself is no helper of a run.  Nor is there a run to help in a process that has never run the task.
-    if run is None and task.request_stack.top is None and task.name in RunStack.started and task.name not in _runs.names:
+    if run is None and _may_be_helper_thread(task):
         reason = (
             f"it is not known for which run of {task.name} this thread works: in the task's body, use self.coord (with bind=True), "
             "or pass `coord = task.coord` to the thread"
@@ -83,51 +83,209 @@ def current_or_fail(task: "GuardedTask") -> RunState | None:
     return run
 
 
-def is_entered(task: "GuardedTask", task_id: str) -> bool:
-    """Whether this run already has its lock: a task that calls itself directly stays one run."""
-    run = current(task)
-    return run is not None and run.task_id == task_id
+def _may_be_helper_thread(task: "GuardedTask") -> bool:
+    """A thread that runs tasks itself is no helper of a run.  Nor is there a run to help in a process that has never run one."""
+    return task.request_stack.top is None and task.name in RunStack.started and task.name not in _runs.names
 
 
-def run_guarded(task: "GuardedTask", task_id: str, args: Any, kwargs: Any, body: Callable[[], Any]) -> Any:
-    """Take the lock or the permit and call the body.  The caller must call `end` in any case.
+# --- Celery's calls, in their order ----------------------------------------------------------------------------------------------
 
-    If the task does not run, returns or raises what its options say.  Raises Celery's `Ignore` and `Retry` if the task runs later.
+
+def before_start(task: "GuardedTask", hook: Callable[[], object]) -> None:
+    """Call `hook` as soon as the message is admitted, and not at all otherwise."""
+    request, run = task.request, current(task)
+    if not _takes_lock(task) or (run is not None and run.task_id == request.id):
+        hook()
+        return
+    run = _new_run(task, request.id)
+    run.before_start = hook
+    if task.coord_class.starts_before_call:
+        run.call = request.args, request.kwargs
+        _start(run)
+        if run.alternative is not None and run.alternative.error is not None:
+            raise run.alternative.error
+
+
+def call(task: "GuardedTask", args: Any, kwargs: Any, inner: Callable[["GuardedTask"], Any], *, is_body: bool) -> Any:
+    """Start the run unless it has started, and call `inner`: the body, or the next `__call__`.
+
+    If the task does not run, returns or raises what its options say.  Raises Celery's `Ignore` and `Retry` if it runs later.
     """
-    run = RunState(task, task_id, (args, kwargs), reservation=Reservation.from_headers(task.request.headers))
-    _runs.push(run)
-    run.key = task.key_of_run(args, kwargs)
+    run = task.own_run
+    if is_body and run in _in_context:
+        assert run is not None
+        return _start_in_context(run, inner)
+    if not task.request.called_directly:
+        if not _takes_lock(task):
+            return inner(task)
+        run = current(task)
+        if run is None or run.task_id != task.request.id:
+            run = _new_run(task, task.request.id)
+        return _call(run, args, kwargs, inner, is_body=is_body)
+    if is_body and run is None and _may_be_helper_thread(task) and any(each.task.name == task.name for each in list(_in_context)):
+        raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
+    if (is_body and current(task) is not None) or not _takes_lock_directly(task):
+        return inner(task)
+    if run is not None and run.lock is not None and run.key == task.key_of_run(args, kwargs):
+        return inner(task)  # it would wait for itself
+    run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
     try:
-        alternative = _enter(run)
-    except SingletonError:
-        run.withdraw_reservation()  # before the result is stored
-        raise
-    run.withdraw_reservation()
-    if alternative is not None:
-        return alternative.get()
-    run.has_started = True
-    _acknowledge(task, run.request)
-    if run.options.is_over_at_start:
-        run.release_at_start()
-    return body()
+        return _call(run, args, kwargs, inner, is_body=is_body)
+    finally:
+        _end(run, None)  # there is no `task_postrun`
 
 
-def end(task: "GuardedTask", task_id: str, state: str | None = None) -> None:
-    """End the run, whatever its outcome: release what it holds."""
+def calls_hooks(task: "GuardedTask") -> bool:
+    """Whether the hooks that follow the body are called for the message of this thread."""
     run = current(task)
-    if run is not None and run.task_id == task_id:
-        _runs.stack.remove(run)
-        run.is_finished = run.is_finished and state != states.REJECTED
-        if run.has_started and state not in (states.RETRY, states.REJECTED):
-            run.cooldown_s = run.options.cooldown_s
-        run.release()
-    elif state == states.SUCCESS and not task.request.is_eager:
+    return run is None or run.calls_hooks or run.task_id != task.request.id
+
+
+def end(task: "GuardedTask", task_id: str, state: str | None, result: Any) -> None:
+    """End the message, whatever its outcome, and also if it has never come to `before_start`."""
+    run = current(task)
+    if run is None or run.task_id != task_id:
+        if not _takes_lock(task):
+            return
+        run = _new_run(task, task_id)
+    if run.depth:
+        return  # an eager task has replaced itself
+    if state == states.SUCCESS and run.is_new and not run.is_call:
         _warn_unguarded(task)
+    _end(run, state)
     if state != states.REJECTED:
-        _acknowledge(task, task.request)
+        _acknowledge(run)
+    if state is not None and state in states.READY_STATES and not run.is_call:
+        replies.forward(task, task_id, state, result, run.request.reply_to)
 
 
-def takes_lock_directly(task: "GuardedTask") -> bool:
+# --- the steps -------------------------------------------------------------------------------------------------------------------
+
+
+def _new_run(task: "GuardedTask", task_id: str) -> RunState:
+    run = RunState.of_request(task, task_id)
+    _runs.push(run)
+    if run.options.on_lost == "raise" and task.coord_link.main is None:
+        _listen_for_loss()
+    return run
+
+
+def _call(run: RunState, args: Any, kwargs: Any, inner: Callable[["GuardedTask"], Any], *, is_body: bool) -> Any:
+    is_last_attempt = True
+    run.depth += 1
+    try:
+        if run.is_new:
+            run.call = args, kwargs
+            if not is_body and _needs_context(run):
+                return _enter_context(run, inner)
+            _start(run)
+        return inner(run.task) if run.alternative is None else run.alternative.get()
+    except (Retry, Reject):
+        is_last_attempt = False
+        raise
+    finally:
+        run.depth -= 1
+        if run.depth == 0 and is_last_attempt:
+            ending.mark_if_followed(run)
+
+
+def _needs_context(run: RunState) -> bool:
+    """Whether key and limit are calculated inside of the `__call__` of a base class.
+
+    That of the app's class wraps all tasks, so it cannot rely on a lock.  That of another class may: it is entered without the lock
+    only if they cannot be calculated otherwise.
+    """
+    kind = run.task.coord_class
+    if not kind.has_inner_call:
+        return False
+    if kind.has_functions and kind.inner_call_is_of_app:
+        return True
+    try:
+        run.identify()
+    except Exception:  # noqa: BLE001 - if it fails there too, the task fails with that error
+        return True
+    return False
+
+
+def _enter_context(run: RunState, inner: Callable[["GuardedTask"], Any]) -> Any:
+    _in_context.add(run)
+    try:
+        return inner(run.task.of_run(run))
+    except _NotStarted:
+        assert run.alternative is not None
+    finally:
+        _in_context.discard(run)
+    return run.alternative.get()
+
+
+def _start_in_context(run: RunState, body: Callable[["GuardedTask"], Any]) -> Any:
+    if run.is_new:
+        with _in_this_thread(run):
+            _start(run)
+    if run.alternative is not None:
+        raise _NotStarted
+    _in_context.discard(run)
+    return body(run.task.of_run(run))
+
+
+@contextlib.contextmanager
+def _in_this_thread(run: RunState) -> Iterator[None]:
+    """Make the run and its request the current ones: a `__call__` may call the body in another thread."""
+    _runs.stack.append(run)
+    run.task.request_stack.push(run.request)
+    try:
+        yield
+    finally:
+        run.task.request_stack.pop()
+        _runs.stack.pop()
+
+
+def _start(run: RunState) -> None:
+    """Admit the message, and do what precedes the body.  If the body must not be called, set `run.alternative`."""
+    run.is_new = run.calls_hooks = False
+    try:
+        alternative = admission.admit(run, _runs.stack)
+    except Exception as error:  # noqa: BLE001 - it is raised in place of the body
+        alternative = AlternativeResult(error=error)
+    if alternative is not None:
+        run.abandon_reservation()  # before the result is stored: a call that follows it is no duplicate
+        run.alternative = results.without_overwriting(run, alternative)
+        return
+    run.has_started = run.calls_hooks = True
+    try:
+        run.withdraw_reservation()
+        _acknowledge(run)
+        if run.options.is_over_at_start:
+            run.release_at_start()
+        results.store_started(run)
+        if run.before_start is not None:
+            run.before_start()
+    except Exception as error:  # noqa: BLE001 - the same
+        run.alternative = AlternativeResult(error=error)
+
+
+def _end(run: RunState, state: str | None) -> None:
+    _runs.stack.remove(run)
+    run.is_finished = run.is_finished and state != states.REJECTED
+    if run.has_started and state not in (states.RETRY, states.REJECTED):
+        run.cooldown_s = run.options.cooldown_s
+    run.release()
+
+
+def _acknowledge(run: RunState) -> None:
+    """Acknowledge the task's message, if that was deferred until now."""
+    delivery = run.request.__dict__.pop(DELIVERY, None)
+    if delivery is not None:
+        run.task.coord_link.connection().acknowledge(delivery)
+
+
+def _takes_lock(task: "GuardedTask") -> bool:
+    """Whether the request of this thread is one that Celery has made, and that needs the lock."""
+    request = task.request
+    return not request.called_directly and (not request.is_eager or task.coord_link.eager)
+
+
+def _takes_lock_directly(task: "GuardedTask") -> bool:
     """Whether a direct call of `task` in this thread takes the lock.  Logs a call without it in a worker, once for each task."""
     if task.coord_link.eager:
         return True
@@ -143,120 +301,12 @@ def takes_lock_directly(task: "GuardedTask") -> bool:
     return False
 
 
-def run_directly(task: "GuardedTask", args: Any, kwargs: Any, body: Callable[[], Any]) -> Any:
-    """Run a direct call under the lock.  Releases the lock itself, because there is no `task_postrun`."""
-    caller = task.own_run
-    if caller is not None and caller.lock is not None and caller.key == task.key_of_run(args, kwargs):
-        return body()  # it would wait for itself
-    task_id = f"direct-{random.getrandbits(64):016x}"
-    try:
-        return run_guarded(task, task_id, args, kwargs, body)
-    finally:
-        end(task, task_id)
-
-
 def _warn_unguarded(task: "GuardedTask") -> None:
     """Log a task that has ended without asking for its lock, once for each task."""
     if task.name not in _unguarded:
         _unguarded.add(task.name)
         how = "its __call__ must call super().__call__(...) or self.run(...), in the same thread"
         logger.error("Task %s[%s] has ended, but never took its lock: %s", task.name, task.request.id, how)
-
-
-def _acknowledge(task: "GuardedTask", request: Any) -> None:
-    """Acknowledge the task's message, if that was deferred until now."""
-    delivery = request.__dict__.pop(DELIVERY, None)
-    if delivery is not None:
-        task.coord_link.connection().acknowledge(delivery)
-
-
-def _enter(run: RunState) -> conflict_policy.AlternativeResult | None:
-    """Take the lock or the permit; if the task does not run, return its result instead."""
-    request = run.request
-    run.parked_header = ParkedHeader.from_headers(request.headers)
-    run.number = number_of(request) if can_have_copies(run.task) else None
-    try:
-        alternative = conflict_policy.check_reservation(run) or conflict_policy.check_turn(run)
-        if alternative is not None:
-            return alternative
-        if not run.takes_lock:
-            _leave_queue(run)
-        holder = _acquire(run) if run.takes_lock else None
-        if holder is None:
-            conflict_policy.check_first(run)
-            apply_rate_limit(run)
-    except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
-        conflict_policy.requeue(run, CoordUnavailable(run.key, None, str(error)))
-    if holder is not None:
-        return conflict_policy.apply_policy(run, holder)
-    return None
-
-
-def _leave_queue(run: RunState) -> None:
-    """Delete the reservation of a task without a lock.  After that nobody sends it again, but somebody may have done so before."""
-    reservation = run.reservation
-    if reservation is not None and not (withdraw(run.task.coord_link, reservation) and conflict_policy.check_copies(run)):
-        run.reservation = None
-
-
-def _acquire(run: RunState) -> conflict_policy.Holder | None:
-    """Take the lock or the permit, or return the task in the way.  The fence is set before the lock is requested."""
-    connection, options = run.task.coord_link.connection(), run.options
-    # Parked tasks get the lock first, unless this task was parked and is next in the queue.
-    after_parked = conflict_policy.parks_in_order(run) and run.parked_header is None
-    if options.locks:
-        lock = options.gate(connection.client(), run.lock_path, run.task_id, run.call, after_parked=after_parked)
-        fence = _FENCES[options.on_lost]
-    else:
-        lock = key_lock(connection.client(), run.lock_path, run.task_id, after_parked=after_parked)
-        fence = LeaseFence.NONE
-    run.lock = lock
-    if fence is LeaseFence.RAISE and run.task.coord_link.main is None:
-        _listen_for_loss()
-    run.add_fence(connection, fence)
-    grant, holder = _ask(run, lock)
-    if grant is not None and grant.is_held_locally():
-        return None
-    run.remove_fence()
-    if grant is not None:  # granted too late: the lease has ended or is about to end
-        with contextlib.suppress(errors.CoordError):
-            lock.release()
-    if grant is not None or holder is None:
-        raise errors.Unavailable("the lock was not granted in time")
-    return holder
-
-
-def _ask(run: RunState, lock: RunLock) -> tuple[Grant | None, conflict_policy.Holder | None]:
-    """Return the grant, or the task in the way; neither, if other tasks took and released the lock meanwhile."""
-    queue_timeout_s = conflict_policy.queue_timeout_s(run)
-    for _ in range(ATTEMPTS):
-        job = _job(run) if queue_timeout_s == 0 else None
-        grant = lock.take(queue_timeout_s, job)
-        if grant is not None:
-            if job is not None:
-                run.mark_started()
-                run.release_records_run = job.done is not None
-            return grant, None
-        if conflict_policy.check_copies(run):
-            continue
-        holder = conflict_policy.holder_among(run, lock.holders())
-        if holder is not None and holder.task_id == run.task_id:
-            return lock.take(SAME_TASK_WAIT_S) if conflict_policy.awaits_release(run) else None, holder
-        if holder is not None and conflict_policy.blocks_call(run, holder):
-            return lock.take(run.options.wait_timeout), holder
-        if holder is not None or conflict_policy.parks_in_order(run):
-            return None, holder or conflict_policy.Holder(None)
-        # It has just become free, or the cluster did not answer in time.
-    return None, None
-
-
-def _job(run: RunState) -> Job | None:
-    """Return the values to check and delete together with the grant: the task's reservation, and the record that it has run."""
-    reservation, number = run.reservation, run.checked_number
-    if reservation is None and number is None:
-        return None
-    queued = None if reservation is None else (reservation.path, reservation.version)
-    return Job(None if number is None else run_record_path(run.task, number), queued)
 
 
 def _listen_for_loss() -> None:

@@ -98,6 +98,20 @@ class GuardOptions:
         return self.max_waiting
 
     @property
+    def merges_waiting(self) -> bool:
+        """Whether one waiting task does the work of later ones, although the options do not say to skip any."""
+        return self.max_waiting is None and self.waiting_max == 1 and self.conflict in ("wait", "join")
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the tasks of one key run in the order in which they have reached a worker."""
+        return self.locks and self.conflict == "wait"
+
+    def limit_of(self, call: Call) -> int | None:
+        """Return how many runs the key of this call can have at a time; None if it has no permits."""
+        return None
+
+    @property
     def parked_s(self) -> float | None:
         """How many seconds a task stays parked if its turn does not come; None: as long as it takes."""
         return self.wait_timeout
@@ -199,6 +213,10 @@ class SingletonOptions(GuardOptions):
     def parked_s(self) -> float | None:
         return REPLACED_S if self.wait_timeout is None and self.is_replaceable else self.wait_timeout
 
+    @property
+    def keeps_order(self) -> bool:
+        return self.conflict == "wait" and self.locks and not (self.merges_waiting or self.is_replaceable)
+
     @cached_property
     def is_replaceable(self) -> bool:
         """Whether a newer call takes the place of a queued task."""
@@ -281,11 +299,16 @@ class LimitedOptions(GuardOptions):
         return permits_path(task_name, key)
 
     def gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
+        return key_permit(client, path, task_id, after_parked=after_parked, limit=self.limit_of(call) or PERMITS_MAX)
+
+    def limit_of(self, call: Call) -> int | None:
+        if self.limit is None:
+            return None
         args, kwargs = call
         limit = self.limit(*args, **kwargs) if callable(self.limit) else self.limit
         if not _is_number(limit, PERMITS_MAX):
             raise ValueError(f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}")
-        return key_permit(client, path, task_id, after_parked=after_parked, limit=limit)
+        return limit
 
     def faults(self) -> Iterable[str]:
         yield from _choice("on_full", self.on_full, ON_FULL)

@@ -5,7 +5,8 @@ runs.
 
 The body of a task never runs without the lock.  Celery calls a task's `__call__`, and `GuardedTask.__call__` takes the lock.  But a
 subclass, a mixin or a monkey patch may have a `__call__` that calls `self.run` instead of `super().__call__`, as Celery's
-documentation shows.  So the method `run` is wrapped, too (`Body`): it takes the lock unless this run already has it.
+documentation shows.  So the method `run` is wrapped, too (`Body`): it takes the lock unless this run already has it.  The
+hooks are wrapped in the same way (`hooks.py`).
 
 The body gets a `self` of its own for each run, so that `self.coord` is that run's in all threads that use this `self`.
 """
@@ -19,11 +20,12 @@ from typing import Any
 from celery import Celery, Task
 
 from coord_celery.link import AppLink
-from coord_celery.messages import TENANT_HEADER, fresh_headers, queue_of
-from coord_celery.publishing.publish import publish
-from coord_celery.running import runner
+from coord_celery.messages import TENANT_HEADER, queue_of
+from coord_celery.publishing.publish import RESERVES_OPTION
+from coord_celery.running import ending, runner
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.running.run_state import RunState
+from coord_celery.tasks import hooks
 from coord_celery.tasks.call_key import TenantOf, call_key, headers_of_run, key_of_message, tenant_function
 from coord_celery.tasks.declaration import complete
 from coord_celery.tasks.models import Arguments, converter_of
@@ -79,7 +81,7 @@ class Coord:
 
         `.owner.label` is the task id, `.token` the fencing token, `.since_ms` how many milliseconds ago it was granted.
         """
-        lock = None if self._run is None else self._run.lock
+        lock = None if self._run is None else (self._run.caller or self._run).lock
         return lock.handle.holder() if isinstance(lock, KeyLock) else None
 
 
@@ -162,6 +164,7 @@ class GuardedTask(Task):  # type: ignore[misc]
         """Celery calls this for each task that an app can publish or run.  The setting `task_annotations` is applied here."""
         GuardedTask.on_bound(app)  # a subclass may have an `on_bound` that does not call ours
         super().bind(app)
+        hooks.install(cls)
         Body.wrap(cls)
         body = inspect.getattr_static(cls, "run")
         complete(cls, body.parameters() if isinstance(body, Body) else None)
@@ -200,6 +203,15 @@ class GuardedTask(Task):  # type: ignore[misc]
         link: AppLink = self.app.coord_link
         return link
 
+    @property
+    def coord_class(self) -> hooks.TaskClass:
+        return hooks.TaskClass(self, GuardedTask)
+
+    @property
+    def tracks_started(self) -> bool:
+        """The option `track_started`.  Celery finds that attribute false, because the plugin stores the state under the lock."""
+        return bool(hooks.declared(self, "track_started"))
+
     def key_of_run(self, args: Any, kwargs: Any) -> str:
         """Return the key of the running call."""
         return self.coord_key(args, kwargs)
@@ -229,13 +241,20 @@ class GuardedTask(Task):  # type: ignore[misc]
             known = attributes["_coord_signature"] = function, inspect.signature(self.run)
         return known[1]
 
-    def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, **options: Any) -> Any:
-        """Publish as Celery does."""
-        return self.publish_unasked(args, kwargs, task_id=task_id, **{**options, "headers": fresh_headers(task_id, options)})
+    def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any) -> Any:
+        """Publish the task.  If a singleton task with its key is already queued or running, `on_duplicate` decides.
+
+            result = sync_user.apply_async((7,), countdown=60)
+
+        Takes the arguments of Celery's `apply_async`, and raises its exceptions.  A singleton task also raises `DuplicateTask` with
+        `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
+        """
+        options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
+        return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
 
     def publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
         """Publish as Celery does, without looking for duplicates."""
-        return super().apply_async(args, kwargs, **options)
+        return super().apply_async(args, kwargs, **{**options, RESERVES_OPTION: False})
 
     def signature_from_request(
         self, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **options: Any
@@ -248,34 +267,24 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Take the lock or the permit and run the body.  If it is not available, apply the task's options."""
-        return self._call_guarded(args, kwargs, lambda: super(GuardedTask, self).__call__(*args, **kwargs))
+        return runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
 
     def call_body(self, args: Any, kwargs: Any, body: Callable[["GuardedTask"], Any]) -> Any:
         """Call `body(task)` with the `self` of this run.  Take the lock before, if `__call__` has not done that."""
+        return runner.call(self, args, kwargs, lambda task: body(task.of_run(task.own_run)), is_body=True)
 
-        def call() -> Any:
-            return body(self._of_run(self.own_run))
-
-        if self.request.called_directly and runner.current(self) is not None:
-            return call()
-        return self._call_guarded(args, kwargs, call)
+    def replace(self, sig: Any) -> Any:
+        """Replace the task as Celery does.  Its successors do not conflict with it."""
+        if (run := self.own_run) is not None:
+            ending.mark(run)
+        return super().replace(sig)
 
     @property
     def own_run(self) -> RunState | None:
         """The run of this task in this thread, or the run that this `self` belongs to."""
         return runner.current(self) or getattr(self, "_coord_run", None)
 
-    def _call_guarded(self, args: Any, kwargs: Any, body: Callable[[], Any]) -> Any:
-        request = self.request
-        if request.called_directly:
-            return runner.run_directly(self, args, kwargs, body) if runner.takes_lock_directly(self) else body()
-        if request.is_eager and not self.coord_link.eager:
-            return body()
-        if runner.is_entered(self, request.id):
-            return body()
-        return runner.run_guarded(self, request.id, args, kwargs, body)
-
-    def _of_run(self, run: RunState | None) -> "GuardedTask":
+    def of_run(self, run: RunState | None) -> "GuardedTask":
         """Return this task for the body of one run: it has the same attributes, also those that the body sets."""
         task = object.__new__(type(self))
         object.__setattr__(task, "__dict__", self.__dict__)
@@ -303,16 +312,6 @@ class SingletonTask(GuardedTask):
 
     def key_of_run(self, args: Any, kwargs: Any) -> str:
         return key_of_message(self, args, kwargs, headers_of_run(self))
-
-    def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, **options: Any) -> Any:
-        """Publish the task.  If a task with its key is already queued or running, `on_duplicate` decides.
-
-            result = sync_user.apply_async((7,), countdown=60)
-
-        Takes the arguments of Celery's `apply_async`, and raises its exceptions.  Also raises `DuplicateTask` with
-        `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
-        """
-        return publish(self, args, kwargs, task_id, options)
 
 
 class LimitedTask(GuardedTask):

@@ -8,39 +8,54 @@
 If a process dies between two steps, the broker has the message, or the cluster, or both.  If both have it, the task may be
 delivered twice.  The second copy is dropped (`copies.py`).
 
+A *spare* is a call that was skipped because another task waits.  It is parked behind that task, as a new call without a result.
+That task removes it when it starts.  So the spare runs only if the task is revoked, expires or fails before its start.
+
 The cluster has the whole message, so the dispatcher does not need to know the task, its serializer or its queue.  It is a msgpack
 array: body, headers, options, and with a signing key the signature.  Release 0.1.0 ignores the signature.
 """
 
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery import Celery, Task
 
-from coord_celery.cleanup import cleanup
 from coord_celery.messages import (
+    GIVEN_ID_HEADER,
     JOINED_HEADER,
     LOCAL_OPTIONS,
+    NUMBER_HEADER,
     PARKED_HEADER,
     PROJECT_HEADER,
     CeleryHeaders,
     ParkedHeader,
     TaskMessage,
+    expiry_of,
+    first_number,
     headers_of_copies,
+    may_share_id,
     new_number,
     number_of,
 )
-from coord_celery.paths import app_path, parked_id
-from coord_celery.running.copies import held_long_s
+from coord_celery.paths import app_path, parked_id, spare_id
+from coord_celery.running.copies import held_long_s, is_redelivered
 from coord_celery.signing import Keyring
-from coord_core import Client, ParkingLot
+from coord_core import Client, ParkingLot, errors
+from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
 
 if TYPE_CHECKING:
     from coord_core.client.resources.parking import Parked
 
 #: State of a result while its task is parked.  `AsyncResult.info` has the key, and the id of the task in the way.
 WAITING = "WAITING"
+
+#: How long a task that was sent to the broker keeps its turn, in seconds, if order matters.  See also `lost_turns.py`.
+TURN_S = GRACE_MS_MAX / 1000
+
+#: The bounds of the time until a parked task expires, in seconds.  After the longer one, it is parked again.
+_PARKED_S_MIN, _PARKED_S_MAX = 0.1, 365 * 86400.0
 
 #: The dispatcher sets these options itself.
 _OWN_OPTIONS = frozenset({"body", "headers"})
@@ -75,8 +90,10 @@ def park(task: Task, client: Client, lock: str, *, timeout: float | None, max_wa
 
     Raises `CoordError`, such as `LimitExceeded` if the message is too large.
     """
-    message = _message_of(task, lock, {})
-    return _parking_lot(task, client).park(lock, _id(task.request), message, lock=lock, timeout=timeout, max_waiting=max_waiting)
+    id, message = _message_of(task)
+    grace_s = TURN_S if task.coord_options.keeps_order else GRACE_MS_DEFAULT / 1000
+    stored, timeout = _stored(task, message, lock, id), _until_expiry(task, timeout)
+    return _parking_lot(task, client).park(lock, id, stored, lock=lock, timeout=timeout, max_waiting=max_waiting, grace=grace_s)
 
 
 def park_joined(task: Task, client: Client, lock: str, holder_task_id: str, *, timeout: float | None) -> None:
@@ -84,40 +101,71 @@ def park_joined(task: Task, client: Client, lock: str, holder_task_id: str, *, t
 
     All joined tasks run as soon as it is free.  Raises as `park` does.
     """
-    key = f"{lock} {_id(task.request)}"
-    message = _message_of(task, key, {JOINED_HEADER: holder_task_id})
-    _parking_lot(task, client).park(key, _id(task.request), message, lock=lock, timeout=timeout)
+    id, message = _message_of(task)
+    message.headers[JOINED_HEADER] = holder_task_id
+    key = f"{lock} {id}"
+    _parking_lot(task, client).park(key, id, _stored(task, message, key, id), lock=lock, timeout=_until_expiry(task, timeout))
+
+
+def park_spare(task: Task, client: Client, lock: str, waiting_id: str) -> None:
+    """Park the running task's arguments as the spare of a task that waits, in place of an earlier spare.  Raises as `park` does."""
+    id, message = spare_id(waiting_id), TaskMessage.of_run(task.request, headers_of_copies(task.request, None))
+    stored = _stored(task, message.as_new_call(task.app, task.request), lock, id)
+    if _parking_lot(task, client).park(lock, id, stored, lock=lock, replace=True) is None:
+        raise errors.LimitExceeded("no more tasks can wait for this key")
+
+
+def unpark_spare(task: Task, client: Client, key: str) -> None:
+    """Remove the spare of the running task, which has waited and starts now."""
+    _parking_lot(task, client).unpark(key, spare_id(piece_id(task.request)))
 
 
 def unpark(task: Task, client: Client, key: str) -> None:
     """Remove the running task from the parking lot, so that the dispatcher gets the next one of its key."""
-    _parking_lot(task, client).unpark(key, _id(task.request))
+    _parking_lot(task, client).unpark(key, piece_id(task.request))
 
 
-def unpark_later(task: Task, key: str, request: Any) -> None:
-    """Call `unpark` in the background, for a task that will not run."""
-    parking_lot, own = parking_path(task.app), _id(request)
-    cleanup.put(f"parked task {request.id}", lambda: task.coord_link.client().parking(parking_lot).unpark(key, own))
+def waiting_ids(task: Task, client: Client, lock: str, most: int) -> list[str]:
+    """Return the ids under which tasks wait for `lock`, the next one first."""
+    return [piece.id for piece in _parking_lot(task, client).waiting(lock, most)]
+
+
+def piece_id(request: Any, number: str | None = None) -> str:
+    """Return the id under which a message is parked.  Its copies have the same one, and other messages another."""
+    number = number or number_of(request)
+    own = first_number(number) if number is not None and may_share_id(request.headers or {}) else None
+    return parked_id(request.id, request.retries, request.replaced_task_nesting, own)
 
 
 def _parking_lot(task: Task, client: Client) -> ParkingLot:
     return client.parking(parking_path(task.app))
 
 
-def _id(request: Any) -> str:
-    return parked_id(request.id, request.retries, request.replaced_task_nesting)
+def _until_expiry(task: Task, timeout: float | None) -> float | None:
+    """Return how long the running task can wait.  When it expires, it goes to a worker, which revokes it, and frees its place."""
+    expiry = expiry_of(task.request)
+    if expiry is None:
+        return timeout
+    return min(max(_PARKED_S_MIN, expiry - time.time()), _PARKED_S_MAX if timeout is None else timeout)
 
 
-def _message_of(task: Task, key: str, more: dict[str, str]) -> bytes:
-    """Return the running task's message, as the cluster stores it."""
+def _message_of(task: Task) -> tuple[str, TaskMessage]:
+    """Return the id under which the running task's message is parked, and the message."""
     request = task.request
-    parked_header = ParkedHeader(number_of(request) or new_number(), key)
-    project = str(task.coord_link.settings.project)
-    headers = headers_of_copies(request, held_long_s(task)) | {PARKED_HEADER: parked_header.header(), PROJECT_HEADER: project}
+    headers, number = headers_of_copies(request, held_long_s(task)), number_of(request)
+    if number is None and not is_redelivered(request):  # a copy without a number must keep the id that its original knows
+        number = new_number()
+        headers |= {NUMBER_HEADER: number, GIVEN_ID_HEADER: True}
     message = TaskMessage.of_run(request, headers)
     message.headers.pop(JOINED_HEADER, None)
-    message.headers.update(more)
-    return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, _id(request)))
+    return piece_id(request, number), message
+
+
+def _stored(task: Task, message: TaskMessage, key: str, id: str) -> bytes:
+    """Return a message as the cluster stores it."""
+    parked_header = ParkedHeader(message.headers.get(NUMBER_HEADER) or new_number(), key)
+    message.headers.update({PARKED_HEADER: parked_header.header(), PROJECT_HEADER: str(task.coord_link.settings.project)})
+    return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, id))
 
 
 class _Options(msgspec.Struct, frozen=True):

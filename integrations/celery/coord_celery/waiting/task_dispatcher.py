@@ -24,6 +24,7 @@ from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, produc
 from coord_celery.paths import app_path
 from coord_celery.project import Project
 from coord_celery.signing import Keyring, KeysUnusable
+from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.worker.session import WorkerSession
@@ -96,7 +97,11 @@ class TaskDispatcher:
     def _dispatch(self, client: Client) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends."""
         refused, lock = RefusedTasks(self._app, client), client.lock(app_path(self._app.main, "porter"))
-        with self._stand_by(client, lock, refused), client.parking(parking_path(self._app)).consume() as pieces:
+        with (
+            self._stand_by(client, lock, refused),
+            client.parking(parking_path(self._app)).consume() as pieces,
+            LostTurns(self._app, client) as turns,
+        ):
             has_sent_kept = self._send_kept(client, refused)
             if number := len(refused):
                 logger.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)
@@ -108,6 +113,7 @@ class TaskDispatcher:
                     if not self._project.is_other(owner):
                         if not self._send(piece.id, message, expired=piece.expired):
                             return
+                        turns.note(piece.key, message)
                     elif self._has_successor(owner, lock):
                         return
                     else:

@@ -1,0 +1,66 @@
+"""Gives the result of a task to the callers of its duplicates, if the result backend is `rpc://`.
+
+This backend stores nothing: it sends the result to the queue of the thread that has published the task.  So the caller of a
+duplicate adds its own queue to a value in the cluster, and the worker sends the result there, too.
+
+    caller    adds its queue, and then checks that the task still has its key
+    worker    gives up the key, and then reads the queues
+
+So either the worker finds the queue, or the caller finds the key free and sends a task of its own.
+"""
+
+import logging
+from typing import Any
+
+from celery import Task
+from celery.app.task import Context
+from celery.backends.rpc import RPCBackend
+
+from coord_celery.paths import replies_path
+
+logger = logging.getLogger("coord.celery")
+
+#: How many threads can get the result of one task.  Further calls are sent.
+QUEUES_MAX = 1_000
+
+#: How long the queues are remembered after the last duplicate, in seconds.
+_REMEMBERED_S = 7 * 86400.0
+
+
+def are_forwarded(task: Task) -> bool:
+    """Return whether the duplicates of this task need a result of their own."""
+    options = getattr(task, "singleton", None)
+    return options is not None and options.reserves and options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
+
+
+def subscribe(task: Task, task_id: str) -> bool:
+    """Ask for the result of a task in the queue of this thread.  Return False if too many threads have done so."""
+    with task.app.producer_or_acquire() as producer:
+        task.backend.on_task_call(producer, task_id)  # declares the queue
+    value, own = task.coord_link.client().value(replies_path(task_id)), task.backend.oid.encode()
+    while True:
+        present = value.get()
+        queues = [] if present is None else present.value.split()
+        if own in queues:
+            return True
+        if len(queues) >= QUEUES_MAX:
+            return False
+        if value.compare_and_set(0 if present is None else present.version, b" ".join([*queues, own]), ttl=_REMEMBERED_S):
+            return True
+
+
+def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | None) -> None:
+    """Send the result of a task that has given up its key to those who have subscribed.  `reply_to` has got it from Celery."""
+    if not are_forwarded(task):
+        return
+    try:
+        value = task.coord_link.client().value(replies_path(task_id))
+        present = value.get()
+        if present is None:
+            return
+        for queue in present.value.decode().split()[:QUEUES_MAX]:
+            if queue != reply_to:
+                task.backend.store_result(task_id, result, state, request=Context(id=task_id, reply_to=queue))
+        value.delete(expected=present.version)
+    except Exception as error:  # noqa: BLE001 - of the cluster, the broker or the serializer
+        logger.error("the result of %s[%s] may not reach the callers of its duplicates: %s", task.name, task_id, error)

@@ -1,0 +1,141 @@
+"""Records in the cluster which tasks are revoked, so that no call is given up for one of them.
+
+Celery keeps the ids in the memory of each worker, and drops a revoked task when its message comes.  That can be hours later.  Until
+then the task looks as if it would run.
+
+The process that revokes a task writes its id before `revoke` returns.  Workers write it too, because the command may come from
+another program.  A record that is wrong costs only one more run.
+
+The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.
+"""
+
+import functools
+import hashlib
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+from celery.utils.functional import maybe_list
+from celery.utils.imports import symbol_by_name
+from celery.worker.control import Panel
+
+from coord_celery.cleanup import cleanup
+from coord_core import Client, errors
+
+logger = logging.getLogger("coord.celery")
+
+_ROOT = "/celery/revoked"
+_BUCKETS, _IDS_MAX = 256, 100
+
+#: How long a value exists after its last change, in seconds: as long as Celery's workers remember a revoked task.
+REMEMBERED_S = 3 * 3600.0
+
+#: An entry is the digest of a task id, and one of these.
+_REVOKED, _TERMINATED = b"r", b"t"
+_DIGEST_BYTES = 8
+
+
+def is_revoked(client: Client, task_id: str) -> bool:
+    """Return whether the task will not start."""
+    return bool(_marks(client, task_id))
+
+
+def is_terminated(client: Client, task_id: str) -> bool:
+    """Return whether the task is also stopped if it has started."""
+    return _TERMINATED in _marks(client, task_id)
+
+
+def record(client: Client, task_ids: Iterable[str], *, terminate: bool) -> None:
+    """Store that these tasks are revoked.  Writes nothing if that is known."""
+    by_path = defaultdict(list)
+    for digest in map(_digest, task_ids):
+        by_path[_path(digest)].append(digest + (_TERMINATED if terminate else _REVOKED))
+    for path, new in by_path.items():
+        value = client.value(path)
+        while True:
+            present = value.get()
+            known = [] if present is None else _entries(present.value)
+            missing = [entry for entry in new[-_IDS_MAX:] if entry not in known]
+            content = b"".join([*known, *missing][-_IDS_MAX:])
+            if not missing or value.compare_and_set(0 if present is None else present.version, content, ttl=REMEMBERED_S):
+                break
+
+
+def _marks(client: Client, task_id: str) -> set[bytes]:
+    digest = _digest(task_id)
+    present = client.value(_path(digest)).get()
+    return set() if present is None else {entry[_DIGEST_BYTES:] for entry in _entries(present.value) if entry.startswith(digest)}
+
+
+def _digest(task_id: str) -> bytes:
+    return hashlib.sha256(str(task_id).encode(errors="backslashreplace")).digest()[:_DIGEST_BYTES]
+
+
+def _path(digest: bytes) -> str:
+    return f"{_ROOT}/{digest[0] % _BUCKETS:02x}"
+
+
+def _entries(content: bytes) -> list[bytes]:
+    return [content[start : start + _DIGEST_BYTES + 1] for start in range(0, len(content), _DIGEST_BYTES + 1)]
+
+
+# --- where Celery revokes --------------------------------------------------------------------------------------------------------
+
+
+class RecordingControl:
+    """Mixin for `app.control`."""
+
+    app: Celery
+
+    def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **options: Any) -> Any:
+        """Revoke as Celery does, and record that."""
+        replies = super().revoke(task_id, destination, terminate, *args, **options)  # type: ignore[misc]
+        _record_for(self.app, task_id, terminate=terminate, waits=not self.app.coord_link.must_not_block)
+        return replies
+
+
+def record_own_commands(app: Celery) -> None:
+    """Make `app.control.revoke` record its tasks.  Does not read the app's settings, which may not be complete yet."""
+    app.control_cls = type("Control", (RecordingControl, symbol_by_name(app.control_cls)), {})
+    if "control" in vars(app) and type(app.control) is app.control_cls.__bases__[1]:
+        app.control.__class__ = app.control_cls
+
+
+def record_received_commands() -> None:
+    """Make the workers of this process record the tasks that they are told to revoke."""
+    for name in ("revoke", "terminate"):
+        if not hasattr(Panel.data[name], "records_tasks"):
+            Panel.data[name] = _recording(Panel.data[name], always_terminates=name == "terminate")
+
+
+def _recording(command: Callable[..., Any], *, always_terminates: bool) -> Callable[..., Any]:
+    @functools.wraps(command)
+    def run(state: Any, **arguments: Any) -> Any:
+        reply = command(state, **arguments)
+        terminate = always_terminates or bool(arguments.get("terminate"))
+        _record_for(state.app, arguments.get("task_id"), terminate=terminate, waits=False)
+        return reply
+
+    run.records_tasks = True  # type: ignore[attr-defined]
+    return run
+
+
+def _record_for(app: Celery, task_id: Any, *, terminate: bool, waits: bool) -> None:
+    """Record one task or a list of them, if the app has singleton or limited tasks.  Never raises an error of the cluster."""
+    if app.conf.task_always_eager or not any(hasattr(task, "coord_options") for task in app.tasks.values()):
+        return
+    task_ids = list(maybe_list(task_id) or ())
+
+    def act() -> None:
+        record(app.coord_link.client(), task_ids, terminate=terminate)
+
+    if not waits:
+        cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)
+        return
+    try:
+        act()
+    except (errors.CoordError, ImproperlyConfigured) as error:
+        logger.warning("coord learns only from a worker that %d tasks are revoked: %s", len(task_ids), error)

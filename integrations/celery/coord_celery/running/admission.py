@@ -1,0 +1,153 @@
+"""Decides whether a message runs now: takes the lock of its key, or a permit.
+
+The lock belongs to this process's own attachment to the worker's session.  `conflict_policy.py` decides what happens to a task
+that does not get it.
+"""
+
+import contextlib
+from collections.abc import Sequence
+
+from coord_celery.errors import CoordUnavailable
+from coord_celery.messages import CONDITION_HEADER
+from coord_celery.publishing.reservation import withdraw
+from coord_celery.running import conflict_policy, replacing
+from coord_celery.running.copies import run_record_path
+from coord_celery.running.rate_limit import apply_rate_limit
+from coord_celery.running.run_lock import RunLock, key_lock, key_permit
+from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.waiting.parking import unpark_spare
+from coord_celery.worker import arrival_order
+from coord_celery.worker.shared_state import LeaseFence
+from coord_core import Grant, Job, errors
+
+#: How long a retry waits in the lock's queue, in seconds, if the attempt before it has the lock.  That attempt is just ending: the
+#: retry was faster than the release.
+SAME_TASK_WAIT_S = 3.0
+
+#: How often to ask again for a lock that was refused, but then has no holder.
+ATTEMPTS = 3
+
+_FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
+
+
+def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
+    """Return None if the body can be called.  Otherwise return or raise the outcome of the message.
+
+    `callers`: the runs in this thread.
+    """
+    try:
+        _identify(run)
+        if run.limit in (None, 1):
+            arrival_order.wait_for_earlier(run.request, run.lock_path)
+        alternative = replacing.check(run) or conflict_policy.check_turn(run)
+        if alternative is not None:
+            return alternative
+        holder = _take_lock(run, callers)
+        return _check_holder(run) if holder is None else conflict_policy.apply_policy(run, holder)
+    except CoordUnavailable:
+        raise  # `requeue` has decided that the task fails
+    except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+        conflict_policy.requeue(run, CoordUnavailable(run.key, None, str(error)))
+    finally:
+        arrival_order.finish(run.request)
+
+
+def _identify(run: RunState) -> None:
+    try:
+        run.identify()
+    except Exception:
+        # If the arguments do not fit the task, it fails as a plain task does.  No lock belongs to such a call.
+        run.calls_hooks = not run.task.coord_class.has_functions
+        raise
+
+
+def _take_lock(run: RunState, callers: Sequence[RunState]) -> conflict_policy.Holder | None:
+    """Take the lock or the permit if the run needs one, or return the task in the way."""
+    if not run.takes_lock:
+        _leave_queue(run)  # this may show that there are copies
+    if run.is_call:
+        run.caller = next((each for each in callers if _shares_lock(each, run)), None)
+    return _acquire(run) if run.takes_lock and run.caller is None else None
+
+
+def _shares_lock(caller: RunState, run: RunState) -> bool:
+    """Whether an eager call runs under the lock of a run in its own thread: it cannot wait until that has ended."""
+    has_lock = caller.lock is not None and caller.grant is not None and caller.lock_path == run.lock_path
+    return has_lock and (run.options.conflict in ("wait", "join") or caller.is_ending)
+
+
+def _check_holder(run: RunState) -> AlternativeResult | None:
+    """Make the checks that need the lock."""
+    conflict_policy.check_first(run)
+    alternative = replacing.check_at_start(run)
+    if alternative is not None:
+        return alternative
+    apply_rate_limit(run)
+    if run.parked_header is not None and run.options.merges_waiting:
+        unpark_spare(run.task, run.task.coord_link.client(), run.parked_header.key)
+    return None
+
+
+def _leave_queue(run: RunState) -> None:
+    """Delete the reservation of a task without a lock.  After that nobody sends it again, but somebody may have done so before."""
+    reservation = run.reservation
+    if reservation is not None and not (withdraw(run.task.coord_link, reservation) and conflict_policy.check_copies(run)):
+        run.reservation = None
+
+
+def _acquire(run: RunState) -> conflict_policy.Holder | None:
+    """Take the lock or the permit, or return the task in the way.  The fence is set before the lock is requested."""
+    connection, options = run.task.coord_link.connection(), run.options
+    # Parked tasks get the lock first, unless this task was parked and is next in the queue, or has replaced them.
+    after_parked = conflict_policy.parks_in_order(run) and run.parked_header is None and CONDITION_HEADER not in run.headers
+    client, path = connection.client(), run.lock_path
+    lock: RunLock
+    if run.limit is not None:
+        lock = key_permit(client, path, run.task_id, after_parked=after_parked, limit=run.limit)
+    else:
+        lock = key_lock(client, path, run.task_id, after_parked=after_parked)
+    run.lock = lock
+    run.add_fence(connection, _FENCES[options.on_lost] if options.locks else LeaseFence.NONE)
+    grant, holder = _ask(run, lock)
+    if grant is not None and grant.is_held_locally():
+        return None
+    run.remove_fence()
+    if grant is not None:  # granted too late: the lease has ended or is about to end
+        with contextlib.suppress(errors.CoordError):
+            lock.release()
+    if grant is not None or holder is None:
+        raise errors.Unavailable("the lock was not granted in time")
+    return holder
+
+
+def _ask(run: RunState, lock: RunLock) -> tuple[Grant | None, conflict_policy.Holder | None]:
+    """Return the grant, or the task in the way; neither, if other tasks took and released the lock meanwhile."""
+    queue_timeout_s = conflict_policy.queue_timeout_s(run)
+    for _ in range(ATTEMPTS):
+        job = _job(run) if queue_timeout_s == 0 else None
+        grant = lock.take(queue_timeout_s, job)
+        if grant is not None:
+            if job is not None:
+                run.mark_started()
+                run.release_records_run = job.done is not None
+            return grant, None
+        if conflict_policy.check_copies(run):
+            continue
+        holder = conflict_policy.holder_among(run, lock.holders())
+        if holder is not None and holder.task_id == run.task_id:
+            return lock.take(SAME_TASK_WAIT_S) if conflict_policy.awaits_release(run) else None, holder
+        if holder is not None and conflict_policy.blocks_call(run, holder):
+            return lock.take(run.options.wait_timeout), holder
+        if holder is not None or conflict_policy.parks_in_order(run):
+            return None, holder or conflict_policy.Holder(None)
+        # It has just become free, or the cluster did not answer in time.
+    return None, None
+
+
+def _job(run: RunState) -> Job | None:
+    """Return the values to check and delete together with the grant: the task's reservation, and the record that it has run."""
+    reservation, number = run.reservation, run.checked_number
+    if reservation is None and number is None:
+        return None
+    queued = None if reservation is None else (reservation.path, reservation.version)
+    return Job(None if number is None else run_record_path(run.task, number), queued)

@@ -1,0 +1,56 @@
+"""Tells whether the holder of a lock has finished its work, and only has to release the lock.
+
+Celery publishes the next step of a chain and stores the result before it calls `on_success` and `after_return`, and the lock covers
+these.  So a task that comes *after* the holder can still find it in the way.  That is no conflict: the task waits for the release,
+whatever its options say.
+
+A run that is followed by other tasks writes its id next to its lock when its body has ended.  Other runs write nothing: only their
+result tells anybody that they have ended.
+"""
+
+import logging
+from collections.abc import Sequence
+
+from celery import states
+
+from coord_celery.revoked import is_terminated
+from coord_celery.running.results import has_followers, stored_state
+from coord_celery.running.run_state import RunState
+from coord_core import errors
+
+logger = logging.getLogger("coord.celery")
+
+#: How long the mark exists, in seconds.  If hooks take longer, the result shows that the body has ended.
+MARK_S = 600.0
+
+
+def mark_if_followed(run: RunState) -> None:
+    """Call `mark` if Celery is about to publish other tasks."""
+    if has_followers(run.request):
+        mark(run)
+
+
+def mark(run: RunState) -> None:
+    """Note that the body has ended.  Tasks that wait for the lock anyway need not know."""
+    was_ending, run.is_ending = run.is_ending, True
+    if was_ending or run.is_call or run.grant is None or run.options.conflict == "wait":
+        return
+    try:
+        run.task.coord_link.client().value(_path(run)).set(run.task_id.encode(), ttl=MARK_S)
+    except errors.CoordError as error:
+        logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, error)
+
+
+def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
+    """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
+    if not holders:
+        return False
+    client = run.task.coord_link.client()
+    marked = client.value(_path(run)).get()
+    if marked is not None and marked.value.decode(errors="replace") in holders:
+        return True
+    return stored_state(run.task, holders[0]) in states.READY_STATES or is_terminated(client, holders[0])
+
+
+def _path(run: RunState) -> str:
+    return f"{run.lock_path}/ending"

@@ -1,0 +1,98 @@
+"""Decides which messages of a task with `on_duplicate="replace"` run.
+
+Each call is sent, and the key's reservation names the newest one.  That one runs.  An older message runs in two cases:
+
+- The newest one will not run, or may expire where the older one would not.
+- It has the turn.  Behind a backlog, each call would be replaced before a worker gets it.  So a worker that drops a message while
+  nothing runs gives the turn to the call that is the newest at this moment.  Later calls do not take it away.
+
+Messages are ordered by the versions of their reservations.  A message that starts notes in the reservation that older ones must
+not run any more.
+"""
+
+import logging
+import math
+import time
+from dataclasses import replace
+
+from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of
+from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.revoked import is_revoked
+from coord_celery.running.conflict_policy import check_copies
+from coord_celery.running.copies import is_redelivered
+from coord_celery.running.run_lock import key_lock
+from coord_celery.running.run_state import AlternativeResult, RunState
+
+logger = logging.getLogger("coord.celery")
+
+
+def check(run: RunState) -> AlternativeResult | None:
+    """Return the result of a message that a newer call has replaced; None if it can ask for the lock.
+
+    If the reservation is missing, another task may have started in its place.  But this very message may have started, too, and its
+    worker was killed.  So if the broker or a worker has sent it before, it runs: better twice than not at all.
+    """
+    condition, own = Condition.from_headers(run.headers), run.reservation
+    if condition is None or own is None:
+        return None
+    run.connection = run.task.coord_link.connection()
+    present = run.connection.client().value(own.path).get()
+    if present is None:
+        has_been_sent = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
+        return None if has_been_sent or time.time() >= condition.until else _drop(run)
+    queued = QueuedTask.decode(present.value)
+    if queued is None or present.version == own.version or run.task_id in queued.instead_of:
+        return None
+    if queued.task_id == run.task_id:  # it was written again
+        run.reservation = Reservation(own.path, present.version)
+        return None
+    if _runs_before(run, own, queued):
+        run.is_replaced = True
+        return None
+    if not (queued.turn or queued.instead_of) and queued.due <= time.time() and not _is_locked(run):
+        _write(run, Reservation(own.path, present.version), replace(queued, turn=present.version))
+    return _drop(run)
+
+
+def check_at_start(run: RunState) -> AlternativeResult | None:
+    """Under the lock: return the result of a replaced message if a newer one has started meanwhile.  Otherwise stop older ones."""
+    own = Reservation.from_headers(run.headers)
+    if own is None or Condition.from_headers(run.headers) is None:
+        return None
+    while True:
+        present = run.task.coord_link.client().value(own.path).get()
+        queued = None if present is None else QueuedTask.decode(present.value)
+        if present is None or queued is None or not 0 < queued.oldest <= own.version:
+            return _drop(run) if run.is_replaced else None
+        place = Reservation(own.path, present.version)
+        if queued.task_id == run.task_id:  # it was written again after `check`
+            run.reservation = place
+            return None
+        if _write(run, place, replace(queued, oldest=own.version + 1, turn=0)):
+            return None
+
+
+def _runs_before(run: RunState, own: Reservation, newest: QueuedTask) -> bool:
+    """Whether a message runs although a newer call has the reservation."""
+    if not 0 < newest.oldest <= own.version:
+        return False
+    if 0 < newest.turn <= own.version or newest.is_abandoned:
+        return True
+    may_expire = 0 < newest.expires < max(time.time(), expiry_of(run.request) or math.inf)
+    return may_expire or is_revoked(run.task.coord_link.client(), newest.task_id)
+
+
+def _is_locked(run: RunState) -> bool:
+    return run.options.locks and bool(key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False).holders())
+
+
+def _write(run: RunState, place: Reservation, queued: QueuedTask) -> bool:
+    value = run.task.coord_link.client().value(place.path)
+    return value.compare_and_set(place.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
+
+
+def _drop(run: RunState) -> AlternativeResult:
+    run.reservation = None
+    check_copies(run)  # a task that was parked may be sent twice, and the result belongs to the first run
+    logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
+    return AlternativeResult()

@@ -1,0 +1,78 @@
+"""The states that the plugin stores in the result backend.
+
+Rule: a message that does not run stores nothing over the state of one that has.  Both have the same task id if they are copies, or
+if the caller has used the id twice.
+
+Celery would store STARTED before the message is admitted.  So it is told not to (`tasks/hooks.py`), and `store_started` does it.
+"""
+
+import logging
+import os
+from typing import Any
+
+from celery import Task, states
+from celery.app import trace
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+from celery.exceptions import Ignore, Reject, Retry
+
+from coord_celery.messages import may_share_id
+from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.waiting.parking import WAITING
+
+logger = logging.getLogger("coord.celery")
+
+#: States that say that the task has yet to run.  None: the state is not known.
+_BEFORE_RUN = frozenset({None, states.PENDING, states.RECEIVED, states.RETRY, WAITING})
+
+
+def stored_state(task: Task, task_id: str) -> str | None:
+    """Return the state of a task; None if a worker cannot read it."""
+    if isinstance(task.backend, DisabledBackend | RPCBackend):
+        return None
+    try:
+        return str(task.backend.get_state(task_id))
+    except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
+        logger.warning("the state of task %s cannot be read: %s", task_id, error)
+        return None
+
+
+def has_followers(request: Any) -> bool:
+    """Whether Celery publishes other tasks when this one has ended."""
+    return bool(request.chain or request.callbacks or request.errbacks or request.chord)
+
+
+def store_started(run: RunState) -> None:
+    """Store STARTED if Celery would do that."""
+    task, request = run.task, run.request
+    if not task.tracks_started or run.is_call:
+        return
+    # Older releases of Celery do not look at the option of the call.
+    ignores_result = getattr(trace, "get_actual_ignore_result", lambda task, _: task.ignore_result)
+    if not ignores_result(task, request):
+        task.backend.store_result(run.task_id, {"pid": os.getpid(), "hostname": request.hostname}, states.STARTED, request=request)
+
+
+def store_waiting(run: RunState, holder_task_id: str | None) -> None:
+    """Store WAITING.  Call it before the task is parked, because after that another worker may write the result."""
+    task = run.task
+    if task.ignore_result or run.request.ignore_result or stored_state(task, run.task_id) not in _BEFORE_RUN:
+        return
+    try:
+        task.update_state(state=WAITING, meta={"key": run.key, "holder_task_id": holder_task_id})
+    except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
+        logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
+
+
+def without_overwriting(run: RunState, outcome: AlternativeResult) -> AlternativeResult:
+    """Return the outcome of a message that does not run, or `Ignore` if Celery would store it over a real state."""
+    error = outcome.error
+    if run.is_call or isinstance(error, Ignore | Reject):
+        return outcome
+    if isinstance(error, Retry):
+        is_real = stored_state(run.task, run.task_id) not in _BEFORE_RUN
+    elif may_share_id(run.headers) and (error is not None or has_followers(run.request)):
+        is_real = False  # it is a call of its own, and its caller or its chain must learn how it has ended
+    else:
+        is_real = stored_state(run.task, run.task_id) in states.READY_STATES
+    return AlternativeResult(error=Ignore(f"task {run.task_id} keeps its state")) if is_real else outcome

@@ -1,0 +1,134 @@
+"""Puts the hooks of a task class under the lock, and describes the parts of the class that decide when the lock is taken.
+
+A subclass need not call `super()` in a hook, and a program can assign one to the task.  So each hook is wrapped in the class that
+Celery binds, by a data descriptor.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import Task
+
+from coord_celery.running import runner
+
+if TYPE_CHECKING:
+    from coord_celery.tasks.task import GuardedTask
+
+HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
+
+_INHERITED: Any = object()
+
+
+class Wrapped:
+    """Descriptor: an attribute of a bound task class.  The class itself, and `super()` in a subclass, get it unchanged."""
+
+    def __init__(self, kind: type, name: str) -> None:
+        self._kind, self._name = kind, name
+        self._own = vars(kind).get(name, _INHERITED)
+
+    @classmethod
+    def install(cls, kind: type, name: str) -> None:
+        if not isinstance(vars(kind).get(name), cls):
+            setattr(kind, name, cls(kind, name))
+
+    def __get__(self, task: "GuardedTask | None", kind: type) -> Any:
+        return self.for_celery(task) if task is not None and kind is self._kind else self._of_class(task, kind)
+
+    def __set__(self, task: "GuardedTask", value: Any) -> None:
+        task.__dict__[self._name] = value
+
+    def __delete__(self, task: "GuardedTask") -> None:
+        del task.__dict__[self._name]
+
+    def for_celery(self, task: "GuardedTask") -> Any:
+        """Return what Celery finds in the task."""
+        raise NotImplementedError
+
+    def declared(self, task: "GuardedTask") -> Any:
+        """Return what the task would have without this descriptor."""
+        attributes = vars(task)
+        return attributes[self._name] if self._name in attributes else self._of_class(task, type(task))
+
+    def _of_class(self, task: "GuardedTask | None", kind: type) -> Any:
+        if self._own is _INHERITED:
+            return getattr(super(self._kind, kind if task is None else task), self._name)
+        bind = getattr(type(self._own), "__get__", None)
+        return self._own if bind is None else bind(self._own, task, kind)
+
+
+class Hook(Wrapped):
+    """A hook that is called only for messages that are admitted."""
+
+    def for_celery(self, task: "GuardedTask") -> Any:
+        return _GuardedHook(task, self._name, self.declared(task))
+
+
+class TrackStarted(Wrapped):
+    """The option `track_started`.  The runner stores STARTED instead of Celery, when the message is admitted."""
+
+    def for_celery(self, task: "GuardedTask") -> bool:
+        return False
+
+
+class _GuardedHook:
+    def __init__(self, task: "GuardedTask", name: str, hook: Callable[..., Any]) -> None:
+        self._task, self._name, self.__wrapped__ = task, name, hook
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if self._name == "before_start":
+            return runner.before_start(self._task, partial(self.__wrapped__, *args, **kwargs))
+        return self.__wrapped__(*args, **kwargs) if runner.calls_hooks(self._task) else None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__wrapped__, name)  # of a mock, for example
+
+
+def install(kind: type) -> None:
+    """Wrap the hooks and `track_started` of a class that Celery has bound."""
+    for name in HOOKS:
+        Hook.install(kind, name)
+    TrackStarted.install(kind, "track_started")
+
+
+def declared(task: "GuardedTask", name: str) -> Any:
+    """Return a hook or `track_started` as the program has declared it."""
+    found = vars(type(task)).get(name)
+    return found.declared(task) if isinstance(found, Wrapped) else getattr(task, name)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskClass:
+    """What `runner.py` needs to know of a task's class.  Monitoring tools patch classes, so each answer is looked up anew."""
+
+    task: "GuardedTask"
+    #: The class whose `__call__` takes the lock.
+    guard: type
+
+    @property
+    def has_functions(self) -> bool:
+        """Whether `key` or `limit` is a function."""
+        options = self.task.coord_options
+        return callable(options.key) or callable(getattr(options, "limit", None))
+
+    @property
+    def starts_before_call(self) -> bool:
+        """Whether the lock is needed before the `__call__` of a subclass, which may enter a context for the functions."""
+        if type(self.task).__call__ is self.guard.__call__ or self.has_functions:
+            return False
+        hooks = ((declared(self.task, name), getattr(Task, name)) for name in HOOKS)
+        return self.task.tracks_started or any(getattr(hook, "__func__", hook) is not plain for hook, plain in hooks)
+
+    @property
+    def has_inner_call(self) -> bool:
+        """Whether a base class has a `__call__` that comes between the guard's and the body."""
+        return bool(self._inner_calls())
+
+    @property
+    def inner_call_is_of_app(self) -> bool:
+        return all(issubclass(self.task.app.Task, kind) for kind in self._inner_calls())
+
+    def _inner_calls(self) -> list[type]:
+        order = type(self.task).__mro__
+        return [kind for kind in order[order.index(self.guard) + 1 : order.index(Task)] if "__call__" in vars(kind)]

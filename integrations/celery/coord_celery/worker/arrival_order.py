@@ -1,0 +1,109 @@
+"""Lets the tasks of one key ask for their lock in the order in which the worker has received them.
+
+The pool starts tasks in that order, but its processes then race to the cluster.  So the main process numbers the messages, and a
+pool process waits until each earlier one has another key, has got its lock, or is parked.  The main process cannot do this alone,
+because it does not know the keys.
+
+All share a ring of 64-bit words.  The word of a ticket has its number, and a hash of its key or `_FINISHED`.  Only order depends on
+the ring: every wait has a bound, and the lock keeps runs apart.
+"""
+
+import itertools
+import mmap
+import os
+import time
+import zlib
+from pathlib import Path
+from typing import Any, ClassVar
+
+from coord_celery.messages import PARKED_HEADER, TICKET
+from coord_celery.worker.shared_state import STATE_VARIABLE
+
+#: How long to wait for an earlier task, in seconds: until it shows its key, and, if that is the same, until it has its answer.
+#: The first bound is reached if Celery has dropped the message, the second if the cluster does not answer.
+ARRIVAL_S = 2.0
+ANSWER_S = 15.0
+_POLL_S = 0.0005
+
+_SIZE = 1024
+_HASH_BITS = 20
+_FINISHED = 0
+#: The word after the ring: all tickets up to this one are finished.
+_FINISHED_UP_TO = _SIZE
+_FILE_NAME = "order"
+
+
+class ArrivalOrder:
+    """The ring of one worker.  Forked children inherit it, and spawned children open its file."""
+
+    of_worker: ClassVar["ArrivalOrder | None"] = None
+
+    def __init__(self, directory: Path | None) -> None:
+        """`directory`: that of the shared state; None if the pool has no processes."""
+        length = 8 * (_SIZE + 1)
+        if directory is None:
+            memory = mmap.mmap(-1, length)
+        else:
+            with open(directory / _FILE_NAME, "a+b") as file:
+                file.truncate(length)
+                memory = mmap.mmap(file.fileno(), length)
+        self._words = memoryview(memory).cast("q")
+        self._tickets = itertools.count(1)
+
+    def new_ticket(self) -> int:
+        return next(self._tickets)
+
+    def wait(self, ticket: int, key: str) -> None:
+        """Return when no earlier ticket can ask for the lock of this key any more."""
+        own, began_s = 1 + zlib.crc32(key.encode(errors="replace")) % (2**_HASH_BITS - 1), time.monotonic()
+        self._write(ticket, own)
+        for earlier in range(max(self._words[_FINISHED_UP_TO], ticket - _SIZE) + 1, ticket):
+            while (found := self._read(earlier)) in (None, own):
+                if time.monotonic() > began_s + (ARRIVAL_S if found is None else ANSWER_S):
+                    self.finish(earlier)
+                    break
+                time.sleep(_POLL_S)
+
+    def finish(self, ticket: int) -> None:
+        """Let later tickets go on."""
+        self._write(ticket, _FINISHED)
+        last = self._words[_FINISHED_UP_TO]
+        while self._read(last + 1) == _FINISHED:
+            last += 1
+        self._words[_FINISHED_UP_TO] = last  # if a greater number is overwritten, the next call finds it again
+
+    def _read(self, ticket: int) -> int | None:
+        """Return the hash of a ticket's key, or `_FINISHED`; None if its task has not started."""
+        found, value = divmod(self._words[ticket % _SIZE], 2**_HASH_BITS)
+        return None if found < ticket else value if found == ticket else _FINISHED
+
+    def _write(self, ticket: int, value: int) -> None:
+        if self._words[ticket % _SIZE] >> _HASH_BITS <= ticket:
+            self._words[ticket % _SIZE] = ticket << _HASH_BITS | value
+
+
+def give_ticket(request: Any) -> None:
+    """Main process: number a message that goes straight to the pool.  One that has waited has its place in the cluster."""
+    facts, task, order = request.request_dict, request.task, ArrivalOrder.of_worker
+    is_in_order = task.coord_options.keeps_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
+    facts[TICKET] = order.new_ticket() if order is not None and is_in_order else None
+
+
+def wait_for_earlier(request: Any, key: str) -> None:
+    """Pool: wait until this request can ask for the lock of `key`.  Call `finish` when it has the answer."""
+    ticket = request.get(TICKET)
+    if ticket and (order := _order()) is not None:
+        order.wait(ticket, key)
+
+
+def finish(request: Any) -> None:
+    """Let later messages go on.  `request`: Celery's context of a task, or its dictionary in the main process."""
+    ticket = request.get(TICKET)
+    if ticket and (order := _order()) is not None:
+        order.finish(ticket)
+
+
+def _order() -> ArrivalOrder | None:
+    if ArrivalOrder.of_worker is None and (path := os.environ.get(STATE_VARIABLE)) and Path(path).exists():
+        ArrivalOrder.of_worker = ArrivalOrder(Path(path).parent)
+    return ArrivalOrder.of_worker

@@ -1,0 +1,66 @@
+"""Ends the messages that no pool process ends: revoked and expired ones, unknown tasks, and those whose process was killed.
+
+`abandon` gives up what `RunState.release` would have: the reservation, the turn among the waiting tasks, and the ticket.  It reads
+them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all calls of the
+cluster are made in the background.
+"""
+
+from typing import Any
+
+from celery import Celery, states
+from celery.app.task import Context
+from celery.utils.imports import symbol_by_name
+
+from coord_celery.cleanup import cleanup
+from coord_celery.messages import ParkedHeader, Reservation, may_share_id, number_of, own_headers
+from coord_celery.publishing import replies
+from coord_celery.publishing.reservation import abandon_reservation
+from coord_celery.running.results import stored_state
+from coord_celery.waiting.parking import parking_path, piece_id
+from coord_celery.worker import arrival_order
+
+
+def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, error: BaseException | None = None) -> None:
+    """Give up what a message has.  `facts`: its headers, or the fields of its request.  `state` and `error`: its result."""
+    seen = facts.get("headers")
+    headers = (seen if isinstance(seen, dict) else {}) | own_headers(facts)
+    names = ("id", "retries", "replaced_task_nesting", "reply_to")
+    request = Context({name: facts[name] for name in names if name in facts}, headers=headers)
+    reservation, parked_header = Reservation.from_headers(headers), ParkedHeader.from_headers(headers)
+    task = app.tasks.get(facts.get("task"))
+    is_forwarded = error is not None and task is not None and replies.are_forwarded(task)
+    arrival_order.finish(facts)
+
+    def act() -> None:
+        if reservation is not None:
+            abandon_reservation(app.coord_link.client(), reservation, number_of(request))
+        if parked_header is not None:
+            app.coord_link.client().parking(parking_path(app)).unpark(parked_header.key, piece_id(request))
+        if is_forwarded:
+            replies.forward(task, request.id, state, error, request.reply_to)
+
+    if isinstance(request.id, str) and (reservation or parked_header or is_forwarded):
+        cleanup.put(f"the reservation and the turn of task {request.id}", act)
+
+
+class KeepsResult:
+    """Mixin for Celery's `Request`: a copy that has expired, or is revoked, leaves the result of the task's run as it is."""
+
+    id: str
+    task: Any
+    request_dict: dict[str, Any]
+    delivery_info: dict[str, Any]
+
+    @property
+    def store_errors(self) -> bool:
+        if not super().store_errors:  # type: ignore[misc]
+            return False
+        is_own_call = may_share_id(self.request_dict) and not self.delivery_info.get("redelivered")
+        return is_own_call or stored_state(self.task, self.id) not in states.READY_STATES
+
+
+def keep_results(task: Any) -> None:
+    """Make the worker use `KeepsResult` for the task."""
+    found = symbol_by_name(task.Request)
+    if not issubclass(found, KeepsResult):
+        task.Request = type("Request", (KeepsResult, found), {})
