@@ -1,13 +1,14 @@
 """Which calls are the same work."""
 
-import inspect
 import json
+import threading
 import uuid
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pytest
 from coord_celery.tasks.call_key import GLOBAL_KEY, call_key
+from coord_celery.tasks.parameters import Parameters
 from hypothesis import given
 from hypothesis import strategies as st
 from kombu.serialization import dumps, loads
@@ -17,11 +18,11 @@ def report(a, b=2, *rest, c=None, **others):
     """A signature with every kind of parameter."""
 
 
-SIGNATURE = inspect.signature(report)
+PARAMETERS = Parameters(report)
 
 
 def key_of(*args, key=None, unique_on=None, **kwargs):
-    return call_key(SIGNATURE, args, kwargs, key=key, unique_on=unique_on)
+    return call_key(lambda: PARAMETERS, args, kwargs, key=key, unique_on=unique_on)
 
 
 def test_positional_and_keyword_arguments_make_one_key():
@@ -118,4 +119,4 @@ def test_key_function_must_return_text_or_an_id(value):
 def test_argument_without_stable_text_is_refused_with_a_way_out():
     """`repr` would differ between publisher and worker: two locks for one piece of work."""
     with pytest.raises(TypeError, match=r"argument 'a' has no stable key.*unique_on"):
-        key_of(object())
+        key_of(threading.Lock())

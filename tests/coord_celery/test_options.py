@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 from celery import Celery, Task
-from coord_celery import LimitedOptions, SingletonOptions, SingletonTask, limited_task, singleton_task
+from coord_celery import LimitedOptions, LimitedTask, SingletonOptions, SingletonTask, limited_task, singleton_task
 
 
 @pytest.fixture
@@ -36,6 +36,31 @@ def test_cooldown_of_a_task_that_celery_runs_again_is_warned_about(app, options,
     with pytest.warns(UserWarning, match=f"{remedy}$") as warned:
         declare(app, cooldown=60, until="start", **options).name  # noqa: B018 - Celery makes the task when it is used first
     assert [warning.filename for warning in warned] == [__file__]
+
+
+def idle(): ...
+
+
+def test_rate_limit_that_counts_for_each_worker_is_warned_about(app):
+    """It has the name of the option of `@limited_task`."""
+    app.conf.task_annotations = {"annotated": {"rate_limit": "5/m"}}
+
+    class Slow(SingletonTask):
+        rate_limit = "5/m"
+
+    for options in ({"rate_limit": "5/m", "name": "option"}, {"name": "annotated"}, {"base": Slow, "name": "attribute"}):
+        with pytest.warns(UserWarning, match="rate_limit='5/m', which counts for each worker.*@limited_task") as warned:
+            declare(app, **options).name  # noqa: B018
+        assert [warning.filename for warning in warned] == [__file__]
+    with pytest.warns(UserWarning, match=r"counts for each worker.*LimitedOptions"):
+        app.task(base=LimitedTask, limit=3, rate_limit="5/m", shared=False, lazy=False)(idle)
+
+
+@pytest.mark.filterwarnings("error")
+def test_default_rate_limit_of_the_app_is_not_warned_about(app):
+    app.conf.task_default_rate_limit = "5/m"
+    assert declare(app).rate_limit == "5/m"
+    assert limited_task(app, shared=False, rate_limit="1/s")(idle).limited.rate_limit == "1/s"
 
 
 def test_cooldown_is_also_compared_with_the_settings_of_the_app(app):

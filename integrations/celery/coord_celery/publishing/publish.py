@@ -103,7 +103,7 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
         name_tenant(task, headers)
     if not _asks_first(task, link, options):
         return send(task_id=task_id, headers=headers)
-    key = key_of_message(task, args, kwargs, headers)
+    key = key_of_message(task, args, kwargs, headers, options.get("serializer") or task.serializer)
     connection = link.connection()
     wanted = _queued_task(task, connection.settings.project, task_id, headers[NUMBER_HEADER], options)
     found = None if 0 < wanted.expires <= wanted.due else _reserve(task, connection, key, wanted, options)

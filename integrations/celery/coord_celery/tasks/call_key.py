@@ -1,35 +1,40 @@
 """The key of a call, which decides what calls are the same work.
 
-Rule: publisher and worker must calculate the same key, although the publisher has the caller's objects and the worker has what the
-serializer made of them.  So a key contains each value as JSON: a tuple equals its list, a datetime its ISO text, a UUID its text.
-`f(1)` and `f(a=1)` have the same key, because arguments are bound to the signature and defaults are applied.
+Rule: a key is calculated from the arguments as the worker gets them.  The publisher has the caller's objects, so it passes them
+through the serializer first.  Rule: two calls never have one key because an argument was not found: then all arguments are the key.
+
+`parameters.py` finds the arguments by name, so that `f(1)` and `f(a=1)` have the same key.  `values.py` makes text of them.
 
 The tenant is part of the key of a singleton task: the calls of two tenants are never duplicates (ADR 60).  The publisher names the
 tenant in a header of the message.  So the worker has the same key, also where only the publisher can know the tenant.  A message of
 an older release has no such header, and all workers use the same key for it.
 """
 
-import base64
-import enum
+import contextlib
+import functools
 import inspect
 import json
+import logging
 import string
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
-from datetime import date, datetime, time
-from decimal import Decimal
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 from uuid import UUID
 
 from celery import Celery
 from celery._state import get_current_worker_task
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import symbol_by_name
+from kombu import serialization
 
 from coord_celery.messages import NUMBER_HEADER, TENANT_HEADER
+from coord_celery.tasks.parameters import Default, Given, Parameters, Places, Source, value_of
+from coord_celery.tasks.values import text_of, without_process_details
 
 if TYPE_CHECKING:
     from coord_celery.tasks.task import SingletonTask
+
+logger = logging.getLogger("coord.celery")
 
 #: The key of all calls with `unique_on=()`.
 GLOBAL_KEY = "*"
@@ -43,91 +48,186 @@ TenantOf = Callable[[Mapping[str, Any]], object]
 #: The header of tenant-schemas-celery, and the class that adds it to each message.
 _SCHEMA_HEADER, _SCHEMA_APP = "_schema_name", "tenant_schemas_celery.app"
 
-#: Made once, because `json.dumps` makes a new encoder for each call with options.
-_encode = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode
+#: The serializers that change neither text, numbers and None, nor the order of keyword arguments.
+_EXACT_SERIALIZERS = ("json", "pickle", "msgpack")
+
+
+class _NotFoundError(Exception):
+    """The key needs the argument with this name, and it is unknown which one that is."""
+
+
+class _Unknown:
+    """What a key function gets for an argument that was not found.  The function may ignore it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def _fail(self, *_: Any) -> NoReturn:
+        raise _NotFoundError(self._name)
+
+    __repr__ = __format__ = __bool__ = __eq__ = __hash__ = __getattr__ = __getitem__ = __int__ = _fail
 
 
 def call_key(
-    signature: inspect.Signature,
-    args: Iterable[Any],
+    parameters: Callable[[], Parameters],
+    args: Sequence[Any],
     kwargs: Mapping[str, Any],
     *,
     key: str | KeyFunction | None,
     unique_on: tuple[str, ...] | None,
+    task_name: str = "",
 ) -> str:
-    """Return the key of one call.
+    """Return the key of one call.  `parameters` is only called if the key needs the names of arguments.
 
-    Raises `TypeError` if the arguments do not fit the signature, or if one of them has no stable text.  In that case name the
-    arguments that matter with `unique_on`, or give a `key`.
+    Raises `TypeError` if an argument has no stable text.  In that case name the arguments that matter with `unique_on`, or give a
+    `key`.
     """
-    if callable(key):
-        named = key(*args, **kwargs)
-        if isinstance(named, str):
-            return named
-        if isinstance(named, bool) or not isinstance(named, int | UUID):
-            raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(named).__name__}")
-        return str(_plain(named))
-    bound = signature.bind(*args, **kwargs)
-    bound.apply_defaults()
-    arguments: dict[str, Any] = {}
-    for name, value in bound.arguments.items():
-        if signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD:
-            arguments.update(sorted(value.items()))
-        else:
-            arguments[name] = value
-    if isinstance(key, str):
-        return key.format_map(arguments)
-    chosen = arguments if unique_on is None else {name: arguments.get(name) for name in unique_on}
+    try:
+        if callable(key):
+            return _key_of_function(key, parameters, args, kwargs)
+        if key is not None:
+            places = parameters().places(args, kwargs)
+            values = {name: value_of(_find(places, name), args, kwargs) for name in template_fields(key)}
+            return without_process_details(key.format_map(values), values.values())
+        if unique_on is not None:
+            return (
+                _joined(_chosen(parameters().places(args, kwargs), unique_on, task_name), args, kwargs) if unique_on else GLOBAL_KEY
+            )
+    except _NotFoundError as error:
+        _warn(
+            task_name, f"its key needs the argument {error}, which was not found in a call, so all arguments are the key", _BY_NAME
+        )
+    return _joined(parameters().places(args, kwargs).whole, args, kwargs)
+
+
+_BY_NAME = "pass the argument by name, or give a function of the call's arguments as key"
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn(task_name: str, what: str, remedy: str) -> None:
+    """Log it once for each task."""
+    logger.warning("Task %s: %s: %s", task_name, what, remedy)
+
+
+def _find(places: Places, name: str) -> Source:
+    with contextlib.suppress(KeyError):
+        if (source := places.find(name)) is not None:
+            return source
+    raise _NotFoundError(name)
+
+
+def _chosen(places: Places, names: tuple[str, ...], task_name: str) -> dict[str, Source]:
+    """Return the arguments that `unique_on` names.  A keyword argument that the call does not have counts as None."""
+    found: dict[str, Source] = {}
+    for name in names:
+        with contextlib.suppress(KeyError):
+            found[name] = source = places.find(name)
+            if source is None:
+                raise _NotFoundError(name)
+            if isinstance(source, Default) and not places.is_declared(name):
+                found[name] = Default(None)  # as in workers that do not look behind a decorator without `functools.wraps`
+    if not found:
+        what = f"a call has none of the arguments in unique_on={names!r}, and all such calls are duplicates of each other"
+        _warn(task_name, what, "check the names")
+    return {name: found.get(name) or Default(None) for name in names}
+
+
+def _joined(sources: Mapping[str, Source], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     texts = []
-    for name, value in chosen.items():
+    for name, source in sources.items():
+        value = value_of(source, args, kwargs)
+        is_default = isinstance(source, Default) or (isinstance(source, Given) and _is_same(value, source.default))
+        if is_default and isinstance(source, Given) and source.of_wrapper:
+            continue  # a call without this argument has the same key
         try:
-            texts.append(f"{name}={_encode(_plain(value))}")
+            texts.append(f"{name}={text_of(value, objects=not is_default)}")
         except TypeError as error:
+            if is_default:
+                continue  # such as a sentinel or a connection: each process has its own
             hint = "name the arguments that matter with unique_on=(...), or give key=..."
             raise TypeError(f"argument {name!r} has no stable key ({error}): {hint}") from None
     return ",".join(texts) or GLOBAL_KEY
 
 
-def template_fields(template: str) -> set[str]:
-    """Return the argument names that a format string uses.  Raises `ValueError` if it is malformed."""
-    fields = [field for _, field, _, _ in string.Formatter().parse(template) if field is not None]
-    if any(not field or field[0].isdigit() for field in fields):
-        raise ValueError("name the arguments: {user_id}, not {} or {0}")
-    return {field.split(".")[0].split("[")[0] for field in fields}
-
-
-def _plain(value: Any) -> Any:
-    """Return `value` as it is after a round trip through JSON."""
-    match value:
-        case enum.Enum():
-            return _plain(value.value)
-        case None | bool() | int() | float() | str():
-            return value
-        case Mapping():
-            return {_member_name(name): _plain(member) for name, member in value.items()}
-        case list() | tuple():
-            return [_plain(member) for member in value]
-        case set() | frozenset():
-            return sorted((_plain(member) for member in value), key=lambda member: json.dumps(member, sort_keys=True))
-        case datetime() | date() | time():
-            return value.isoformat()
-        case UUID() | Decimal():
-            return str(value)
-        case bytes():
-            return _plain_bytes(value)
-    raise TypeError(f"a {type(value).__name__}")
-
-
-def _member_name(name: Any) -> str:
-    plain = _plain(name)
-    return plain if isinstance(plain, str) else json.dumps(plain)
-
-
-def _plain_bytes(value: bytes) -> str:
+def _is_same(value: Any, default: Any) -> bool:
     try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return base64.b64encode(value).decode()
+        return type(value) is type(default) and bool(value == default)
+    except (TypeError, ValueError):  # arrays
+        return False
+
+
+def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    try:
+        named = key(*args, **kwargs)
+    except TypeError as error:
+        if error.__traceback__ is None or error.__traceback__.tb_next is not None or not inspect.isfunction(key):
+            raise
+        named = _call_by_name(key, parameters().places(args, kwargs), args, kwargs)
+    if isinstance(named, str):
+        return without_process_details(named, (*args, *kwargs.values()))
+    if isinstance(named, _Unknown):
+        repr(named)
+    if isinstance(named, bool) or not isinstance(named, int | UUID):
+        raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(named).__name__}")
+    return text_of(named).strip('"')
+
+
+def _call_by_name(key: KeyFunction, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Call a key function that does not accept the call as it is, because it has the parameters of the body behind a wrapper."""
+    positional, named = [], {}
+    for name, parameter in inspect.signature(key).parameters.items():
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            continue
+        try:
+            source = places.find(name)
+        except KeyError:
+            source = None if parameter.default is parameter.empty else Default(parameter.default)
+        if isinstance(source, Default) and parameter.default is not parameter.empty:
+            source = Default(parameter.default)
+        value = _Unknown(name) if source is None else value_of(source, args, kwargs)
+        if parameter.kind is parameter.KEYWORD_ONLY:
+            named[name] = value
+        else:
+            positional.append(value)
+    return key(*positional, **named)
+
+
+@functools.lru_cache(maxsize=1024)
+def template_fields(template: str) -> frozenset[str]:
+    """Return the argument names that a format string uses.  Raises `ValueError` if it is malformed."""
+    fields = [(field, spec) for _, field, spec, _ in string.Formatter().parse(template) if field is not None]
+    if any(not field or field[0].isdigit() for field, _ in fields):
+        raise ValueError("name the arguments: {user_id}, not {} or {0}")
+    names = frozenset(field.split(".")[0].split("[")[0] for field, _ in fields)
+    return names.union(*(template_fields(spec) for _, spec in fields if spec))
+
+
+# --- the publisher ---------------------------------------------------------------------------------------------------------------
+
+
+def _key_in_worker(task: "SingletonTask", args: Any, kwargs: Any, serializer: str) -> str:
+    """Return the key that the worker will calculate.  Raises kombu's `EncodeError` if the call cannot be sent."""
+    args, kwargs = args or (), kwargs or {}
+    if serializer in _EXACT_SERIALIZERS and all(map(_is_unchanged, args)) and all(map(_is_unchanged, kwargs.values())):
+        return task.coord_key(args, kwargs)
+    sent = args, kwargs
+    if task._dump_pydantic_arguments is not None and serializer != "pickle":
+        sent = task._dump_pydantic_arguments(args, kwargs)
+    registry: Any = serialization.registry
+    content_type, encoding, body = registry.dumps((*sent, {}), serializer)  # the shape of Celery's messages
+    try:
+        return task.coord_key(*registry.loads(body, content_type, encoding, accept=[content_type])[:2])
+    except Exception as error:  # noqa: BLE001 - the user's function or decoder; the worker may have one that works
+        key = task.coord_key(args, kwargs)
+        what = f"its key cannot be calculated from the arguments as {serializer} delivers them ({type(error).__name__})"
+        _warn(task.name, f"{what}, so the task may fail in the worker", "let the key use the arguments as the task gets them")
+        return key
+
+
+def _is_unchanged(value: Any) -> bool:
+    if type(value) is str:
+        return value.isascii() or value.isprintable()  # JSON joins surrogates
+    return value is None or type(value) in (int, bool, float)
 
 
 # --- the tenant ------------------------------------------------------------------------------------------------------------------
@@ -179,7 +279,11 @@ def headers_of_run(task: "SingletonTask") -> Mapping[str, Any]:
     return headers
 
 
-def key_of_message(task: "SingletonTask", args: Any, kwargs: Any, headers: Mapping[str, Any]) -> str:
-    """Return the key of a call whose message has these headers: they name its tenant."""
-    key, tenant = task.coord_key(args, kwargs), headers.get(TENANT_HEADER)
+def key_of_message(task: "SingletonTask", args: Any, kwargs: Any, headers: Mapping[str, Any], serializer: str | None = None) -> str:
+    """Return the key of a call whose message has these headers: they name its tenant.
+
+    `serializer`: a publisher must give that of the call.  None: the arguments are from a message that was received.
+    """
+    key = task.coord_key(args, kwargs) if serializer is None else _key_in_worker(task, args, kwargs, serializer)
+    tenant = headers.get(TENANT_HEADER)
     return f"{json.dumps(tenant, ensure_ascii=False)} {key}" if tenant else key

@@ -7,13 +7,14 @@ for.
 import difflib
 import inspect
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from celery import Task
 
-from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
+from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions, names_in_key
+from coord_celery.tasks.parameters import Parameters
 
 #: The attributes of task classes that have the options, and their type.
 _OPTIONS: dict[str, type[GuardOptions]] = {"singleton": SingletonOptions, "limited": LimitedOptions}
@@ -43,8 +44,8 @@ _ELSEWHERE = {
 _MISSPELT = 0.88
 
 
-def complete(kind: type, parameters: dict[str, inspect.Parameter] | None) -> None:
-    """Set the options of a task class, with those that it has as attributes.  `parameters`: those of its body, if it has one.
+def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
+    """Set the options of a task class, with those that it has as attributes.  `parameters`: None if it has no body.
 
     Raises `TypeError` for an option that has another name here, and `ValueError` for an invalid value.
     """
@@ -55,9 +56,31 @@ def complete(kind: type, parameters: dict[str, inspect.Parameter] | None) -> Non
         options = _declared(kind, name, _OPTIONS[name])
         setattr(kind, name, options)
         if parameters is not None:
-            options.check_against(parameters)
+            check_names(options, parameters)
         if isinstance(options, SingletonOptions) and options.cooldown and options.is_over_at_start:
             _warn_of_repeats(kind, options.cooldown)
+        if parameters is not None:
+            _warn_of_rate_limit(kind, options)
+
+
+def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
+    """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
+    if names := names_in_key(options):
+        options.check_against(parameters().accepted(names))
+
+
+def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
+    """Warn about Celery's `rate_limit`, which looks like that of `@limited_task`.  The app's default is meant as it is."""
+    if not kind.rate_limit or kind.rate_limit == kind.app.conf.task_default_rate_limit:
+        return
+    if isinstance(options, SingletonOptions):
+        remedy = "use @limited_task(rate_limit=...), or a cooldown for each key"
+    elif options.starts_a_second:
+        return  # it has both
+    else:
+        remedy = "give it to @limited_task(...) or LimitedOptions(...)"
+    what = f"the task {kind.name} has Celery's rate_limit={kind.rate_limit!r}, which counts for each worker"
+    _warn(kind, f"{what}.  For a limit on all workers together, {remedy}")
 
 
 def _warn_of_repeats(kind: Any, cooldown: float) -> None:
@@ -71,7 +94,12 @@ def _warn_of_repeats(kind: Any, cooldown: float) -> None:
         f" cooldown of {cooldown:g} s is over, and then runs once more.  To prevent that,"
         f" {' and '.join(remedies[name] for name in repeats)}"
     )
-    body = getattr(inspect.unwrap(kind.run), "__code__", _warn_of_repeats.__code__)
+    _warn(kind, message)
+
+
+def _warn(kind: Any, message: str) -> None:
+    """Warn at the line of the task's body."""
+    body = getattr(inspect.unwrap(kind.run), "__code__", _warn.__code__)
     warnings.warn_explicit(message, UserWarning, body.co_filename, body.co_firstlineno)
 
 

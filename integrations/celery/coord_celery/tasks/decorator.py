@@ -1,14 +1,16 @@
 """`@singleton_task` and `@limited_task`: `app.task(base=...)` with the options checked first."""
 
-import inspect
+import functools
 from collections.abc import Callable
+from types import MethodType
 from typing import Any
 
-from celery import Celery, Task, shared_task
+from celery import Celery, Task, current_app, shared_task
 
 from coord_celery.tasks.call_key import KeyFunction
-from coord_celery.tasks.declaration import reject_unknown
+from coord_celery.tasks.declaration import check_names, reject_unknown
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
+from coord_celery.tasks.parameters import Parameters
 from coord_celery.tasks.task import LimitedTask, SingletonTask
 
 
@@ -123,7 +125,14 @@ def _declare(
     def declare(function: Callable[..., Any]) -> Any:
         if isinstance(function, Task):
             raise TypeError(f"{function.name} is a task already: use one decorator, or it runs without the lock of the other")
-        options.check_against(_parameters(function, bound=bool(celery_task_options.get("bind"))))
+        body = MethodType(function, object()) if celery_task_options.get("bind") else function
+        try:
+            check_names(options, functools.partial(Parameters, body, base.__mro__))
+        except ValueError:
+            if base is not kind:
+                raise
+            # The app's task class may have the argument.  Not looked at before, because that imports the class.
+            check_names(options, functools.partial(Parameters, body, (app or current_app).Task.__mro__))
         make = shared_task if app is None else app.task
         return make(base=base, **declared, **celery_task_options)(function)
 
@@ -136,10 +145,3 @@ def _with_guard(kind: type, base: type | None) -> type:
     if issubclass(base, kind):
         return base
     return type(f"{kind.__name__}Of{base.__name__}", (kind, base), {"abstract": True})
-
-
-def _parameters(function: Callable[..., Any], *, bound: bool) -> dict[str, inspect.Parameter]:
-    parameters = dict(inspect.signature(function).parameters)
-    if bound:
-        parameters.pop(next(iter(parameters), ""), None)
-    return parameters

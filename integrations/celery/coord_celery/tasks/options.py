@@ -148,8 +148,7 @@ class GuardOptions:
         """Raise `ValueError` if `key` or `unique_on` name an argument that the task does not have."""
         if any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
             return
-        used = template_fields(self.key) if isinstance(self.key, str) else set(self.key_names or ())
-        unknown = sorted(used - set(parameters))
+        unknown = sorted(names_in_key(self) - set(parameters))
         if unknown:
             raise ValueError(f"the task has no argument named {', '.join(unknown)}; its arguments are ({', '.join(parameters)})")
 
@@ -322,6 +321,11 @@ class LimitedOptions(GuardOptions):
             yield f"burst must be a number from 1 to {BURST_MAX}, not {self.burst!r}"
         elif self.burst > 1 and self.rate_limit is None:
             yield "burst needs a rate_limit"
+
+
+def names_in_key(options: GuardOptions) -> frozenset[str]:
+    """Return the names of the arguments that `key` or `unique_on` use."""
+    return template_fields(options.key) if isinstance(options.key, str) else frozenset(options.key_names or ())
 
 
 def _seconds(name: str, value: Any, most: float = math.inf) -> Iterable[str]:

@@ -30,6 +30,7 @@ from coord_celery.tasks.call_key import TenantOf, call_key, headers_of_run, key_
 from coord_celery.tasks.declaration import complete
 from coord_celery.tasks.models import Arguments, converter_of
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
+from coord_celery.tasks.parameters import Parameters
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
@@ -103,9 +104,9 @@ class Body:
         if not isinstance(function, cls) and function is not vars(Task)["run"]:
             kind.run = cls(function)  # type: ignore[attr-defined]
 
-    def parameters(self) -> dict[str, inspect.Parameter]:
-        """Return the parameters of a call, without `self`."""
-        return dict(inspect.signature(self._function.__get__(object(), object)).parameters)
+    def parameters(self, kind: type) -> Parameters:
+        """Return the parameters of a call of this task class."""
+        return Parameters(self._function.__get__(object(), object), kind.__mro__)
 
     def converter(self) -> Callable[[Any, Any], Arguments] | None:
         return converter_of(self._function)
@@ -167,7 +168,7 @@ class GuardedTask(Task):  # type: ignore[misc]
         hooks.install(cls)
         Body.wrap(cls)
         body = inspect.getattr_static(cls, "run")
-        complete(cls, body.parameters() if isinstance(body, Body) else None)
+        complete(cls, functools.partial(body.parameters, cls) if isinstance(body, Body) else None)
         converter = body.converter() if isinstance(body, Body) else None
         cls._coord_models = None if converter is None else staticmethod(converter)
         return app
@@ -217,12 +218,14 @@ class GuardedTask(Task):  # type: ignore[misc]
         return self.coord_key(args, kwargs)
 
     def coord_key(self, args: Any, kwargs: Any) -> str:
-        """Return the key of a call of this task with these arguments."""
+        """Return the key of a call of this task whose message has these arguments."""
         args, kwargs = args or (), kwargs or {}
         if self._dump_pydantic_arguments is not None:
             args, kwargs = self._dump_pydantic_arguments(args, kwargs)
         options = self.coord_options
-        key_of = functools.partial(call_key, self._signature(), key=options.key, unique_on=options.key_names)
+        key_of = functools.partial(
+            call_key, self._call_parameters, key=options.key, unique_on=options.key_names, task_name=self.name
+        )
         if self._coord_models is None or options.key is None:
             return key_of(args, kwargs)
         try:
@@ -232,13 +235,13 @@ class GuardedTask(Task):  # type: ignore[misc]
                 return key_of(args, kwargs)
             raise
 
-    def _signature(self) -> inspect.Signature:
-        """Return the signature of `run`.  It is kept until Celery's autoretry, or a test, replaces `run`."""
+    def _call_parameters(self) -> Parameters:
+        """Return the parameters of a call.  They are kept until Celery's autoretry, or a test, replaces `run`."""
         attributes = self.__dict__
         function = attributes.get("run", type(self).run)
-        known: tuple[Any, inspect.Signature] | None = attributes.get("_coord_signature")
+        known: tuple[Any, Parameters] | None = attributes.get("_coord_parameters")
         if known is None or known[0] is not function:
-            known = attributes["_coord_signature"] = function, inspect.signature(self.run)
+            known = attributes["_coord_parameters"] = function, Parameters(self.run, type(self).__mro__)
         return known[1]
 
     def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any) -> Any:

@@ -1,0 +1,137 @@
+"""Turns the value of an argument into the text that a key has for it.
+
+Rule: the text is the same in every process, and different for different values.  It is JSON: a tuple equals its list, a datetime
+its ISO text, a UUID its text.  Any other object is its class and its state, as kombu's `register_type` or pickle would send them.
+It is never `repr`, which may have an address, or a set in the order of one process.
+"""
+
+import base64
+import copyreg
+import enum
+import json
+from collections.abc import Iterable, Mapping
+from datetime import date, datetime, time
+from decimal import Decimal
+from numbers import Number
+from types import FunctionType
+from typing import Any
+from uuid import UUID
+
+from kombu.utils.json import JSONEncoder
+
+#: Made once, because `json.dumps` makes a new encoder for each call with options.
+_encode = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode
+
+#: How many objects without JSON a value may have.  An object counts once for each way that leads to it.
+OBJECTS_MAX = 100_000
+
+_PICKLE_PROTOCOL = 4
+
+
+def text_of(value: Any, *, objects: bool = True) -> str:
+    """Return the text of a value.  Raises `TypeError` if it has none.  `objects`: whether it may have objects without JSON."""
+    if type(value) in (int, str):
+        return _encode(value)
+    return _encode(_Converter(objects=objects).plain(value))
+
+
+def without_process_details(key: str, values: Iterable[Any]) -> str:
+    """Return a key that was formatted from these values, without their addresses, and with their sets in order."""
+    if "0x" not in key and "{" not in key:
+        return key
+    converter = _Converter(objects=True)
+    for value in values:
+        try:
+            converter.plain(value)
+        except (TypeError, RecursionError):
+            continue  # the key may not use it
+    for members in converter.sets:
+        if not all(map(_has_fixed_hash, members)):
+            shown, ordered = (", ".join(map(repr, each)) for each in (members, sorted(members, key=text_of)))
+            key = key.replace(f"{{{shown}}}", f"{{{ordered}}}")
+    for each in converter.objects:
+        if (address := f" at {id(each):#x}") in key:
+            key = key.replace(address, f" {text_of(each)}")
+    return key
+
+
+def _has_fixed_hash(value: Any) -> bool:
+    return all(map(_has_fixed_hash, value)) if isinstance(value, tuple | frozenset) else isinstance(value, Number | UUID)
+
+
+class _Converter:
+    """Converts values to the types of JSON."""
+
+    def __init__(self, *, objects: bool) -> None:
+        self._accepts_objects = objects
+        #: The sets and the objects without JSON that it has seen.
+        self.sets: list[set[Any] | frozenset[Any]] = []
+        self.objects: list[Any] = []
+        #: The ids of the values that contain the current one.
+        self._path: list[int] = []
+
+    def plain(self, value: Any) -> Any:
+        match value:
+            case enum.Enum():
+                return self.plain(value.value)
+            case None | bool() | int() | float() | str():
+                return value
+            case datetime() | date() | time():
+                return value.isoformat()
+            case UUID() | Decimal():
+                return str(value)
+            case bytes():
+                return _plain_bytes(value)
+        if id(value) in self._path:
+            return {"__cycle__": self._path.index(id(value))}
+        self._path.append(id(value))
+        try:
+            return self._plain_container(value)
+        finally:
+            self._path.pop()
+
+    def _plain_container(self, value: Any) -> Any:
+        match value:
+            case Mapping():
+                return {self._member_name(name): self.plain(member) for name, member in value.items()}
+            case list() | tuple():
+                return [self.plain(member) for member in value]
+            case set() | frozenset():
+                self.sets.append(value)
+                return sorted((self.plain(member) for member in value), key=lambda member: json.dumps(member, sort_keys=True))
+        if not self._accepts_objects:
+            raise TypeError(f"a {type(value).__name__}")
+        if len(self.objects) >= OBJECTS_MAX:
+            raise TypeError(f"more than {OBJECTS_MAX} objects")
+        self.objects.append(value)
+        if isinstance(value, type | FunctionType):
+            return {"__name__": f"{value.__module__}.{value.__qualname__}"}
+        return {"__class__": type(value).__qualname__, "__state__": self.plain(_state(value))}
+
+    def _member_name(self, name: Any) -> str:
+        plain = self.plain(name)
+        return plain if isinstance(plain, str) else json.dumps(plain, sort_keys=True)
+
+
+def _state(value: Any) -> Any:
+    """Return what a serializer sends of an object."""
+    try:
+        if not hasattr(value, "__json__"):  # a worker has such an object only from pickle, which sends all of it
+            return JSONEncoder().default(value)  # type: ignore[no-untyped-call]
+    except TypeError:
+        pass  # its type is not registered with kombu
+    try:
+        reduce = copyreg.dispatch_table.get(type(value))
+        parts = value.__reduce_ex__(_PICKLE_PROTOCOL) if reduce is None else reduce(value)
+    except Exception as error:
+        raise TypeError(f"a {type(value).__name__}") from error
+    if isinstance(parts, str):  # the name of a global object
+        return [getattr(value, "__module__", None), parts]
+    return [*parts[:3], *(list(members or ()) for members in parts[3:5])]
+
+
+def _plain_bytes(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return base64.b64encode(value).decode()
