@@ -1,0 +1,332 @@
+"""Draws the scenario of a seed.  Each thousand of seeds has one setup, so that neighbouring seeds can share a worker."""
+
+import random
+from dataclasses import replace
+from typing import Any
+
+from tests.coord_celery.generated.scenario import COUNTDOWN_S, EXPIRES_S, HOOKS, Call, Scenario, Setup, Step, TaskSpec
+
+SEEDS_PER_SETUP = 1000
+SETUPS = (
+    Setup("prefork"),
+    Setup("threads", pool="threads"),
+    Setup("copies", has_copies=True),
+    Setup("killed-worker", disaster="kill"),
+    Setup("outage", disaster="outage"),
+    Setup("rpc", backend="rpc"),
+    Setup("rabbitmq", broker="rabbitmq", workers=2),
+    Setup("rabbitmq-killed-worker", broker="rabbitmq", disaster="kill"),
+)
+
+KEY_TYPES = ("str", "str", "int", "tuple", "dict", "datetime", "uuid", "decimal")
+
+#: The hooks that Celery calls after each outcome of the body.
+_HOOKS_AFTER = {"returns": ("on_success", "after_return"), "raises": ("on_failure", "after_return"), "retries": ("on_retry",)}
+
+
+def setup_of(seed: int) -> Setup:
+    return SETUPS[seed // SEEDS_PER_SETUP % len(SETUPS)]
+
+
+def generate(seed: int) -> Scenario:
+    setup = setup_of(seed)
+    is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies)
+    draft = (_WithoutConflicts if is_compared else _WithConflicts)(random.Random(seed), setup)
+    draft.write()
+    return Scenario(seed, setup, draft.task, tuple(draft.calls), tuple(draft.steps), is_compared)
+
+
+class _Draft:
+    """A scenario that is being drawn."""
+
+    def __init__(self, rng: random.Random, setup: Setup) -> None:
+        self.rng, self.setup = rng, setup
+        self.task = self._task()
+        self.calls: list[Call] = []
+        self.steps: list[Step] = []
+        #: With copies, Celery may terminate the wrong one.
+        self.can_kill = setup.pool == "prefork" and not setup.has_copies
+        #: With rpc://, there are no chords, and the player cannot read the results of calls that a worker makes.
+        self.can_nest = setup.backend != "rpc"
+
+    def chance(self, probability: float) -> bool:
+        return self.rng.random() < probability
+
+    def pick(self, **weights: float) -> str:
+        return self.rng.choices(list(weights), list(weights.values()))[0]
+
+    def step(self, action: str, *calls: int) -> None:
+        self.steps.append(Step(action, calls))
+
+    def _task(self) -> TaskSpec:
+        kind = self.pick(singleton=4, limited=1)
+        celery_options = {name: True for name in ("acks_late", "track_started") if self.chance(0.4)}
+        if "acks_late" in celery_options and self.chance(0.4):
+            celery_options["reject_on_worker_lost"] = True
+        return TaskSpec(
+            kind,
+            self._options(kind),
+            celery_options,
+            key_form=self.pick(unique_on=4, format=2, function=3, none=1),
+            key_type=self.rng.choice(KEY_TYPES),
+            has_limit_function=kind == "limited" and self.chance(0.5),
+            bind=self.chance(0.6),
+            has_autoretry=self.chance(0.3),
+            decorator=self.rng.choice(("adds", "takes")) if self.chance(0.12) else None,
+            inherits=self.pick(base=3, app=3, subclass=1),
+            context=self.rng.choice(("run", "super")) if self.chance(0.25) else None,
+            sends_at_commit=self.chance(0.2),
+        )
+
+    def _options(self, kind: str) -> dict[str, Any]:
+        if kind == "limited":
+            options = {"limit": self.rng.choice((1, 1, 2)), "on_full": self.pick(wait=4, skip=1, fail=1)}
+        else:
+            options = self._singleton_options()
+        waits = options.get("on_conflict", options.get("on_full")) == "wait" and options.get("scope") != "queued"
+        if waits and options.get("on_duplicate") != "replace" and self.chance(0.2):
+            options["max_waiting"] = self.rng.choice((1, 2))
+        if waits and self.chance(0.15):
+            options["wait_timeout"] = 0.4
+        if self.setup.disaster == "outage":
+            options["on_unavailable"] = self.rng.choice(("raise", "send")), self.pick(retry=3, fail=1)
+        return options
+
+    def _singleton_options(self) -> dict[str, Any]:
+        scope = self.pick(both=6, running=4, queued=1)
+        options: dict[str, Any] = {"scope": scope, "on_conflict": self.pick(wait=5, skip=2, join=1, fail=1)}
+        if scope != "running":
+            options["on_duplicate"] = self.rng.choice(("return", "return", "return", "raise", "ignore", "replace"))
+        if options.get("on_duplicate") == "replace":
+            options["on_conflict"] = "wait"
+        if (scope, options["on_conflict"]) == ("both", "wait") and self.chance(0.45):
+            options["rerun_if_dirty"] = True
+        if scope != "queued" and self.chance(0.08):
+            options["until"] = "start"
+        if scope != "queued" and self.chance(0.5 if "until" in options else 0.08):
+            options["cooldown"] = 0.2
+        return options
+
+    def new_call(self, **given: Any) -> int:
+        """Add a call and return its number.  Draws the fields that are not given."""
+        call = Call(len(self.calls), int(self.chance(0.12)), by_keyword=self.chance(0.3), caller=self.rng.randrange(2))
+        call = replace(call, how=self.pick(apply_async=3, send_task=1), body=self.pick(returns=7, raises=1.5, retries=1.5))
+        call = replace(call, **given)
+        if call.how in ("apply_async", "send_task") and "broken" not in given and self.chance(0.12):
+            call = replace(call, broken=self.rng.choice(("before_start", *_HOOKS_AFTER[call.body])))
+        self.calls.append(call)
+        return call.number
+
+    def change(self, number: int, **fields: Any) -> None:
+        self.calls[number] = replace(self.calls[number], **fields)
+
+    def call(self, **given: Any) -> int:
+        number = self.new_call(**given)
+        self.step("call", number)
+        return number
+
+    def canvas(self, kind: str, keys: list[int]) -> list[int]:
+        numbers: list[int] = []
+        for place, key in enumerate(keys):
+            is_chord_body = kind == "chord" and place == len(keys) - 1
+            after = numbers[-1:] if kind in ("chain", "link") else numbers if is_chord_body else []
+            numbers.append(self.new_call(how="canvas", key=key, after=tuple(after)))
+        self.step(kind, *numbers)
+        return numbers
+
+
+class _WithConflicts(_Draft):
+    """Most calls have one key, and meet a run that is held at a gate."""
+
+    def write(self) -> None:
+        #: The calls whose gates are closed.
+        self.held: list[int] = []
+        self.has_backlog = False
+        if self.chance(0.75) or self.setup.disaster:
+            for _ in range(self.task.limit):
+                self.hold()
+        moves = self.rng.randint(2, 4)
+        special = self.rng.randrange(moves)
+        for move in range(moves):
+            self.move()
+            if move == special and self.setup.disaster:
+                self.disaster()
+            if move == special and self.setup.has_copies:
+                self.copies()
+
+    def move(self) -> None:
+        is_free = not self.has_backlog
+        weights = {"single": 5, "burst": 2, "dead_call": 4, "same_id": 1, "eager": 0.7, "release": 2}
+        weights |= {"any_canvas": 2.5 * self.can_nest, "self_call": 0.8 * self.can_nest}
+        weights |= {"transaction": 8 * self.task.sends_at_commit, "broken_function": 2 * self.task.has_function}
+        weights |= {"hold": 1.5 * is_free * (len(self.held) < 2), "backlog": 1.2 * is_free, "call_after_result": 1.5 * is_free}
+        weights |= {"kill": 1.5 * (is_free and self.can_kill and bool(self.held))}
+        getattr(self, self.pick(**weights))()
+
+    def seen(self, number: int, probability: float = 0.7) -> None:
+        if not self.has_backlog and self.chance(probability):
+            self.step("wait_seen", number)
+
+    def hold(self) -> None:
+        number = self.call(key=0, broken=None)
+        self.hold_at(number, self.pick(body=6, before_start=1, later=2))
+        self.seen(number, 1)
+
+    def hold_at(self, number: int, place: str) -> None:
+        self.change(number, hold=self.rng.choice(_HOOKS_AFTER[self.calls[number].body]) if place == "later" else place)
+        self.held.append(number)
+
+    def release(self) -> None:
+        while self.held:
+            self.step("open_gate", self.held.pop(0))
+
+    def single(self) -> None:
+        countdown, expires = COUNTDOWN_S if self.chance(0.2) else None, EXPIRES_S if self.chance(0.15) else None
+        self.seen(self.call(countdown=countdown, expires=expires, id_label=f"id{len(self.calls)}" if self.chance(0.2) else None))
+
+    def burst(self) -> None:
+        for _ in range(self.rng.randint(3, 5)):
+            self.call(key=0, caller=0, body="returns")
+
+    def dead_call(self) -> None:
+        """A call is revoked or expires, and other calls are made before and after that."""
+        end = self.pick(revoke=3, wait_expired=2)
+        countdown = 2 * EXPIRES_S if self.chance(0.1 if self.held else 0.6) else None
+        number = self.call(key=0, countdown=countdown, expires=EXPIRES_S if end == "wait_expired" else None)
+        self.seen(number, 0 if countdown else 0.85)
+        is_before = self.chance(0.4)
+        if is_before:
+            self.seen(self.call(key=0))
+        self.step(end, number)
+        if not is_before or self.chance(0.4):
+            self.seen(self.call(key=0))
+
+    def same_id(self) -> None:
+        label = f"id{len(self.calls)}"
+        for _ in range(self.rng.randint(2, 3)):
+            self.seen(self.call(id_label=label, body="returns", broken=None))
+
+    def eager(self) -> None:
+        self.call(how="eager")
+
+    def self_call(self) -> None:
+        inner = self.new_call(how=self.pick(eager=1, apply_async=1), key=0, body="returns", broken=None)
+        self.seen(self.call(key=0, inner=inner))
+
+    def any_canvas(self) -> None:
+        kind = self.pick(chain=3, link=1, group=1, chord=1.5)
+        if self.chance(0.5):
+            self.release()
+        first, second, *_ = self.canvas(kind, [0] * (2 if kind == "link" else self.rng.randint(2, 3)))
+        if kind in ("chain", "link") and not self.held and self.chance(0.7):
+            # Celery sends the next step before it calls the hooks of this one.
+            self.change(first, body="returns")
+            self.hold_at(first, "later")
+            self.seen(second, 1)
+            self.release()
+
+    def transaction(self) -> None:
+        number = self.call(how="apply_async", key=0, in_transaction=True)
+        if self.chance(0.5):
+            self.seen(self.call(how="apply_async", key=0))
+        if self.chance(0.3):
+            self.release()
+        self.step(self.pick(commit=1, roll_back=1), number)
+        if self.chance(0.7):
+            self.seen(self.call(how="apply_async", key=0))
+
+    def broken_function(self) -> None:
+        number = self.call(key=0, broken="function")
+        if not self.has_backlog:
+            self.step("wait_seen", number)
+            self.call(key=0)
+
+    def call_after_result(self) -> None:
+        self.release()
+        number = self.call(key=0, body=self.pick(returns=3, raises=1), broken=None)
+        if self.chance(0.5):
+            self.hold_at(number, "later")
+        self.step("wait_result", number)
+        self.seen(self.call(key=0), 1)
+        self.release()
+
+    def backlog(self) -> None:
+        self.step("start_backlog")
+        self.has_backlog = True
+        for _ in range(self.rng.randint(1, 2)):
+            self.move()
+        self.has_backlog = False
+        self.step("end_backlog")
+
+    def kill(self) -> None:
+        number = self.held.pop(0)
+        self.step(self.pick(kill=1, terminate=1), number)
+        if self.chance(0.7):
+            self.call(key=0)
+        self.step("open_gate", number)
+
+    def copies(self) -> None:
+        """Redis delivers the messages again that the worker keeps: for their ETA, behind a backlog, or with `acks_late`."""
+        number = self.call(key=0, countdown=self.rng.choice((None, 1.6)), body=self.pick(returns=2, raises=2, retries=1))
+        self.step("redeliver")
+        self.seen(number)
+
+    def disaster(self) -> None:
+        self.step("start_disaster")
+        for _ in range(self.rng.randint(0, 2)):
+            self.call(key=0)
+        if self.chance(0.6):
+            self.release()
+        self.step("end_disaster")
+
+
+class _WithoutConflicts(_Draft):
+    """Calls with the same key follow each other, and each has ended before the next one is made."""
+
+    def write(self) -> None:
+        options = {name: value for name, value in self.task.options.items() if name not in ("cooldown", "wait_timeout")}
+        self.task = replace(self.task, options=options, key_form="all" if self.chance(0.15) else self.task.key_form)
+        for _ in range(self.rng.randint(2, 3)):
+            weights = {"single": 5, "broken_hook": 2, "eager": 1.5, "revoked": 1, "kill": 0.7 * self.can_kill}
+            weights |= {"any_canvas": 2.5 * self.can_nest, "transaction": 5 * self.task.sends_at_commit}
+            # RabbitMQ drops an expired message without a word, unless a consumer takes it at once.
+            weights |= {"expired": self.setup.broker == "redis", "same_id": self.setup.backend == "redis"}
+            getattr(self, self.pick(**weights))()
+            self.step("wait_served")
+
+    def single(self) -> None:
+        self.call(countdown=COUNTDOWN_S if self.chance(0.3) else None, expires=3600 if self.chance(0.3) else None)
+
+    def broken_hook(self) -> None:
+        hook = self.rng.choice(HOOKS)
+        self.call(broken=hook, body={"on_failure": "raises", "on_retry": "retries"}.get(hook, "returns"))
+
+    def eager(self) -> None:
+        self.call(how="eager")
+
+    def revoked(self) -> None:
+        number = self.new_call(id_label=f"id{len(self.calls)}")
+        self.step("revoke_ahead", number)
+        self.step("call", number)
+
+    def expired(self) -> None:
+        self.call(expires=-1)
+
+    def same_id(self) -> None:
+        label = f"id{len(self.calls)}"
+        self.call(id_label=label, body="returns", broken=None)
+        self.step("wait_served")
+        self.call(id_label=label, broken=None)
+
+    def kill(self) -> None:
+        number = self.call(hold="body", body="returns", broken=None)
+        self.step("wait_held", number)
+        self.step(self.pick(kill=1, terminate=1), number)
+        self.step("open_gate", number)
+
+    def any_canvas(self) -> None:
+        kind = self.pick(chain=2, link=1) if self.task.key_form == "none" else self.pick(chain=2, link=1, group=1, chord=2)
+        self.canvas(kind, {"chain": [0, 0, 0], "link": [0, 0], "group": [0, 1], "chord": [0, 1, 0]}[kind])
+
+    def transaction(self) -> None:
+        self.step(self.pick(commit=1, roll_back=1), self.call(how="apply_async", in_transaction=True))

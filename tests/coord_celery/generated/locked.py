@@ -1,0 +1,75 @@
+"""Checks P2: all of a run is under its lock, and a message that does not run leaves no trace.
+
+What it finds in the first part of a log, it also finds in the whole log.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.coord_celery.generated.history import PARTS, READY, Delivery, History, Line
+
+
+def check_locked(history: History) -> Iterator[str]:
+    for delivery in history.deliveries:
+        faults = _faults_of_run(history, delivery) if delivery.is_run else _traces(history, delivery)
+        yield from (f"P2: call {delivery.call} {fault}" for fault in faults)
+    yield from _overlaps(history)
+    yield from _repeated_runs(history)
+
+
+def _faults_of_run(history: History, run: Delivery) -> Iterator[str]:
+    if run.parts[0].event != "before_start":
+        yield "has run without before_start"
+    if history.scenario.task.holds_lock and not history.scenario.setup.disaster:
+        unlocked = [line.event if line.event in PARTS else line.detail.split()[0] for line in run.lines if line.is_locked is False]
+        if unlocked:
+            yield f"had no lock in {', '.join(dict.fromkeys(unlocked))}"
+
+
+def _traces(history: History, delivery: Delivery) -> Iterator[str]:
+    """Yield what a message that has not run should not have done."""
+    call = history.scenario.calls[delivery.call]
+    if not delivery.is_complete or call.broken == "function":
+        return
+    if delivery.parts:
+        yield f"has not run, but has called {', '.join(line.event for line in delivery.parts)}"
+    for line in delivery.lines:
+        if line.event == "stored" and line.detail == "STARTED":
+            yield "has not run, but has stored STARTED"
+        elif line.event == "stored" and not history.shares_id(call) and (real := _real_state(history, line)):
+            yield f"has not run, but has stored {line.detail} over {real}"
+
+
+def _real_state(history: History, moment: Line) -> str | None:
+    """Return the state that a run of this message has stored before, unless the run was cut off."""
+    runs = [run for run in history.runs_of(history.scenario.calls[moment.call]) if run.retries == moment.retries]
+    lines = [line for run in runs if run.is_complete for line in run.lines if line.position < moment.position]
+    states = [line.detail for line in lines if line.event == "stored" and line.task_id == moment.task_id]
+    return states[-1] if states and states[-1] in (*READY, "STARTED") else None
+
+
+def _overlaps(history: History) -> Iterator[str]:
+    """A run counts from the first line of its hooks to the last one.  An eager call is part of the run that has made it."""
+    scenario = history.scenario
+    if not scenario.task.holds_lock:
+        return
+    spans = []
+    for run in history.deliveries:
+        if run.is_run and run.outer is None:
+            positions = [line.position for line in run.lines if line.event in (*PARTS, "held", "left")]
+            spans.append((positions[0], positions[-1], run.call))
+    # Nothing can stop an eager call in the player when its lease ends.
+    spans = [span for span in spans if not (scenario.setup.disaster and scenario.calls[span[2]].how == "eager")]
+    for start, _, call in spans:
+        running = [other for begin, end, other in spans if begin < start < end and scenario.key_of(other) == scenario.key_of(call)]
+        if len(running) >= scenario.task.limit:
+            yield f"P2: call {call} has started during the run of call {', '.join(map(str, running))}"
+
+
+def _repeated_runs(history: History) -> Iterator[str]:
+    """A message may run again if its worker dies before it is acknowledged, or if it has `acks_late` and holds no lock."""
+    task, setup = history.scenario.task, history.scenario.setup
+    if setup.disaster or (setup.has_copies and task.celery_options.get("acks_late") and not task.holds_lock):
+        return
+    runs = Counter((run.call, run.retries) for run in history.deliveries if run.is_run and run.is_complete)
+    yield from (f"P2: call {call} has run {times} times" for (call, _), times in runs.items() if times > 1)

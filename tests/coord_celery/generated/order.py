@@ -1,0 +1,29 @@
+"""Checks the order of runs.  What it finds in the first part of a log, it also finds in the whole log.
+
+Nothing is promised for tasks with an ETA, for retries and copies, or after kills and outages.
+"""
+
+import itertools
+from collections.abc import Iterator
+
+from tests.coord_celery.generated.history import History, first, position
+
+
+def check_order(history: History) -> Iterator[str]:
+    scenario, task = history.scenario, history.scenario.task
+    if scenario.setup.disaster or history.has("kill", "terminate", "copy") or not task.holds_lock or task.limit > 1:
+        return
+    starts = {run.call: position(run.lines, "body") for run in history.deliveries if run.retries == 0 and first(run.lines, "body")}
+    calls = [scenario.calls[number] for number in sorted(starts, key=starts.get)]
+    for earlier, later in itertools.combinations(calls, 2):
+        if scenario.key_of(earlier.number) != scenario.key_of(later.number):
+            continue
+        of_earlier, of_later = history.of(earlier), history.of(later)
+        if task.on_duplicate == "replace":
+            is_older = position(of_later, "returned") < position(of_earlier, "made")
+            if is_older and earlier.how == later.how == "apply_async":
+                yield f"order: call {later.number} has run after the newer call {earlier.number}, which replaces it"
+        elif task.scope == "running" and task.on_conflict == "wait" and not (earlier.countdown or later.countdown):
+            one, other = first(of_earlier, "received"), first(of_later, "received")
+            if one and other and one.pid == other.pid and other.position < one.position:
+                yield f"order: call {earlier.number} has overtaken call {later.number}, which its worker has received first"

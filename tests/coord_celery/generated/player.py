@@ -1,0 +1,336 @@
+"""Plays scenarios on real workers, many at once, and checks their histories."""
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any
+
+import celery.exceptions
+from celery.result import AsyncResult
+
+from tests.cli.running import is_running
+from tests.coord_celery.generated.calls import Subject, context, result_of, transaction
+from tests.coord_celery.generated.history import READY, History, Line, Result, first
+from tests.coord_celery.generated.locked import check_locked
+from tests.coord_celery.generated.order import check_order
+from tests.coord_celery.generated.plain import check_plain
+from tests.coord_celery.generated.scenario import VISIBILITY_TIMEOUT_S, Call, Scenario
+from tests.coord_celery.generated.served import check_served
+from tests.coord_celery.generated.stage import POOL_SIZE, Servers, Stage, close_gate
+
+#: Scenarios at a time.  Most keep one process of the pool at a gate.
+LANES = POOL_SIZE - 4
+
+#: A step waits this long for the interleaving that it aims at, in seconds.  Then the scenario goes on without it.
+STEER_S = 3.0
+#: The same for a call, which may be waiting for a run that the scenario holds at a gate.
+CALL_S = 0.5
+#: A call that is not served counts as lost when nothing has happened for this long, in seconds.
+TIMEOUT_S = 60.0
+
+
+@dataclass
+class Failure:
+    scenario: Scenario
+    faults: list[str]
+    lines: list[Line]
+
+    def __str__(self) -> str:
+        replay = f"replay: python -m tests.coord_celery.generated --seed {self.scenario.seed} --log"
+        return "\n".join((f"seed {self.scenario.seed}", *self.faults, str(self.scenario), replay))
+
+
+def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float = TIMEOUT_S) -> list[Failure]:
+    """Play seeds of one setup, and return those that break a promise."""
+    stage = Stage(seeds, servers, directory)
+    players = {name: Player(stage, subject, timeout_s) for name, subject in stage.app.subjects.items()}
+    with contextlib.ExitStack() as stack:
+        for player in players.values():
+            stack.callback(player.close)
+        stack.enter_context(stage.running())
+        _play_all(stage, list(players.values()))
+        pairs = {seed: (players[f"guarded{seed}"], players.get(f"plain{seed}")) for seed in seeds}
+        unsettled = _settle(pairs, timeout_s)
+        failures = []
+        for seed, (player, _) in pairs.items():
+            history = History(player.scenario, player.lines())
+            if faults := [*unsettled.get(seed, ()), *check_locked(history), *check_order(history)]:
+                failures.append(Failure(player.scenario, list(dict.fromkeys(faults)), history.lines))
+        return failures
+
+
+def _play_all(stage: Stage, players: list["Player"]) -> None:
+    """A disaster hits all scenarios on the stage, so they are played in waves, and meet for its start and its end."""
+    size = LANES if stage.setup.disaster else len(players)
+    with ThreadPoolExecutor(LANES) as lanes:
+        for start in range(0, len(players), size):
+            wave = players[start : start + size]
+            barriers = [threading.Barrier(len(wave), action, 200) for action in (stage.start_disaster, stage.end_disaster)]
+            for future in [lanes.submit(player.play, *barriers) for player in wave]:
+                future.result()
+
+
+def _settle(pairs: dict[int, tuple["Player", "Player | None"]], timeout_s: float) -> dict[int, list[str]]:
+    """Wait until P1 and P3 hold for each seed, and its tasks have ended.  Return the faults that are left at the timeout."""
+    faults: dict[int, list[str]] = {seed: [] for seed in pairs}
+    end_s, deadline_s, known = time.monotonic() + 3 * timeout_s, 0.0, -1
+    while True:
+        for seed in list(faults):
+            player, twin = pairs[seed]
+            history = player.history()
+            faults[seed] = [*check_served(history), *(check_plain(history, twin.history()) if twin else ())]
+            if not faults[seed] and _is_idle(history):
+                del faults[seed]
+        lines = sum(len(pairs[seed][0].lines()) for seed in faults)
+        if lines != known:
+            known, deadline_s = lines, min(end_s, time.monotonic() + timeout_s)
+        if not faults or time.monotonic() > deadline_s:
+            return faults
+        time.sleep(0.3)
+
+
+def _is_idle(history: History) -> bool:
+    """Whether no process works on the task, and its copies have had their turn."""
+    if any(not first(each.lines, "postrun") and is_running(each.lines[0].pid) for each in history.deliveries):
+        return False
+    events = [line.event for line in history.lines if history.scenario.calls[line.call or 0].how != "eager"]
+    return "copy" not in events or events.count("received") <= events.count("prerun") + events.count("revoked")
+
+
+def _within(seconds: float, condition: Callable[[], Any], pause_s: float = 0.015) -> Any:
+    deadline_s = time.monotonic() + seconds
+    while not (value := condition()) and time.monotonic() < deadline_s:
+        time.sleep(pause_s)
+    return value
+
+
+class Player:
+    """Plays the steps of one scenario on one task.  Each step is a method."""
+
+    def __init__(self, stage: Stage, subject: Subject, timeout_s: float) -> None:
+        self.scenario = subject.scenario
+        self._stage, self._subject, self._log, self._timeout_s = stage, subject, subject.log, timeout_s
+        self._has_rpc = self.scenario.setup.backend == "rpc"
+        #: The threads that make the calls.  With rpc://, each call has its own, which then waits for the reply.
+        self._callers: dict[int, ThreadPoolExecutor] = defaultdict(lambda: ThreadPoolExecutor(1))
+        self._replies: dict[int, Result] = {}
+        self._is_closed = False
+        self._gates: dict[int | str, IO[str]] = {}
+        self._transactions: dict[int, list[Callable[[], Any]]] = {}
+        self._terminated: set[int] = set()
+
+    def play(self, *barriers: threading.Barrier) -> None:
+        self._barriers = barriers
+        try:
+            self._gates = {call.number: close_gate(self._subject.gate(call.number)) for call in self.scenario.calls if call.hold}
+            for step in self.scenario.steps:
+                getattr(self, step.action)(*(self.scenario.calls[number] for number in step.calls))
+        except BaseException:
+            for barrier in barriers:
+                barrier.abort()
+            raise
+        finally:
+            for gate in self._gates.values():
+                gate.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for caller in self._callers.values():
+            caller.shutdown(wait=False, cancel_futures=True)
+
+    def lines(self, call: Call | None = None) -> list[Line]:
+        return [line for line in self._log.read() if call is None or line.call == call.number]
+
+    def history(self) -> History:
+        results = {call.number: result for call in self.scenario.calls if (result := self._result(call))}
+        return History(self.scenario, self.lines(), results)
+
+    def _result(self, call: Call) -> Result | None:
+        answer = first(self.lines(call), "returned")
+        if answer is None or answer.detail is not None:
+            return answer and Result(*answer.detail)
+        if self._has_rpc:
+            return self._replies.get(call.number, Result("PENDING"))
+        meta = self._stage.app.backend.get_task_meta(answer.task_id, cache=False)
+        return result_of(meta["status"], meta["result"])
+
+    def _make(self, calls: Sequence[Call], send: Callable[[], Any]) -> None:
+        self._in_caller(calls[0], lambda: self._subject.make(calls, send))
+
+    def _in_caller(self, call: Call, function: Callable[[], AsyncResult | None]) -> None:
+        def in_context() -> AsyncResult | None:
+            context.set(True)
+            return function()
+
+        if call.how == "eager":  # it may wait for ever
+            thread = threading.Thread(target=in_context, daemon=True)
+            thread.start()
+            thread.join(CALL_S / 5)
+            return
+        caller = self._callers[call.number if self._has_rpc else call.caller]
+        future = caller.submit(in_context)
+        if self._has_rpc:
+            caller.submit(lambda: self._wait_for_reply(call, future.result()))
+        is_holding = any(not gate.closed for gate in self._gates.values())
+        wait([future], CALL_S if is_holding and not self.scenario.is_compared else self._timeout_s)
+
+    def _wait_for_reply(self, call: Call, result: AsyncResult | None) -> None:
+        while result is not None and not self._is_closed and call.number not in self._replies:
+            with contextlib.suppress(celery.exceptions.TimeoutError):
+                value = result.get(timeout=1, propagate=False)
+                self._replies[call.number] = result_of(result.state, value)
+
+    def call(self, call: Call) -> None:
+        def defer() -> None:
+            token = transaction.set(self._transactions.setdefault(call.number, []))
+            try:
+                self._subject.send(call)
+            except Exception as error:  # noqa: BLE001 - the checkers judge it
+                self._log.write("made", call.number)
+                self._subject.log_error([call], error)
+            finally:
+                transaction.reset(token)
+
+        if call.in_transaction:
+            self._in_caller(call, defer)
+        else:
+            self._make([call], lambda: self._subject.send(call))
+
+    def commit(self, call: Call) -> None:
+        def commit() -> AsyncResult | None:
+            if deferred := self._transactions.pop(call.number):
+                return self._subject.make([call], *deferred)
+            if not first(self._subject.history().of(call), "raised"):
+                self._log.write("made", call.number)
+                self._log.write("dropped", call.number)
+            return None
+
+        self._in_caller(call, commit)
+
+    def roll_back(self, call: Call) -> None:
+        self._in_caller(call, lambda: self._transactions.pop(call.number).clear())
+
+    def chain(self, *calls: Call) -> None:
+        self._make(calls, lambda: self._subject.send_canvas("chain", calls))
+
+    def group(self, *calls: Call) -> None:
+        self._make(calls, lambda: self._subject.send_canvas("group", calls))
+
+    def chord(self, *calls: Call) -> None:
+        self._make(calls, lambda: self._subject.send_canvas("chord", calls))
+
+    def link(self, call: Call, callback: Call) -> None:
+        self._log.write("made", callback.number)
+        self._log.write("returned", callback.number, task_id=self._subject.given_id(callback))
+        self._make([call], lambda: self._subject.send_canvas("link", [call, callback]))
+
+    def wait_seen(self, call: Call) -> None:
+        """Wait until a worker has decided what to do with the call, unless it was not sent or waits for a task that is held."""
+
+        def is_seen() -> bool:
+            lines = self.lines(call)
+            is_unsent = first(lines, "returned", "raised") and not first(lines, "sent") and not call.after
+            return bool(is_unsent or first(lines, "held", "postrun", "revoked"))
+
+        _within(CALL_S if call.after else STEER_S, is_seen)
+
+    def wait_held(self, call: Call) -> None:
+        _within(self._timeout_s, lambda: first(self.lines(call), "held", "raised") or self._has_result(call))
+
+    def _has_result(self, call: Call) -> bool:
+        return (self._result(call) or Result("PENDING")).state in READY
+
+    def wait_result(self, call: Call) -> None:
+        def is_ready() -> bool:
+            answer, result = first(self.lines(call), "returned", "raised"), self._result(call)
+            if result and result.state in READY:
+                self._log.write("ready", call.number, task_id=answer.task_id, detail=result.state)
+            return bool(answer and (answer.event == "raised" or (result and result.state in (*READY, "IGNORED"))))
+
+        _within(STEER_S, is_ready, 0.03)
+
+    def wait_served(self) -> None:
+        """Wait until all calls so far have ended, so that the next one meets no conflict."""
+
+        def is_served() -> bool:
+            history = self.history()
+            made = [call for call in self.scenario.calls if first(history.of(call), "sent")]
+            are_seen = all(first(history.of(call), "prerun", "revoked") for call in made)
+            return are_seen and _is_idle(history) and not any(check_served(history))
+
+        _within(self._timeout_s, is_served, 0.06)
+
+    def wait_expired(self, call: Call) -> None:
+        if answer := first(self.lines(call), "returned"):
+            time.sleep(max(0.0, answer.at + call.expires + 0.01 - time.time()))
+
+    def revoke(self, call: Call) -> None:
+        if answer := first(self.lines(call), "returned"):
+            self._revoke(call, answer.task_id)
+
+    def revoke_ahead(self, call: Call) -> None:
+        """Revoke the id that a call will be given."""
+        self._revoke(call, self._subject.given_id(call))
+        self._stage.wait_for_commands()
+
+    def _revoke(self, call: Call, task_id: str, *, terminate: bool = False) -> None:
+        self._log.write("revoking", call.number, task_id=task_id)
+        self._subject.task.AsyncResult(task_id).revoke(terminate=terminate)
+        self._log.write("terminate" if terminate else "revoke", call.number, task_id=task_id)
+
+    def _held(self, call: Call) -> Line | None:
+        """Return the line of the run that waits at the call's gate, if its body has not ended.  No other task is in its process."""
+        held = [line for line in self.lines(call) if line.event == "held" and line.detail in ("before_start", "body")]
+        return held[-1] if held and not self._gates[call.number].closed and is_running(held[-1].pid) else None
+
+    def terminate(self, call: Call) -> None:
+        if held := self._held(call):
+            self._terminated.add(call.number)
+            self._revoke(call, held.task_id, terminate=True)
+
+    def kill(self, call: Call) -> None:
+        if held := self._held(call):
+            self._log.write("kill", call.number, task_id=held.task_id)
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(held.pid, signal.SIGKILL)
+
+    def open_gate(self, call: Call) -> None:
+        if call.number in self._terminated:  # otherwise the signal could hit the next task of that process
+            self._stage.wait_for_commands()
+            _within(STEER_S, lambda: not self._held(call))
+        self._gates[call.number].close()
+
+    def start_backlog(self) -> None:
+        self._gates["backlog"] = self._stage.start_backlog()
+
+    def end_backlog(self) -> None:
+        self._gates["backlog"].close()
+
+    def redeliver(self) -> None:
+        """Let the visibility timeout pass, and deliver the messages again that the worker has kept all the time."""
+        _within(CALL_S, lambda: self.lines()[-1].event not in ("sent", "returned"))
+        received = [line for line in self.lines() if line.event == "received"]
+        time.sleep(VISIBILITY_TIMEOUT_S)
+        ends = ("revoked", "postrun") if self.scenario.task.celery_options.get("acks_late") else ("revoked", "prerun")
+        later = self.lines()
+        kept = [
+            line for line in received if not any(each.call == line.call and each.event in ends for each in later[line.position :])
+        ]
+        for line in kept:
+            self._log.write("copy", line.call, task_id=line.task_id)
+        self._stage.redeliver([line.detail for line in kept])
+
+    def start_disaster(self) -> None:
+        self._barriers[0].wait()
+
+    def end_disaster(self) -> None:
+        if self.scenario.setup.disaster == "outage":
+            time.sleep(1.5)  # longer than the timeout of the cluster's clients
+        self._barriers[1].wait()

@@ -1,0 +1,149 @@
+"""What a scenario is.  These classes are plain data, which the player and the workers each draw from the seed."""
+
+from dataclasses import MISSING, dataclass, field, fields
+from typing import Any
+
+HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
+
+#: In seconds.  A scenario really waits for these times, so they are short.
+EXPIRES_S, COUNTDOWN_S, VISIBILITY_TIMEOUT_S = 0.6, 0.3, 1
+
+
+class Brief:
+    """Leaves the default values out of a dataclass's `repr`."""
+
+    def __repr__(self) -> str:
+        shown = [each.name for each in fields(self) if each.default is MISSING or getattr(self, each.name) != each.default]
+        return f"{type(self).__name__}({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
+
+
+@dataclass(frozen=True, repr=False)
+class Setup(Brief):
+    """What all scenarios that are played together have in common."""
+
+    name: str
+    pool: str = "prefork"
+    workers: int = 1
+    broker: str = "redis"
+    backend: str = "redis"
+    #: Whether Redis delivers messages again that a worker has not acknowledged in time.
+    has_copies: bool = False
+    #: "kill" (of the worker) or "outage" (of the cluster).  Timeouts are short then, so a slow machine can cause more of the same.
+    disaster: str | None = None
+
+
+@dataclass(frozen=True, repr=False)
+class TaskSpec(Brief):
+    """How the task is declared."""
+
+    #: "singleton" or "limited".
+    kind: str = "singleton"
+    #: coord's options, except for the key.
+    options: dict[str, Any] = field(default_factory=dict)
+    celery_options: dict[str, Any] = field(default_factory=dict)
+    #: "unique_on", "format", "function", "none" (one key for all calls) or "all" (all arguments, so each call has its own key).
+    key_form: str = "unique_on"
+    #: The type of the argument that makes the key.
+    key_type: str = "str"
+    has_limit_function: bool = False
+    bind: bool = True
+    has_autoretry: bool = False
+    #: A decorator of the body that "adds" an argument, or "takes" one.
+    decorator: str | None = None
+    #: Where the class with the hooks comes from: the option "base", the "app", or a "subclass" of coord's class.
+    inherits: str = "base"
+    #: Whether that class has a `__call__` that enters a context, and then calls "run" or "super".
+    context: str | None = None
+    #: Whether that class defers calls in a transaction until the commit.
+    sends_at_commit: bool = False
+
+    @property
+    def scope(self) -> str:
+        return self.options.get("scope", "both") if self.kind == "singleton" else "running"
+
+    @property
+    def on_duplicate(self) -> str | None:
+        return None if self.scope == "running" else self.options.get("on_duplicate", "return")
+
+    @property
+    def on_conflict(self) -> str | None:
+        return None if self.scope == "queued" else self.options.get("on_conflict", self.options.get("on_full", "wait"))
+
+    @property
+    def limit(self) -> int:
+        return self.options.get("limit", 1)
+
+    @property
+    def holds_lock(self) -> bool:
+        return self.scope != "queued" and self.options.get("until") != "start"
+
+    @property
+    def needs_later_run(self) -> bool:
+        """Whether a run that has started is no substitute for a new call."""
+        return self.scope == "queued" or self.options.get("rerun_if_dirty", False)
+
+    @property
+    def has_function(self) -> bool:
+        return self.key_form == "function" or self.has_limit_function
+
+
+@dataclass(frozen=True, repr=False)
+class Call(Brief):
+    """One call, and what its run does.  The number is an argument of the task."""
+
+    number: int
+    key: int = 0
+    #: "apply_async", "send_task", "eager", or "canvas".
+    how: str = "apply_async"
+    by_keyword: bool = False
+    #: Which of two threads makes it.
+    caller: int = 0
+    countdown: float | None = None
+    expires: float | None = None
+    #: Calls with the same label are given the same task id.
+    id_label: str | None = None
+    in_transaction: bool = False
+    #: In a canvas: the calls that must succeed before Celery sends this one.
+    after: tuple[int, ...] = ()
+    #: The first attempt "returns", "raises" or "retries".  The second one returns.
+    body: str = "returns"
+    #: The hook that raises, or "function" for the key and limit functions in a worker.
+    broken: str | None = None
+    #: The hook, or "body", in which the run waits until the player opens its gate.
+    hold: str | None = None
+    #: The call that the body makes.
+    inner: int | None = None
+
+
+@dataclass(frozen=True)
+class Step:
+    """A method of `Player`, and the numbers of the calls that it is about."""
+
+    action: str
+    calls: tuple[int, ...] = ()
+
+    def __str__(self) -> str:
+        return " ".join((self.action, *map(str, self.calls)))
+
+
+@dataclass(frozen=True)
+class Scenario:
+    seed: int
+    setup: Setup
+    task: TaskSpec
+    calls: tuple[Call, ...]
+    steps: tuple[Step, ...] = ()
+    #: Whether it has no conflicts, and is played on a plain task, too.
+    is_compared: bool = False
+
+    def key_of(self, number: int) -> int:
+        """Return a value that is equal for the calls that have the same key."""
+        return {"none": 0, "all": number}.get(self.task.key_form, self.calls[number].key)
+
+    def __str__(self) -> str:
+        return "\n".join(map(str, (self.setup, self.task, *self.calls, f"steps: {', '.join(map(str, self.steps))}")))
+
+
+def value_of(number: int) -> str:
+    """Return what the body returns for a call."""
+    return f"value {number}"

@@ -1,0 +1,280 @@
+"""Checks P1: every accepted call is served, or says that it was not.
+
+A call that has run must have the result of its run.  For a call that has not, the history must have a reason that fits its result.
+If the reason is another task, that task must not have been dead when the call was made: revoked, expired, or ended.
+
+A retry is judged like a new call, made when the first attempt's body ends.  Unlike the other checkers, this one also reports calls
+that are still on their way, so the player repeats it until it finds nothing.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+
+from tests.coord_celery.generated.history import NEVER, READY, Delivery, History, Line, Result, first, position
+from tests.coord_celery.generated.scenario import Call, value_of
+
+SKIPPED = Result("SUCCESS", None)
+CONFLICT = Result("FAILURE", "SingletonConflict")
+LOST = Result("FAILURE", "WorkerLostError")
+
+
+def check_served(history: History) -> Iterator[str]:
+    attempts = [attempt for call in history.scenario.calls for attempt in _attempts(history, call)]
+    for call in history.scenario.calls:
+        own = [attempt for attempt in attempts if attempt.call is call]
+        if own:
+            key = history.scenario.key_of(call.number)
+            others = [each for each in attempts if each.call is not call and history.scenario.key_of(each.call.number) == key]
+            fault = _Judge(own[-1], others).fault()
+        else:
+            fault = "has run, although it was never made" if history.runs_of(call) else None
+        if fault:
+            yield f"P1: call {call.number} {fault}"
+
+
+@dataclass
+class Attempt:
+    """A call, or its retry."""
+
+    history: History
+    call: Call
+    retries: int
+    #: It was not made before this line.
+    made: Line
+
+    @cached_property
+    def lines(self) -> list[Line]:
+        return [line for line in self.history.of(self.call) if line.retries == self.retries]
+
+    @cached_property
+    def deliveries(self) -> list[Delivery]:
+        return [each for each in self.history.deliveries if (each.call, each.retries) == (self.call.number, self.retries)]
+
+    @cached_property
+    def runs(self) -> list[Delivery]:
+        return [each for each in self.deliveries if each.is_run]
+
+    @cached_property
+    def answer(self) -> Line | None:
+        """How `apply_async` has ended."""
+        return first(self.history.of(self.call), "returned", "raised")
+
+    @cached_property
+    def task_ids(self) -> set[str]:
+        return {line.task_id for line in self.history.of(self.call) if line.event in ("sent", "received", "prerun")}
+
+    @property
+    def is_sent(self) -> bool:
+        return bool(self.task_ids)
+
+    @property
+    def is_cut_off(self) -> bool:
+        return any(not delivery.is_complete for delivery in self.deliveries)
+
+    @property
+    def last_start(self) -> float:
+        """The position at which its last run has started; NEVER without a run."""
+        return max((run.parts[0].position for run in self.runs), default=NEVER)
+
+    def about_its_id(self, *events: str) -> list[Line]:
+        return [line for line in self.history.lines if line.event in events and line.task_id in self.task_ids]
+
+    def is_dead_at(self, moment: Line) -> bool:
+        """Whether it was certain at that moment that this attempt would do no more work."""
+        before = [line for line in self.history.of(self.call) if line.position < moment.position]
+        if first(before, "on_success", "on_failure", "after_return") and self.call.broken != "on_retry":
+            return not self.history.has("disaster") or self.last_start < moment.position  # Celery has stored its result
+        revokes = [line for line in self.about_its_id("revoke", "terminate") if line.position < moment.position]
+        seen = [] if self.history.shares_id(self.call) else self.about_its_id("ready")
+        states = {line.detail for line in seen if line.position < moment.position}
+        if self.runs:
+            run = self.runs[-1]
+            is_terminated = first(revokes, "terminate") is not None and run.outcome is None
+            has_ended = bool(states - {"REVOKED"}) and self.call.broken != "on_retry"
+            return has_ended or is_terminated or (bool(revokes) and run.outcome == "retries" and run.body_end < moment.position)
+        has_expired = self.call.expires is not None and self.answer is not None and self.answer.at + self.call.expires < moment.at
+        return bool(revokes or states) or has_expired
+
+
+def _attempts(history: History, call: Call) -> list[Attempt]:
+    """Return the attempts of a call; none if it was rolled back, or follows a task that has not succeeded."""
+    made = first(history.of(call), "made")
+    earlier = [history.scenario.calls[number] for number in call.after]
+    is_due = all(history.results.get(each.number, Result("")).state == "SUCCESS" for each in earlier)
+    is_cut_off = any(not each.is_complete for each in history.deliveries if each.call in call.after)
+    if made is None or not ((is_due and not is_cut_off) or first(history.of(call), "sent", "received")):
+        return []
+    for each in earlier:
+        end = min((run.body_end for run in history.runs_of(each) if run.outcome == "returns"), default=NEVER)
+        made = history.lines[end] if made.position < end < NEVER else made
+    attempts = [Attempt(history, call, 0, made)]
+    retried = [run for run in history.runs_of(call) if run.outcome == "retries"]
+    if any(run.is_complete for run in retried) or any(line.retries for line in history.of(call) if line.event == "received"):
+        attempts.append(Attempt(history, call, 1, history.lines[retried[0].body_end]))
+    return attempts
+
+
+class _Judge:
+    """Judges the last attempt of a call.  `others` are the attempts of the other calls with its key."""
+
+    def __init__(self, attempt: Attempt, others: list[Attempt]) -> None:
+        self.attempt, self.others = attempt, others
+        self.history, self.call = attempt.history, attempt.call
+        self.task, self.setup = self.history.scenario.task, self.history.scenario.setup
+        self.result = self.history.results.get(self.call.number, Result("PENDING"))
+
+    def fault(self) -> str | None:
+        attempt, answer = self.attempt, self.attempt.answer
+        if first(attempt.lines, "dropped"):
+            return "was given up before its transaction has committed"
+        if answer is None:
+            return None if self._is_caller_cut_off() else "has not returned"
+        if answer.event == "raised" and answer.detail != "DuplicateTask":
+            if answer.detail == "CoordUnavailable" and self.setup.disaster:
+                return "has run, although it has raised CoordUnavailable" if attempt.runs else None
+            return f"has raised {answer.detail}"
+        if not attempt.is_sent and not self.call.after:
+            return self._fault_of_duplicate(answer)
+        if self._is_lost():
+            return None
+        if self.result.state not in READY and not self._is_result_uncertain():
+            return f"has the state {self.result.state} for ever"
+        if attempt.runs and answer.task_id in {line.task_id for line in attempt.runs[-1].lines}:
+            return self._fault_of_run(attempt.runs[-1])
+        if self.result in (allowed := self._allowed_without_run()) or (allowed and self._is_result_uncertain()):
+            return None
+        if self.result == SKIPPED and not self._is_result_uncertain():
+            return "was skipped, but no task that its options accept instead could still run"
+        what = "has not been retried" if attempt.retries else "has not run"
+        return f"{what}, and has no reason for its result {tuple(self.result)}"
+
+    def _fault_of_duplicate(self, answer: Line) -> str | None:
+        how = "raise" if answer.event == "raised" else "ignore" if self.result.state == "IGNORED" else "return"
+        if how != self.task.on_duplicate:
+            return f"was not sent, and was answered as with on_duplicate={how!r}"
+        substitutes = [each for each in self._substitutes(answer.position) if how == "ignore" or answer.task_id in each.task_ids]
+        if not substitutes:
+            return "was given up for a task that was revoked, had expired or ended, or was never sent"
+        # The substitute's own result is judged with its call.
+        results = {self.history.results.get(each.call.number) for each in substitutes}
+        if how == "return" and self.result.state not in READY and self.result not in results and not self.setup.disaster:
+            return f"is a duplicate, and has the state {self.result.state} for ever"
+        return None
+
+    def _fault_of_run(self, run: Delivery) -> str | None:
+        expected = {"returns": Result("SUCCESS", value_of(self.call.number)), "raises": Result("FAILURE", "Failure")}
+        allowed = self._interruptions() | ({expected[run.outcome]} if run.outcome in expected else set())
+        if self.call.broken not in (None, "function"):
+            allowed.add(Result("FAILURE", "Failure"))
+        if any(not each.is_complete for each in self.attempt.runs):
+            allowed |= self._allowed_without_run()  # the broker has delivered it again
+        if self.result in allowed or (run.outcome and self._is_result_uncertain()):
+            return None
+        return f"has run, and {run.outcome or 'has not ended'}, but its result is {tuple(self.result)}"
+
+    def _is_result_uncertain(self) -> bool:
+        """Whether Celery itself may have stored something else over the result.
+
+        It stores RETRY after it has sent the retry, so that can come after the retry's own end.
+        """
+        has_retry_ended = self.attempt.retries and first(self.attempt.lines, "revoked", "postrun")
+        is_overwritten = self.result.state == "RETRY" or self.call.broken == "on_retry"
+        return self.history.shares_id(self.call) or bool(has_retry_ended and is_overwritten)
+
+    def _is_caller_cut_off(self) -> bool:
+        outer = [call.number for call in self.history.scenario.calls if call.inner == self.call.number]
+        return bool(self.setup.disaster) and any(not each.is_complete for each in self.history.deliveries if each.call in outer)
+
+    def _is_lost(self) -> bool:
+        """Whether a plain task would be lost, too, and its result does not claim success."""
+        is_redelivered = self.task.celery_options.get("acks_late") and self.call.how != "eager"
+        is_killed = self.history.has("disaster") and self.setup.disaster == "kill" and self.attempt.is_cut_off
+        is_dropped = self.setup.broker == "rabbitmq" and self._may_have_expired()  # RabbitMQ drops expired messages
+        return self.result.state not in READY and ((is_killed and not is_redelivered) or is_dropped)
+
+    def _may_have_expired(self) -> bool:
+        made = first(self.history.of(self.call), "made")
+        return self.call.expires is not None and made.at + self.call.expires < self.history.now
+
+    def _interruptions(self) -> set[Result]:
+        """Return the results that revokes, expiry and kills justify."""
+        allowed = set()
+        if self.attempt.about_its_id("revoking") or self._may_have_expired():
+            allowed.add(Result("REVOKED"))
+        if self.attempt.is_cut_off and (self.setup.disaster or first(self.history.of(self.call), "kill")):
+            allowed.add(LOST)
+        return allowed
+
+    def _allowed_without_run(self) -> set[Result]:
+        task, options = self.task, self.task.options
+        allowed = self._interruptions()
+        if self.call.broken == "function":
+            allowed.add(Result("FAILURE", "Failure"))
+        if self.setup.disaster and (self.call.how == "eager" or options.get("on_unavailable", ("", ""))[1] == "fail"):
+            allowed.add(Result("FAILURE", "CoordUnavailable"))
+        if (task.on_conflict == "fail" and self._has_conflict()) or "wait_timeout" in options:
+            allowed.add(CONFLICT)
+        if self._may_be_skipped():
+            allowed.add(SKIPPED)
+        if task.on_conflict == "join" or (task.on_duplicate == "return" and self.setup.backend == "rpc"):
+            for other in self._substitutes(NEVER):
+                allowed |= _results_of(other)
+        if task.on_conflict == "join" and self.call.how == "eager" and self._has_conflict():
+            allowed.add(CONFLICT)
+        return allowed
+
+    def _may_be_skipped(self) -> bool:
+        task, made = self.task, self.attempt.made
+        if task.on_duplicate == "replace":
+            called = position(self.history.of(self.call), "made")
+            return any(other.is_sent and (other.answer is None or other.answer.position > called) for other in self.others)
+        if task.on_conflict == "skip":
+            return self._has_conflict()
+        if task.on_conflict != "wait" or self.attempt.retries:
+            return False
+        if "max_waiting" in task.options:
+            waiting = [other for other in self._rivals(self._decided()) if other.last_start > made.position]
+            return len(waiting) >= task.options["max_waiting"]
+        if task.scope != "both":
+            return False
+        is_withdrawn = bool(self._interruptions())
+        return is_withdrawn or any(
+            (each.runs and each.last_start > made.position) or (self.setup.disaster and each.is_cut_off)
+            for each in (self.attempt, *self.others)
+        )
+
+    def _has_conflict(self) -> bool:
+        """Whether other tasks may have had the lock, or all permits, when this one has asked."""
+        if "cooldown" in self.task.options and (self.attempt.retries or any(other.runs for other in self.others)):
+            return True
+        if self.setup.disaster and (self.history.has("disaster") or self.attempt.is_cut_off):
+            return True  # until its session expires, a dead worker has its locks
+        rivals = self._rivals(self._decided())
+        if self.call.after:
+            rivals = [each for each in rivals if not each.runs or each.runs[-1].body_end > self.attempt.made.position]
+        return len({each.call.number for each in rivals}) >= self.task.limit
+
+    def _decided(self) -> float:
+        """Return a position by which a worker has decided about this attempt."""
+        return max((line.position for line in self.attempt.lines if line.event == "postrun"), default=NEVER)
+
+    def _rivals(self, until: float) -> list[Attempt]:
+        """Return the attempts that were queued or running at some moment from this attempt's call to `until`."""
+        made = self.attempt.made
+        return [each for each in self.others if each.is_sent and each.made.position < until and not each.is_dead_at(made)]
+
+    def _substitutes(self, until: float) -> list[Attempt]:
+        start = self.attempt.made.position if self.task.needs_later_run else -1
+        return [each for each in self._rivals(until) if each.last_start > start]
+
+
+def _results_of(attempt: Attempt) -> set[Result]:
+    """Return the results that a task can pass on to the tasks that have joined it."""
+    calls = attempt.history.scenario.calls
+    same_id = [call for call in calls if call is attempt.call or (call.id_label and call.id_label == attempt.call.id_label)]
+    results = {attempt.history.results.get(call.number) for call in same_id}
+    results |= {Result("FAILURE", "TaskRevokedError")} if attempt.about_its_id("revoking", "revoked") else set()
+    results |= {Result("FAILURE", "Failure")} if attempt.call.broken else set()
+    results |= {Result("SUCCESS", value_of(attempt.call.number))} if attempt.runs else set()
+    return {result for result in results if result and result.state in READY}

@@ -1,0 +1,222 @@
+"""The checkers accept right histories and report wrong ones.  These histories are written out, one line for each event."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.coord_celery.generated.generator import SEEDS_PER_SETUP, SETUPS, generate
+from tests.coord_celery.generated.history import PARTS, History, Line, Log, Result
+from tests.coord_celery.generated.locked import check_locked
+from tests.coord_celery.generated.order import check_order
+from tests.coord_celery.generated.plain import check_plain
+from tests.coord_celery.generated.player import Player
+from tests.coord_celery.generated.scenario import Call, Scenario, Setup, TaskSpec, value_of
+from tests.coord_celery.generated.served import CONFLICT, SKIPPED, check_served
+
+REVOKED = Result("REVOKED")
+
+
+def line(event, call, detail=None, **facts):
+    return Line(0, event, call, detail=detail, **{"task_id": f"id{call}", **facts})
+
+
+def sent(call, **facts):
+    return [line(event, call, **facts) for event in ("made", "sent", "returned", "received")]
+
+
+def duplicate(call, of):
+    return [line("made", call), line("returned", call, task_id=f"id{of}")]
+
+
+def revoke(call):
+    return [line("revoking", call), line("revoke", call)]
+
+
+def delivery(call, *events, name="", **facts):
+    """Return the lines of a delivery.  An event can be followed by its detail."""
+    pairs = [(*event.split(" ", 1), None)[:2] for event in events]
+    facts = {"delivery": f"delivery{call}{name}", **facts}
+    return [line(event, call, detail, **{"is_locked": event in (*PARTS, "left") or None, **facts}) for event, detail in pairs]
+
+
+def start(call, **facts):
+    return delivery(call, "prerun", "before_start", "left before_start returns", "body", **facts)
+
+
+def hooks(call, **facts):
+    return delivery(call, "left body returns", "stored SUCCESS", "on_success", **facts)
+
+
+def end(call, **facts):
+    return delivery(call, "left on_success returns", "after_return", "left after_return returns", "postrun SUCCESS", **facts)
+
+
+def finish(call, **facts):
+    return hooks(call, **facts) + end(call, **facts)
+
+
+def run(call, **facts):
+    return start(call, **facts) + finish(call, **facts)
+
+
+def no_run(call, *events, **facts):
+    return delivery(call, "prerun", *events, "postrun IGNORED", name="-no-run", **facts)
+
+
+def success(call):
+    return Result("SUCCESS", value_of(call))
+
+
+def history(lines, results=(), calls=(), kind="singleton", **options):
+    """Return a history in which each line takes a second.  `calls` are those that differ from the default."""
+    given = {call.number: call for call in calls}
+    numbers = range(max(each.call for each in lines) + 1)
+    scenario = Scenario(0, Setup("written"), TaskSpec(kind, options), tuple(given.get(each, Call(each)) for each in numbers))
+    lines = [each._replace(position=place, at=place) for place, each in enumerate(lines)]
+    return History(scenario, lines, dict(enumerate(results)), now=len(lines))
+
+
+def faults(checker, *arguments, **options):
+    return "; ".join(checker(history(*arguments, **options)))
+
+
+def test_call_that_has_run_needs_the_result_of_its_run():
+    assert faults(check_served, sent(0) + run(0), [success(0)]) == ""
+    assert "but its result is ('SUCCESS', None)" in faults(check_served, sent(0) + run(0), [SKIPPED])
+    assert "STARTED for ever" in faults(check_served, sent(0) + run(0), [Result("STARTED")])
+
+
+def test_call_that_waits_for_ever_is_reported():
+    assert "WAITING for ever" in faults(check_served, sent(0) + no_run(0), [Result("WAITING")])
+
+
+def test_duplicate_may_share_a_later_revoke_but_not_an_earlier_one():
+    assert faults(check_served, sent(0) + duplicate(1, 0) + revoke(0), [REVOKED, REVOKED]) == ""
+    assert "call 1 was given up" in faults(check_served, sent(0) + revoke(0) + duplicate(1, 0), [REVOKED, REVOKED])
+
+
+def test_duplicate_of_a_revoked_task_that_runs_anyway_is_served():
+    assert faults(check_served, sent(0) + start(0) + revoke(0) + duplicate(1, 0) + finish(0), [success(0)] * 2) == ""
+
+
+@pytest.mark.parametrize(("expires", "is_wrong"), [(1, True), (2.5, False)])
+def test_no_call_is_given_up_for_a_task_that_has_expired(expires, is_wrong):
+    found = faults(check_served, sent(0) + duplicate(1, 0), [REVOKED, REVOKED], [Call(0, expires=expires)])
+    assert bool(found) == is_wrong
+
+
+def test_no_call_is_given_up_for_a_task_whose_result_is_stored():
+    assert "call 1 was given up" in faults(check_served, sent(0) + start(0) + hooks(0) + duplicate(1, 0) + end(0), [success(0)] * 2)
+
+
+def test_no_call_is_given_up_for_a_call_that_was_rolled_back():
+    assert "call 1 was given up" in "".join(check_served(history(duplicate(1, 0))))
+
+
+def test_running_task_is_no_substitute_with_rerun_if_dirty():
+    lines = sent(0) + start(0) + duplicate(1, 0) + finish(0)
+    assert faults(check_served, lines, [success(0)] * 2) == ""
+    assert "call 1 was given up" in faults(check_served, lines, [success(0)] * 2, rerun_if_dirty=True)
+
+
+def test_call_beyond_the_default_max_waiting_needs_a_later_run():
+    lines = sent(0) + start(0) + sent(1) + no_run(1) + sent(2) + no_run(2) + revoke(1) + finish(0)
+    results = [success(0), REVOKED, SKIPPED]
+    assert "call 2 was skipped" in faults(check_served, lines, results)
+    assert faults(check_served, lines + run(2, task_id="new"), results) == ""
+    assert faults(check_served, lines, results, max_waiting=1) == ""
+
+
+@pytest.mark.parametrize(("on_conflict", "result"), [("skip", SKIPPED), ("fail", CONFLICT), ("join", success(0))])
+def test_conflict_needs_a_task_in_the_way(on_conflict, result):
+    during, after = sent(0) + start(0) + sent(1) + no_run(1) + finish(0), sent(0) + run(0) + sent(1) + no_run(1)
+    assert faults(check_served, during, [success(0), result], on_conflict=on_conflict) == ""
+    assert "call 1" in faults(check_served, after, [success(0), result], on_conflict=on_conflict)
+    assert "call 1" in faults(check_served, during, [success(0), result], scope="running")
+
+
+def test_step_of_a_chain_does_not_conflict_with_the_step_before_it():
+    lines = [*sent(0), line("made", 1), line("returned", 1), *start(0), *hooks(0), line("sent", 1), *no_run(1), *end(0)]
+    calls = [Call(0, how="canvas"), Call(1, how="canvas", after=(0,))]
+    assert "call 1 was skipped" in faults(check_served, lines, [success(0), SKIPPED], calls, on_conflict="skip")
+
+
+def test_calls_with_the_same_id_must_each_run():
+    lines, calls = sent(0) + run(0) + sent(1) + no_run(1), [Call(0, id_label="same"), Call(1, id_label="same")]
+    assert "call 1 has not run" in faults(check_served, lines, [success(0)] * 2, calls, scope="running")
+    assert faults(check_served, lines + run(1), [success(0)] * 2, calls, scope="running") == ""
+
+
+def test_retry_is_not_dropped():
+    lines = sent(0) + start(0) + delivery(0, "left body retries", "on_retry", "postrun RETRY")
+    assert "RETRY for ever" in faults(check_served, lines, [Result("RETRY")])
+    assert faults(check_served, lines + run(0, name="-retry", retries=1), [success(0)]) == ""
+
+
+def test_only_a_newer_call_replaces_a_task():
+    both = sent(0) + sent(1)
+    assert faults(check_served, both + no_run(0) + run(1), [SKIPPED, success(1)], on_duplicate="replace") == ""
+    assert "call 1 was skipped" in faults(check_served, both + run(0) + no_run(1), [success(0), SKIPPED], on_duplicate="replace")
+    assert "call 0 has run after the newer call 1" in faults(check_order, both + run(1) + run(0), on_duplicate="replace")
+
+
+def test_runs_of_one_key_do_not_overlap_even_in_their_hooks():
+    lines = start(0) + hooks(0) + start(1) + end(0) + finish(1)
+    assert faults(check_locked, run(0) + run(1)) == ""
+    assert "call 1 has started during the run of call 0" in faults(check_locked, lines)
+    assert faults(check_locked, lines, calls=[Call(1, key=1)]) == ""
+    assert faults(check_locked, lines, kind="limited", limit=2) == ""
+    assert faults(check_locked, lines, until="start") == ""
+
+
+def test_killed_run_ends_with_its_last_line():
+    assert faults(check_locked, start(0) + run(1)) == ""
+
+
+def test_hook_without_the_lock_is_reported():
+    assert "no lock in on_success, after_return" in faults(check_locked, start(0) + hooks(0) + end(0, is_locked=False))
+
+
+def test_message_that_does_not_run_leaves_no_trace():
+    assert faults(check_locked, no_run(0, "stored WAITING") + run(0)) == ""
+    assert "has called before_start" in faults(check_locked, no_run(0, "before_start"))
+    assert "has stored STARTED" in faults(check_locked, no_run(0, "stored STARTED"))
+    assert "has stored WAITING over SUCCESS" in faults(check_locked, run(0) + no_run(0, "stored WAITING"))
+
+
+def test_message_runs_once():
+    assert "has run 2 times" in faults(check_locked, run(0) + run(0, name="-copy"))
+
+
+def test_calls_run_in_the_order_in_which_one_worker_has_received_them():
+    assert faults(check_order, sent(0) + sent(1) + run(0) + run(1), scope="running") == ""
+    assert "call 1 has overtaken call 0" in faults(check_order, sent(0) + sent(1) + run(1) + run(0), scope="running")
+    assert faults(check_order, sent(0) + sent(1, pid=2) + run(1) + run(0), scope="running") == ""
+    assert faults(check_order, sent(0) + sent(1) + run(1) + run(0), calls=[Call(0, countdown=1)], scope="running") == ""
+
+
+def test_task_is_compared_with_its_plain_twin():
+    plain = history(sent(0) + run(0), [success(0)])
+    assert list(check_plain(plain, plain)) == []
+    assert "its result" in "".join(check_plain(replace(plain, results={0: SKIPPED}), plain))
+    without_hook = [each for each in sent(0) + run(0) if each.event != "after_return"]
+    assert "its runs" in "".join(check_plain(history(without_hook, [success(0)]), plain))
+    assert "its runs" in "".join(check_plain(history(sent(0) + no_run(0) + run(0), [success(0)]), plain))
+
+
+def test_log_leaves_out_a_line_that_is_being_written(tmp_path):
+    log = Log(tmp_path / "log")
+    log.write("made", 0)
+    with log.path.open("a", buffering=1) as file:
+        print('{"event": "sent",', end="", file=file, flush=True)
+        assert [each.event for each in log.read()] == ["made"]
+        print('"call": 0}', file=file)
+    assert [(each.position, each.event) for each in log.read()] == [(0, "made"), (1, "sent")]
+
+
+def test_seeds_give_the_same_scenarios_again_and_use_every_step():
+    seeds = [setup * SEEDS_PER_SETUP + number for setup in range(len(SETUPS)) for number in range(40)]
+    scenarios = [generate(seed) for seed in seeds]
+    assert scenarios == [generate(seed) for seed in seeds]
+    steps = {name for name in vars(Player) if not name.startswith("_")} - {"play", "close", "lines", "history"}
+    assert {step.action for scenario in scenarios for step in scenario.steps} == steps
