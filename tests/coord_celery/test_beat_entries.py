@@ -1,13 +1,17 @@
 """Entries that are added with a time zone, a start, an end, or for a single run.  It is 07:00 UTC."""
 
 from datetime import UTC, datetime, timedelta
+from itertools import product
+from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
 from celery.schedules import crontab
-from coord_celery.beat.due_times import NEVER_MS, due_after, milliseconds, moment
+from click.testing import CliRunner
+from coord_celery.beat.due_times import NEVER_MS, due_after, milliseconds, moment, never_due_fault
 from coord_celery.beat.entries import BeatEntries, entries_of, entry_map
 from coord_celery.beat.settings import BeatSettings
+from coord_celery.commands.main import coord
 from coord_celery.signing import Keyring
 
 from coord_core import errors
@@ -117,3 +121,59 @@ def test_bounds_are_signed(shop, entries):
 def test_entry_that_cannot_run_is_refused(entries, schedule, options, message):
     with pytest.raises(errors.InvalidRequest, match=message):
         entries.add("new", FOLLOW, schedule, **options)
+
+
+def on_days(day_of_week, day_of_month, month_of_year):
+    """Return the crontab as Celery creates it before 5.7, without a check of the date."""
+    found = crontab(0, 0, day_of_week, day_of_month)
+    found._orig_month_of_year, found.month_of_year = month_of_year, crontab(month_of_year=month_of_year).month_of_year
+    return found
+
+
+NEVER_DUE = [on_days("*", 30, 2), on_days("mon", 31, "2,4,6,9,11"), crontab(minute=[]), crontab(day_of_week=set())]
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("schedule", NEVER_DUE, ids=str)
+def test_crontab_that_is_never_due_is_refused(entries, schedule):
+    for options in ({}, {"one_off": True}, {"end": AT + timedelta(days=1)}):
+        with pytest.raises(errors.InvalidRequest, match="is never due, because"):
+            entries.add("new", FOLLOW, schedule, **options)
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "message"),
+    [("--crontab", "0 0 30 2 *", "never"), ("--crontab", ",0 * * * *", "empty"), ("--every", "inf", "inf")],
+)
+def test_command_says_what_is_wrong_with_a_schedule(shop, option, text, message):
+    result = CliRunner().invoke(coord, ["beat", "add", "new", FOLLOW, option, text], obj=SimpleNamespace(app=shop.app))
+    assert result.exit_code == 1
+    assert message in result.output
+
+
+def test_crontab_that_is_never_due_is_reported_and_the_other_entries_run(shop, entries, caplog):
+    """In `beat_schedule`, and stored by a release that accepted it."""
+    configured = {f"never-{number}": {"task": FOLLOW, "schedule": schedule} for number, schedule in enumerate(NEVER_DUE)}
+    shop.app.conf.beat_schedule = configured
+    entries.add("hourly", FOLLOW, 3600)
+    entries.add("stored", FOLLOW, crontab(0, 0, "*", 29, 2))
+    entries.disable("never-0")
+    change = lambda row: {**row, "schedule": ["crontab", "0 0 30 2 *"]}  # noqa: E731
+    entry_map(shop.client, BeatSettings.read(shop.app)).change("stored", change)
+    assert publish(plan_of(shop, configured, MORNING + HOUR), MORNING + HOUR) == ["hourly"]
+    assert {record.args[0] for record in caplog.records if "never" in record.args[1]} == {*configured, "stored"}
+    reported = {entry.name: entry.added for entry in entries.list() if "never" in entry.fault}
+    assert reported == {**dict.fromkeys(configured, False), "stored": True}
+    assert entries.remove("stored")
+
+
+def test_crontab_is_never_due_exactly_if_no_date_matches():
+    """29 February falls on each day of the week within 28 years."""
+    days = [AT + timedelta(days=number) for number in range(29 * 366)]
+    dates = {(day.isoweekday() % 7, day.day, day.month) for day in days}
+    for fields in product(range(7), range(28, 32), range(1, 13)):
+        assert (not never_due_fault(on_days(*fields))) == (fields in dates), fields
+    assert moment(due_after(crontab(0, 0, "sun", 29, 2), MORNING)).date().isoformat() == "2032-02-29"
+    assert not never_due_fault(crontab(0, 0, "*", "30,31", "2,4"))
+    with pytest.raises(ValueError, match="never due"):
+        due_after(NEVER_DUE[0], MORNING)

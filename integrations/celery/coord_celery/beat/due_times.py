@@ -12,6 +12,7 @@ One more thing differs from Celery's beat: an interval counts from the last due 
 drift.
 """
 
+from calendar import monthrange
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
@@ -31,6 +32,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS, _DAY = timedelta(milliseconds=1), timedelta(days=1)
 #: Clocks jump by less than this.
 _JUMP = timedelta(hours=3)
+_LEAP_YEAR = 2000
 #: The next due time of a schedule that has ended.
 NEVER_MS = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // _MS
 
@@ -176,20 +178,39 @@ def _skip_to(schedule: Any, from_ms: int, to_ms: int) -> int:
     return to_ms - (to_ms - from_ms) % every_ms
 
 
-def _is_known_crontab(schedule: Any) -> bool:
-    """Whether a schedule is a crontab that uses Celery's calculation, in a time zone that knows repeated times."""
+def never_due_fault(schedule: Any) -> str:
+    """Return why a crontab is never due; "" for any other schedule.
+
+    The day of the week only has to be there, because each date falls on each day of the week in some year.
+    """
+    if not _is_plain_crontab(schedule):
+        return ""
+    for field in ("minute", "hour", "day_of_month", "month_of_year", "day_of_week"):
+        if not getattr(schedule, field):
+            return f"it is never due, because its {field} is empty"
+    first_day = min(schedule.day_of_month)
+    if all(monthrange(_LEAP_YEAR, month)[1] < first_day for month in schedule.month_of_year):
+        return f"it is never due, because none of its months has a day {first_day}"
+    return ""
+
+
+def _is_plain_crontab(schedule: Any) -> bool:
+    """Whether a schedule is a crontab that uses Celery's calculation."""
     kind = type(schedule)
     return (
         isinstance(schedule, crontab)
         and kind.remaining_estimate is crontab.remaining_estimate
         and kind.remaining_delta is crontab.remaining_delta
-        and isinstance(schedule.tz, tzinfo)
-        and not hasattr(schedule.tz, "localize")  # pytz calculates in another way
     )
 
 
+def _is_known_crontab(schedule: Any) -> bool:
+    """Whether a schedule is a plain crontab in a time zone that knows repeated times; pytz calculates in another way."""
+    return _is_plain_crontab(schedule) and isinstance(schedule.tz, tzinfo) and not hasattr(schedule.tz, "localize")
+
+
 def _crontab_due_after(schedule: Any, after: datetime) -> datetime:
-    """Return the first due time after `after`, which is in UTC."""
+    """Return the first due time after `after`, which is in UTC.  Raises `ValueError` if there is none."""
     zone: tzinfo = schedule.tz
     lowest, _ = _local_times(after, zone)
     every_hour = len(schedule.hour) == 24
@@ -218,8 +239,8 @@ def _moments(local: datetime, zone: tzinfo, *, twice: bool) -> list[datetime]:
 
 def _matching_times(schedule: Any, start: datetime) -> Iterator[datetime]:
     """Yield the local times from `start` on that match the crontab."""
-    day = start.date()
-    while True:
+    day, ever_matches = start.date(), not never_due_fault(schedule)
+    while ever_matches:
         if _matches_day(schedule, day):
             for hour in sorted(schedule.hour):
                 if day == start.date() and hour < start.hour:

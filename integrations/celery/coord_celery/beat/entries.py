@@ -16,7 +16,7 @@ from celery.beat import ScheduleEntry
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab
 
-from coord_celery.beat.due_times import NEVER_MS, Bounded, EntryProgress, due_after, milliseconds, moment
+from coord_celery.beat.due_times import NEVER_MS, Bounded, EntryProgress, due_after, milliseconds, moment, never_due_fault
 from coord_celery.beat.election import changes_path
 from coord_celery.beat.records import Definition, Switch, definition_in, fault_of, is_definition, sign
 from coord_celery.beat.rules import describe, detail_of, in_zone, rule_of, schedule_of, zone_name, zone_of
@@ -64,7 +64,7 @@ class ListedEntry:
     runs: int
     #: None if the entry is disabled, if its schedule has ended, or if no beat has read it yet.
     next_due: datetime | None
-    #: Why beats do not publish it: it is not signed, or damaged.  "" if they do.
+    #: Why beats do not publish it: it is not signed, damaged, or never due.  "" if they do.
     fault: str = ""
 
 
@@ -177,7 +177,11 @@ class BeatEntries:
         faults: dict[str, str] = {}
         entries, configured = entries_of(self._app, rows, Keyring.read(self._app), faults.__setitem__), _configured(self._app)
         listed = [_listed(entry, progress.get(name), name not in configured) for name, entry in entries.items()]
-        listed += [_refused(name, rows[name], fault) for name, fault in faults.items() if name not in entries]
+        listed += [
+            _refused_configured(configured[name], fault) if name in configured else _refused(name, rows[name], fault)
+            for name, fault in faults.items()
+            if name not in entries
+        ]
         return tuple(sorted(listed, key=lambda entry: entry.name))
 
     def _switch(self, name: str, *, on: bool) -> bool:
@@ -198,6 +202,8 @@ class BeatEntries:
         own = vars(schedule).get("tz") if isinstance(schedule, crontab) else None
         zone = zone_of(timezone or own or self._app.timezone)
         rule = rule_of(in_zone(schedule, zone) if isinstance(schedule, datetime) else schedule)
+        if fault := never_due_fault(schedule):  # an empty field cannot be written as text
+            raise errors.InvalidRequest(f"{' '.join(rule)}: {fault}", field="schedule")
         schedule_of(rule)  # raises for an invalid schedule
         fields: dict[str, Any] = {
             "schedule": rule,
@@ -236,7 +242,8 @@ def entries_of(
     """Return all entries by name: those of `beat_schedule`, and the added ones in `rows`.
 
     Calls `refuse` with the name of each row that cannot be read or is not signed, and the reason.  Such an added entry is left out,
-    and such an entry of `beat_schedule` counts as enabled.
+    and such an entry of `beat_schedule` counts as enabled.  An entry of either kind whose crontab is never due is refused and left
+    out, too.
     """
     configured = _configured(app)
     entries = {name: _entry(entry, Switch()) for name, entry in configured.items()}
@@ -248,6 +255,10 @@ def entries_of(
                 entries[name] = _entry(_from_row(app, name, row, keyring), Switch.from_row(row))
         except Exception as error:  # noqa: BLE001 - such as a damaged schedule: one entry must not stop the others
             refuse(name, str(error))
+    for name, entry in configured.items():
+        if fault := never_due_fault(entry.schedule):
+            refuse(name, f"{describe(entry.schedule)}: {fault}")
+            del entries[name]
     return entries
 
 
@@ -311,6 +322,11 @@ def _refused(name: str, row: Row, fault: str) -> ListedEntry:
     schedule = row.get("schedule")
     shown = " ".join(map(str, schedule)) if isinstance(schedule, list) else "?"
     return ListedEntry(name, str(row.get("task")), shown, False, True, None, 0, None, fault)
+
+
+def _refused_configured(entry: ScheduleEntry, fault: str) -> ListedEntry:
+    """Return how an entry of `beat_schedule` is listed that beats do not publish."""
+    return ListedEntry(entry.name, entry.task, describe(entry.schedule), False, False, None, 0, None, fault)
 
 
 def _plain(name: str, definition: Row) -> Row:

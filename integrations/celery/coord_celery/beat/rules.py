@@ -11,9 +11,9 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from celery.schedules import crontab, schedule, solar
+from celery.schedules import ParseException, crontab, schedule, solar
 
-from coord_celery.beat.due_times import NEVER_MS, At, Bounded, due_after, moment
+from coord_celery.beat.due_times import NEVER_MS, At, Bounded, due_after, moment, never_due_fault
 from coord_core import errors
 
 #: Kind and text.
@@ -48,13 +48,13 @@ def schedule_of(rule: Rule) -> Any:
             case "every":
                 return _interval(float(text))
             case "crontab":
-                return crontab.from_string(" ".join(text.split()))
+                return _crontab(text)
             case "solar":
                 event, latitude, longitude = text.split()
                 return solar(event, float(latitude), float(longitude))
             case "at":
                 return At(_aware(text))
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, OverflowError, ParseException) as error:
         raise errors.InvalidRequest(f"{kind} {text!r}: {error}", field="schedule") from error
     raise errors.InvalidRequest(f"unknown kind of schedule {kind!r}: use every, crontab, solar or at", field="schedule")
 
@@ -105,6 +105,13 @@ def _interval(seconds: float) -> Any:
     if not seconds >= 0.001:
         raise ValueError("an interval must be a number of seconds from 0.001")
     return schedule(seconds)
+
+
+def _crontab(text: str) -> Any:
+    found = crontab.from_string(" ".join(text.split()))
+    if fault := never_due_fault(found):
+        raise ValueError(fault)
+    return found
 
 
 def zone_of(zone: str | tzinfo) -> tzinfo:

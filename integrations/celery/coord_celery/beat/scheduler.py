@@ -17,6 +17,7 @@ from celery.beat import ScheduleEntry, SchedulingError
 from celery.result import EagerResult
 
 from coord_celery.beat.broker import BrokerConnection, PublishOutcome, causes_of
+from coord_celery.beat.django_entries import DjangoEntries
 from coord_celery.beat.due_times import Bounded, moment
 from coord_celery.beat.election import BeatElection
 from coord_celery.beat.entries import BeatEntry, entries_of, entry_map, log_refused
@@ -63,8 +64,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._failure: Exception | None = None
         #: The signing keys as they were read last.
         self._keyring: Keyring | None = None
-        #: Why added entries are not published, as it was logged last.
+        #: Why entries are not published, as it was logged last.
         self._refused: dict[str, str] = {}
+        self._django_entries = DjangoEntries()
         super().__init__(app, *args, **options)
 
     @property
@@ -75,7 +77,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def setup_schedule(self) -> None:
         """Enter the election; returns at once."""
-        entries_of(self.app, {}, self._keys())  # an error in `beat_schedule` stops this beat here, with a message
+        entries_of(self.app, {}, self._keys(), self._refuse)  # an invalid option in `beat_schedule` stops this beat here
         warn_of_unsigned(self.app)
         self._election = BeatElection(self._settings)
         self._election.start()
@@ -138,6 +140,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             election.entries_changed.clear()
             self._plan = self._read(election, was_set_back)
         self._ticked_ms = now_ms
+        self._django_entries.check()
         wait_s = (self._plan.next().next_ms - _now_ms()) / 1000
         if wait_s > 0:
             return min(wait_s, POLL_S)
@@ -145,6 +148,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _read(self, election: BeatElection, was_set_back: bool) -> Plan:
         entries = entries_of(self.app, entry_map(election.client, self._settings).rows(), self._keys(), self._refuse)
+        self._django_entries.known = entries.keys()
         stored = StoredProgress(election.client, self._settings)
         return Plan(stored, entries, self._settings, _now_ms(), was_set_back=was_set_back)
 
