@@ -1,5 +1,6 @@
 """The shop's app with event handlers.  Each leaves a line in an append-only log when it has worked off an event."""
 
+import asyncio
 import json
 import os
 import signal
@@ -26,6 +27,12 @@ def bill(event):
     if event["uuid"] == os.environ.get("LISTENERS_DIE_OF"):
         os.kill(os.getpid(), signal.SIGKILL)
     write_down("billing", event)
+
+
+@on_event("task-succeeded", group="async")
+async def audit(event):
+    await asyncio.sleep(0.001)
+    await asyncio.to_thread(write_down, "async", event)
 
 
 @on_event("task-failed", group="alarm", attempts=2)

@@ -204,10 +204,14 @@ def test_handlers_go_on_where_a_killed_process_had_got_to(make_recorded_shop, st
     (letter,) = until(letters.read, "the event is with the dead letters")
     assert decode(letter)["uuid"] == "failed"
     assert letter.headers["error"] == b"ConnectionError('nobody answers the phone')"
+    until(lambda: len(worked_off(shop, "async")) == 40, "the async handler has got all")
+    until(lambda: shop.client.topic(TOPIC).committed("async") == 41, "its group has caught up")
     successor.send_signal(signal.SIGTERM)
     assert successor.wait(60) == 0
     status = shop.client.topic(TOPIC).info()
-    assert {group.name: (group.lag, group.owner) for group in status.groups} == {"billing": (0, None), "alarm": (0, None)}
+    assert {group.name: (group.lag, group.owner) for group in status.groups} == dict.fromkeys(
+        ("billing", "async", "alarm"), (0, None)
+    )
 
 
 @pytest.mark.slow

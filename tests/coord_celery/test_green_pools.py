@@ -59,6 +59,7 @@ def test_tasks_of_a_key_run_one_at_a_time_and_in_order(shop, name, task_name):
         until(lambda: not waiting_at_the_broker(shop), "all messages are acknowledged")
     ids = {first.id, *(other.id for other in others)}
     until(lambda: ids <= {task_id for task_id, _ in worked_off(shop, "billing")}, "the handler of their events is called")
+    until(lambda: ids <= {task_id for task_id, _ in worked_off(shop, "async")}, "the async handler is called, too")
 
 
 def test_task_can_run_an_event_loop(shop):

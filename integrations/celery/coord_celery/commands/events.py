@@ -41,6 +41,8 @@ def events(ctx: click.Context, names: tuple[str, ...], loglevel: str) -> None:
     click.echo(escaped(f"handling events for {', '.join(names or known)}"))
     while groups.all_alive and not asked.wait(_POLL_S):
         pass
-    groups.stop()
+    has_finished = groups.stop()
     if not asked.is_set():
         raise click.ClickException("a group of event handlers has stopped; see the log")
+    if not has_finished:
+        raise click.ClickException("an event handler has not returned in time; it gets its event again after the next start")

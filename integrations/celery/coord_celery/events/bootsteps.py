@@ -11,7 +11,8 @@ from coord_celery.events.settings import EventsSettings
 
 _EVENTS = "celery.worker.consumer.events:Events"
 
-#: How long a worker that is shut down tries to publish the remaining events, in seconds.
+#: How long a worker that is shut down tries to publish the remaining events, in seconds.  The second also bounds its wait
+#: for running handlers.
 _WARM_STOP_S, _COLD_STOP_S = 10.0, 2.0
 
 
@@ -76,11 +77,13 @@ class HandlersStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._groups: EventConsumers | None = None
 
     def start(self, worker: Any) -> None:
-        self._groups = EventConsumers(worker.app)
+        self._groups = EventConsumers(worker.app, restart=True)
         self._groups.start()
 
     def stop(self, worker: Any) -> None:
         if self._groups is not None:
             self._groups.stop()
 
-    terminate = stop
+    def terminate(self, worker: Any) -> None:
+        if self._groups is not None:
+            self._groups.stop(_COLD_STOP_S)

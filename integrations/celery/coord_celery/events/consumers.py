@@ -1,7 +1,8 @@
 """Calls the event handlers: one thread for each group, which is a consumer group of the topic.
 
-Rule: a group continues with the next event when its handlers have returned, or when an event that they cannot process is on the
-dead-letter topic.  If several processes run the same group, one of them works and the others stand by.
+Promise: each handler gets each event, as it was recorded, at least once, or the event is on the group's dead-letter topic.  So a
+group continues with the next event only when one of the two is true for all its handlers.  While it cannot continue, the log says
+why.  If several processes run the same group, one of them works and the others stand by.
 
 The position is committed when the group has caught up, and every `COMMIT_S` while it is busy.  If the process is killed, events
 since the last commit are processed again.
@@ -10,140 +11,281 @@ since the last commit are processed again.
 import logging
 import threading
 import time
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from celery import Celery
 
 import coord_core
+from coord_celery.events.calling import run_to_end
 from coord_celery.events.handlers import Handler, HandlerGroup, registered
-from coord_celery.events.records import Event, decode
+from coord_celery.events.records import cut, decode
 from coord_celery.events.settings import EventsSettings
 from coord_core import Client, TopicMessage, errors
+from coord_core.client.blocking.subscription import Subscription
+from coord_core.client.resources.topic_data import From, begin
 
 logger = logging.getLogger("coord.celery")
 
 COMMIT_S = 0.1
-#: Pause in seconds after a handler's first exception for an event, and the longest pause.
+#: Pause in seconds after the first failure, and the longest pause.
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 30.0
+#: A handler that runs longer is logged, and again each time that its duration has doubled, but at least once in `_REMIND_S_MAX`.
+SLOW_S, _REMIND_S_MAX = 30.0, 600.0
+#: How long `start` waits until the cluster has stored where the groups start, and `stop` for running handlers.
+START_TIMEOUT_S, STOP_TIMEOUT_S = 10.0, 30.0
+
+#: The most characters of a dead letter's header, and of a traceback in the log.
+_HEADER_MAX, _TRACEBACK_MAX = 1_000, 50_000
+#: The errors after which a call to the cluster can succeed without anybody's help.
+_TRANSIENT = (errors.RetryableError, errors.OutcomeUnknown, errors.SessionExpired)
 
 
 class EventConsumers:
-    """Runs the groups with these names, or all groups of the app."""
+    """Runs the groups with these names, or all groups of the app.
 
-    def __init__(self, app: Celery, names: tuple[str, ...] = ()) -> None:
+    A group that fails for another reason than a handler's exception logs that, and lets other processes take over.  With `restart`,
+    it starts again after a pause; otherwise `all_alive` turns false.
+    """
+
+    def __init__(self, app: Celery, names: tuple[str, ...] = (), *, restart: bool = False) -> None:
         topic = EventsSettings.demand(app).topic
         self._client = coord_core.connect(app.coord_link.settings.url, label="events")
-        self.consumers = [_GroupConsumer(group, self._client, topic) for group in registered() if group.name in names or not names]
+        self._stopped = threading.Event()
+        self._monitor = threading.Thread(target=self._report_slow_handlers, name="coord-events-monitor", daemon=True)
+        groups = [group for group in registered() if group.name in names or not names]
+        self.consumers = [_GroupConsumer(group, self._client, topic, restart=restart) for group in groups]
 
     def start(self) -> None:
+        """Return when no group can miss an event any more, or after `START_TIMEOUT_S`."""
+        self._monitor.start()
         for group in self.consumers:
             group.start()
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        for group in self.consumers:
+            group.wait_started(deadline_s)
 
     @property
     def all_alive(self) -> bool:
         """Whether the thread of every group is still running."""
         return all(group.is_alive for group in self.consumers)
 
-    def stop(self) -> None:
-        """Wait for running handlers, commit, and let other processes take over the groups."""
+    def stop(self, timeout: float | None = None) -> bool:
+        """Wait for running handlers, commit, and let other processes take over the groups.
+
+        Return False if a handler still runs after `timeout` seconds (default: `STOP_TIMEOUT_S`).  It gets its event again.
+        """
+        deadline_s = time.monotonic() + (STOP_TIMEOUT_S if timeout is None else timeout)
         for group in self.consumers:
-            group.stop()
+            group.stopping.set()
+        # Idle groups first, so that they need not wait for a slow one.
+        finished = [group for group in sorted(self.consumers, key=lambda group: group.is_busy) if group.stop(deadline_s)]
         self._client.close()
+        self._stopped.set()
+        for group in finished:
+            group.join()
+        return len(finished) == len(self.consumers)
+
+    def _report_slow_handlers(self) -> None:
+        while not self._stopped.wait(SLOW_S / 10):
+            for group in self.consumers:
+                group.report_slow_handler()
+
+
+@dataclass(slots=True)
+class _Call:
+    """A running call of a handler."""
+
+    handler: str
+    offset: int
+    started_s: float
+    #: The duration at which it is logged next.
+    report_after_s: float
 
 
 class _GroupConsumer:
     """One group's thread."""
 
-    def __init__(self, group: HandlerGroup, client: Client, topic: str) -> None:
+    def __init__(self, group: HandlerGroup, client: Client, topic: str, *, restart: bool) -> None:
+        begin(group.start, "start")  # raises for an invalid one
         self.name = group.name
-        self._handlers = tuple(group.handlers.values())
+        self.stopping = threading.Event()
+        self._group = group
+        self._start = group.start
+        self._restart = restart
         self._topic = client.topic(topic)
         self._dead_letters = client.topic(dead_letters_of(topic, group.name))
-        self._subscription = self._topic.subscribe(group.start, group=group.name)
+        #: The number of the topic at the group's last start; 0 if there was no topic.  See `_subscribe`.
+        self._last_topic = client.value(f"{topic}/start/{group.name}")
+        #: Held while an event is processed, and to replace `_subscription`.
         self._processing = threading.Lock()
-        self._stopping = threading.Event()
-        # The offset after the last event that was processed.
-        self._next: int | None = None
+        self._subscription: Subscription[TopicMessage] | None = None
+        self._started = threading.Event()
+        self._running: _Call | None = None
         self._committed_at = 0.0
         self._thread = threading.Thread(target=self._run, name=f"coord-events-{group.name}", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
-    def stop(self) -> None:
-        self._stopping.set()
-        with self._processing:
-            self._commit()
-            _log_errors(self._subscription.close)
-        self._thread.join()
+    def wait_started(self, deadline_s: float) -> None:
+        if not self._started.wait(max(0, deadline_s - time.monotonic())):
+            logger.warning("event handlers of group %s: not started yet, still trying", self.name)
+            if self._start == "latest":  # workers may record events before this process reaches the cluster
+                self._start = datetime.now(UTC)
+
+    def stop(self, deadline_s: float) -> bool:
+        """Close the subscription, after `stopping` was set.  Return False if an event is still being processed at the deadline."""
+        is_idle = self._processing.acquire(timeout=max(0, deadline_s - time.monotonic()))
+        try:
+            if not is_idle:
+                logger.error("event handlers of group %s: stopped in the middle of an event, which will come again", self.name)
+            self._unsubscribe()
+        finally:
+            if is_idle:
+                self._processing.release()
+        return is_idle
+
+    def join(self) -> None:
+        if self.is_alive:
+            self._thread.join()
 
     @property
     def is_alive(self) -> bool:
         return self._thread.is_alive()
 
+    @property
+    def is_busy(self) -> bool:
+        return self._processing.locked()
+
+    def report_slow_handler(self) -> None:
+        call = self._running
+        if call is not None and (duration_s := time.monotonic() - call.started_s) >= call.report_after_s:
+            call.report_after_s = duration_s + min(duration_s, _REMIND_S_MAX)
+            text = "event handler %s has been running for %d s with the event at offset %d; later events of group %s wait for it"
+            logger.warning(text, call.handler, duration_s, call.offset, self.name)
+
     def _run(self) -> None:
-        try:
-            for message in self._subscription:
-                with self._processing:
-                    if not self._stopping.is_set():
-                        self._process(message)
-                    if self._stopping.is_set():
-                        return  # reading the next event would commit this one, which may have failed
-        except errors.CoordError as error:
-            logger.error("event handlers of group %s: stopped, because the topic cannot be read: %s", self.name, error)
-
-    def _process(self, message: TopicMessage) -> None:
-        try:
-            event = decode(message)
-        except ValueError as error:
-            logger.error("event handlers of group %s: skipped a message: %s", self.name, error)
-            self._next = message.offset + 1
-            return
-        wanted = [handler for handler in self._handlers if handler.wants(event)]
-        if not all(self._call(handler, event, message) for handler in wanted):
-            return
-        self._next = message.offset + 1
-        if wanted and time.monotonic() - self._committed_at > COMMIT_S:
-            self._commit()
-
-    def _commit(self) -> None:
-        next_offset = self._next
-        if next_offset is not None:
-            _log_errors(lambda: self._topic.commit(self.name, next_offset))
-            self._committed_at = time.monotonic()
-
-    def _call(self, handler: Handler, event: Event, message: TopicMessage) -> bool:
-        """Call the handler until it succeeds or has used up its attempts; return False if this process stops first."""
-        pause_s = RETRY_S_MIN
-        for attempt in range(1, handler.attempts + 1):
+        for pause_s in _pauses():
             try:
-                handler.function(event)
-                return True
-            except (Exception, SystemExit) as error:
-                logger.exception(
-                    "event handler %s failed for %s, attempt %d of %d", handler.name, event["type"], attempt, handler.attempts
-                )
-                trouble = repr(error)
-            if attempt < handler.attempts and self._stopping.wait(pause_s):
-                return False
-            pause_s = min(2 * pause_s, RETRY_S_MAX)
-        return self._dead_letter(handler, message, trouble)
+                self._consume()
+            except BaseException as error:  # noqa: BLE001 - nothing may end a group unnoticed
+                if self.stopping.is_set():
+                    return
+                if isinstance(error, _TRANSIENT):
+                    logger.warning("event handlers of group %s: trying again in %g s: %s", self.name, pause_s, error)
+                else:
+                    outcome = f"starting again in {pause_s:g} s" if self._restart else "stopped"
+                    _log_failure(error, f"event handlers of group {self.name}: {outcome}: {_describe(error)}")
+                    self._started.set()  # waiting would not help
+                    if not self._restart:
+                        return
+            finally:
+                self._unsubscribe()
+            if self.stopping.wait(pause_s):
+                return
 
-    def _dead_letter(self, handler: Handler, message: TopicMessage, trouble: str) -> bool:
-        """Publish the event on the dead-letter topic; return False if this process stops first."""
-        why: dict[str, str | bytes] = {"handler": handler.name, "offset": str(message.offset), "error": trouble[:1000]}
-        headers = {**message.headers, **why}
+    def _consume(self) -> None:
+        """Process events until this process stops."""
+        subscription = self._subscribe()
+        self._started.set()
+        for message in subscription:
+            with self._processing:
+                if self.stopping.is_set() or not self._process(message):
+                    return  # reading the next event would commit this one
+                if time.monotonic() - self._committed_at > COMMIT_S:
+                    self._log_errors(subscription.commit)
+                    self._committed_at = time.monotonic()
+                else:
+                    subscription.worked_off()
+        raise errors.SessionClosed("the subscription to the topic has ended")
+
+    def _subscribe(self) -> Subscription[TopicMessage]:
+        """Return the subscription, once the cluster has stored where the group starts.
+
+        The topic stores the position of a group, so there is none before the topic exists, or after it was deleted.  The group must
+        not count as new then: all events of a later topic have come after its first start.  `_last_topic` tells the cases apart.
+        """
+        status = self._topic.info()
+        number = str(status.number if status else 0).encode()
+        last = self._last_topic.get()
+        has_position = status is not None and any(each.name == self.name and each.committed is not None for each in status.groups)
+        start: From = "earliest"
+        if status is not None and not has_position and (last is None or last.value == number):
+            start = status.end if self._start == "latest" else self._start
+        with self._processing:
+            self._subscription = self._topic.subscribe(start, group=self.name)
+            if self.stopping.is_set():
+                raise errors.SessionClosed("this process stops")
+        self._subscription.start()
+        if self._group.start != "earliest" and (last is None or last.value != number):
+            self._last_topic.set(number)
+        return self._subscription
+
+    def _unsubscribe(self) -> None:
+        """Commit what was processed, and let another process take over."""
+        if self._subscription is not None:
+            self._log_errors(self._subscription.close)
+
+    def _process(self, message: TopicMessage) -> bool:
+        """Pass the event to each handler that wants it; return False if this process stops first."""
+        try:
+            event_type = decode(message)["type"]
+        except ValueError as error:
+            logger.error("event handlers of group %s: %s; it goes to the dead-letter topic", self.name, error)
+            return self._dead_letter(message, "", error)
+        wanted = [(handler, attempts) for handler in self._group.handlers if (attempts := handler.attempts_for(event_type))]
+        return all(self._deliver(handler, attempts, message, event_type) for handler, attempts in wanted)
+
+    def _deliver(self, handler: Handler, attempts: int, message: TopicMessage, event_type: str) -> bool:
+        """Call the handler until it succeeds or has used up its attempts; return False if this process stops first."""
+        attempt, pauses = 1, _pauses()
+        while (error := self._call(handler, message)) is not None:
+            _log_failure(error, f"event handler {handler.name} failed for {event_type[:100]}, attempt {attempt} of {attempts}")
+            if attempt == attempts:
+                return self._dead_letter(message, handler.name, error)
+            if self.stopping.wait(next(pauses)):
+                return False
+            attempt += 1
+        return True
+
+    def _call(self, handler: Handler, message: TopicMessage) -> BaseException | None:
+        """Call the handler with an event of its own; return its exception."""
+        self._running = _Call(handler.name, message.offset, time.monotonic(), SLOW_S)
+        try:
+            run_to_end(handler.function(decode(message)))
+        except BaseException as error:  # noqa: BLE001 - even KeyboardInterrupt is the handler's: signals go to the main thread
+            return error
+        finally:
+            self._running = None
+        return None
+
+    def _dead_letter(self, message: TopicMessage, handler: str, failure: BaseException) -> bool:
+        """Publish the event on the dead-letter topic, trying until that works; return False if this process stops first."""
+        facts = {"handler": handler, "offset": str(message.offset), "error": _describe(failure)}
+        why = {name: text[:_HEADER_MAX].encode(errors="backslashreplace") for name, text in facts.items()}
+        headers, pauses = {**message.headers, **why}, _pauses()
         while True:
             try:
                 self._dead_letters.publish(message.payload, headers, message.key)
                 return True
             except errors.CoordError as error:
-                logger.warning("event handlers: %s", error)
                 if isinstance(error, errors.RequestError) and headers != why:
                     headers = why  # a message that is not a recorded event may already have the maximum of headers
                     continue
-            if self._stopping.wait(RETRY_S_MIN):
+                text = "event handlers of group %s: later events wait, because the event at offset %d cannot be published on %s: %s"
+                logger.error(text, self.name, message.offset, self._dead_letters.path, error)
+            if self.stopping.wait(next(pauses)):
                 return False
+            headers = {**message.headers, **why}
+
+    def _log_errors(self, call: Callable[[], object]) -> None:
+        try:
+            call()
+        except errors.CoordError as error:
+            logger.warning("event handlers of group %s: %s", self.name, error)
 
 
 def dead_letters_of(topic: str, group: str) -> str:
@@ -151,11 +293,30 @@ def dead_letters_of(topic: str, group: str) -> str:
     return f"{topic}/dead/{group}"
 
 
-def _log_errors(call: Callable[[], object]) -> bool:
-    """Make the call; log an error of the cluster and return False."""
+def _pauses() -> Iterator[float]:
+    """Yield the pauses of an exponential backoff, in seconds."""
+    pause_s = RETRY_S_MIN
+    while True:
+        yield pause_s
+        pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+
+def _describe(error: BaseException) -> str:
+    """Return the start of an exception's repr, or its class if that fails."""
     try:
-        call()
-    except errors.CoordError as error:
-        logger.warning("event handlers: %s", error)
-        return False
-    return True
+        return repr(error)[:_HEADER_MAX]
+    except BaseException:  # noqa: BLE001 - it is the application's code
+        return type(error).__name__
+
+
+def _log_failure(error: BaseException, text: str) -> None:
+    """Log an error with the traceback.  If that is huge or cannot be formatted, the log's handlers get only a part, as text."""
+    try:
+        trace = "".join(traceback.format_exception(error))
+    except BaseException:  # noqa: BLE001 - as in `_describe`
+        logger.error("%s: %s", text, _describe(error))
+        return
+    if len(trace) > _TRACEBACK_MAX:
+        logger.error("%s: %s", text, cut(trace, _TRACEBACK_MAX))
+    else:
+        logger.error("%s", text, exc_info=error)

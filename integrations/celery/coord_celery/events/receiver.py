@@ -11,7 +11,8 @@ from typing import Any
 
 from celery.events.receiver import EventReceiver
 
-from coord_celery.events.records import decode_strictly
+from coord_celery.events.calling import run_to_end
+from coord_celery.events.records import Event, decode_strictly
 from coord_celery.events.settings import EventsSettings
 from coord_core.client.resources.topic_data import From
 
@@ -37,6 +38,12 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
         #: Of the topic that was read last; 0: none.
         self._number = 0
 
+    def process(self, type: str, event: Event) -> Any:
+        """Call the handler for the event's type, and run it to its end.  The method of a subclass can be async, too."""
+        handler = self.handlers.get(type) or self.handlers.get("*")
+        if handler:
+            run_to_end(handler(event))
+
     def consume(self, limit: int | None = None, timeout: float | None = None, **_: Any) -> Iterator[None]:
         """Call the handlers for up to `limit` events, and yield after each.  `capture` and `itercapture` use it.
 
@@ -61,7 +68,7 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
                     logger.warning("event receiver: skipped a message: %s", error)
                     continue
                 # Use the time of recording as the time of receipt, so that yesterday's workers do not look alive.
-                self.process(*self.event_from_message(event, now=message.published_at.timestamp))
+                run_to_end(self.process(*self.event_from_message(event, now=message.published_at.timestamp)))
                 seen += 1
                 yield
             if limit is not None and seen >= limit:

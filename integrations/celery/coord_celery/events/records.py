@@ -73,17 +73,17 @@ def _write_shortened(event: Event) -> bytes:
     texts = {name: value if isinstance(value, str) else _write(value) for name, value in event.items()}
     most = PAYLOAD_BYTES_MAX // 2
     while most >= _FIELD_MIN:
-        cut = {name: _cut(text, most) for name, text in texts.items() if len(text) > most and name not in _WHOLE}
-        payload = _write(event | cut).encode()
+        shortened = {name: cut(text, most) for name, text in texts.items() if len(text) > most and name not in _WHOLE}
+        payload = _write(event | shortened).encode()
         if len(payload) <= PAYLOAD_BYTES_MAX:
             return payload
         most //= 2
     # It has thousands of fields, or a very long name.
     kept = {name: value for name, value in event.items() if name in _WHOLE}
-    return _write(kept | {name: _cut(texts[name], _FIELD_MIN) for name in kept if len(texts[name]) > _FIELD_MIN}).encode()
+    return _write(kept | {name: cut(texts[name], _FIELD_MIN) for name in kept if len(texts[name]) > _FIELD_MIN}).encode()
 
 
-def _cut(text: str, most: int) -> str:
+def cut(text: str, most: int) -> str:
     """Cut a long text in the middle: an exception starts with its type, and a traceback ends with the exception."""
     half = most // 2
     return f"{text[:half]} [... {len(text) - 2 * half} characters left out ...] {text[-half:]}"
