@@ -7,6 +7,7 @@ import importlib
 import json
 import random
 import runpy
+import subprocess
 import sys
 import threading
 import uuid
@@ -22,6 +23,7 @@ from coord_celery.events.receiver import TopicReceiver
 
 import coord_core
 from coord_core import errors
+from tests.coord_celery.processes import with_our_path
 from tests.coord_celery.waiting import until
 
 TOPIC, GROUP = "/events", "group"
@@ -311,6 +313,55 @@ def test_async_handlers_of_all_groups_keep_one_running_loop(app, topic):
     assert loops == [loops[0]] * 4
     assert all(isinstance(task.exception(), SystemExit) for task in tasks)
     assert asyncio.run_coroutine_threadsafe(asyncio.sleep(0, "runs"), loops[0]).result(30) == "runs"
+
+
+GREEN_PROGRAM = """
+import asyncio, logging, threading, time
+from coord_celery.events.calling import run_to_end
+
+class SlowLog(logging.Handler):
+    def emit(self, record):
+        time.sleep(0.001)  # with the handler's lock
+
+logging.root.addHandler(SlowLog())
+kept, answers = [], []
+
+async def echo(reader, writer):
+    while line := await reader.readline():
+        writer.write(line)
+
+async def connect():
+    server = await asyncio.start_server(echo, "127.0.0.1", 0)
+    kept.extend([server, asyncio.Lock(), *await asyncio.open_connection(*server.sockets[0].getsockname())])
+
+async def handler():
+    _, lock, reader, writer = kept
+    logging.warning("on the loop")
+    await asyncio.to_thread(logging.warning, "beside the loop")
+    async with lock:
+        writer.write(b"line\\n")
+        answers.append(await reader.readline())
+
+def group():
+    for _ in range(20):
+        run_to_end(handler())
+
+run_to_end(connect())
+groups = [threading.Thread(target=group) for _ in range(3)]
+for each in groups:
+    each.start()
+while any(each.is_alive() for each in groups):
+    logging.warning("a task")
+    assert asyncio._get_running_loop() is None
+    asyncio.run(asyncio.sleep(0.001))
+assert answers == [b"line\\n"] * 60
+"""
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"])
+def test_async_handlers_share_locks_with_greenlets_that_do_not_see_their_loop(patch):
+    subprocess.run([sys.executable, "-c", patch + GREEN_PROGRAM], env=with_our_path(), timeout=60, check=True)
 
 
 @pytest.mark.parametrize("kind", KINDS)

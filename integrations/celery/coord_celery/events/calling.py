@@ -9,14 +9,14 @@ and share objects that belong to a loop, such as connection pools, and the backg
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
+import sys
+import threading
+from collections.abc import AsyncIterator, Awaitable
+from importlib import import_module
 from typing import Any
 
-from coord_core.client.blocking.threads import new_loop
 from coord_core.client.runtime import forks
-from coord_core.client.runtime.greenlets import Hub, RLock, current_hub, start_thread, taken_lock
+from coord_core.client.runtime.greenlets import patched_by, taken_lock
 
 logger = logging.getLogger("coord.celery")
 
@@ -41,13 +41,21 @@ async def _exhaust(generator: AsyncIterator[object]) -> None:
 
 
 class _HandlerLoop:
-    """An event loop on a thread of the operating system.  Under gevent and eventlet, the tasks of a worker must not see it."""
+    """An event loop on its own thread.
+
+    Under gevent and eventlet that is a greenlet, because their locks and sockets, such as those of `logging`, do not work between
+    threads of the operating system.  Then the loop waits with their patched selector, so other greenlets run meanwhile.
+    """
 
     def __init__(self) -> None:
-        self._loop = new_loop()
-        if (hub := current_hub()) is not None:
-            self._loop.set_default_executor(_GreenletExecutor(hub, self._loop))
-        start_thread(self._run, "coord-events-loop")
+        self._loop = asyncio.SelectorEventLoop()
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="coord-events-loop", daemon=True).start()
+
+    def close(self) -> None:
+        """Only for a loop that was not started."""
+        self._loop.close()
 
     def wait(self, awaitable: Awaitable[object]) -> object:
         """Return the result of the awaitable, or raise its exception.  If the caller is interrupted, the awaitable is cancelled."""
@@ -70,10 +78,12 @@ class _HandlerLoop:
         return result
 
     def _run(self) -> None:
+        if patched_by() is not None:
+            _hide_loop_from_other_greenlets()
         while True:  # a handler can stop the loop
             try:
                 self._loop.run_forever()
-            except BaseException:  # asyncio passes on SystemExit and KeyboardInterrupt of any task
+            except (SystemExit, KeyboardInterrupt):  # asyncio passes these on from any task
                 logger.exception("event handlers: a background task of an async handler has failed")
 
 
@@ -84,42 +94,38 @@ async def _outcome_of(awaitable: Awaitable[object]) -> tuple[object, BaseExcepti
         return None, error
 
 
-class _GreenletExecutor(ThreadPoolExecutor):
-    """Runs the jobs of `asyncio.to_thread` as greenlets of the application, under gevent and eventlet.
+def _hide_loop_from_other_greenlets() -> None:
+    """Give the present greenlet its own running loop and hooks for async generators, which Python keeps for each thread.
 
-    The threads of the usual executor would be greenlets of the loop's thread, which never switches to them.  Only that thread uses
-    the futures, because their locks are patched, too.
+    Otherwise the tasks of a worker could not call `asyncio.run`, and Django would refuse their queries.
     """
+    greenlet = import_module("greenlet")
+    own, former_trace = greenlet.getcurrent(), greenlet.gettrace()
+    hidden = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
+    asyncio._set_running_loop(None)
 
-    def __init__(self, hub: Hub, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__()
-        self._hub = hub
-        self._loop = loop
+    def swap(event: str, origin_and_target: tuple[Any, Any]) -> None:
+        nonlocal hidden
+        if own in origin_and_target:
+            (loop, hooks), hidden = hidden, (asyncio._get_running_loop(), sys.get_asyncgen_hooks())
+            asyncio._set_running_loop(loop)
+            sys.set_asyncgen_hooks(*hooks)
+        if former_trace is not None:
+            former_trace(event, origin_and_target)
 
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        future.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                finish = partial(future.set_result, function(*args, **kwargs))
-            except BaseException as error:  # noqa: BLE001 - the future raises it
-                finish = partial(future.set_exception, error)
-            self._loop.call_soon_threadsafe(finish)
-
-        self._hub.call_soon(partial(self._hub.spawn, run))
-        return future
+    greenlet.settrace(swap)
 
 
 #: By `forks.generation`: a forked child does not have the thread of its parent's loop.
 _loops: dict[int, _HandlerLoop] = {}
-_creating = RLock()
 
 
 def _handler_loop() -> _HandlerLoop:
     generation = forks.generation()
     if generation not in _loops:
-        with _creating:
-            if generation not in _loops:
-                _loops[generation] = _HandlerLoop()
+        new = _HandlerLoop()
+        if _loops.setdefault(generation, new) is new:  # another thread may have been faster
+            new.start()
+        else:
+            new.close()
     return _loops[generation]
