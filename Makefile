@@ -84,9 +84,9 @@ quick-airflow-tests: $(AIRFLOW_STAMP)
 	@trap : INT; $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'not slow and not more' >build/airflow-tests.log 2>&1 || { cat build/airflow-tests.log; exit 1; }
 	@echo "tests/coord_airflow: $$(tail -n 1 build/airflow-tests.log)"
 
-# Only tests of the console need it, so `make setup` leaves it out.
+# Only longer tests need the packages of this file, such as a browser, so `make setup` leaves them out.
 $(VENV)/.browser: $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(PINS) playwright axe-playwright-python
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint $(PINS) --requirement constraints/dev.in
 	@touch $@
 
 test-more: setup deps-more $(VENV)/.browser $(DEPLOY_TOOLS)/.installed $(AIRFLOW_STAMP) ## run the longer tests that a build must pass: more kills, more combinations

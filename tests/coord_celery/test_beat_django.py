@@ -16,7 +16,7 @@ from tests.docs.pages import blocks_of
 pytestmark = [
     pytest.mark.xdist_group("beat"),
     pytest.mark.more,
-    pytest.mark.skipif(not find_spec("django_celery_beat"), reason="django-celery-beat does not support this Django"),
+    pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat: see constraints/dev.in"),
 ]
 
 SETTINGS = """
