@@ -343,7 +343,8 @@ def test_misspelt_setting_is_named_once(app, caplog, monkeypatch, django):
     for _ in range(2):
         Settings.read(app)
     name = "CELERY_COORD_SAVE_REDIS" if django else "coord_save_redis"
-    assert caplog.messages == [f"the setting {name} has no effect; did you mean coord_safe_redis?"]
+    right = "CELERY_COORD_SAFE_REDIS" if django else "coord_safe_redis"
+    assert caplog.messages == [f"the setting {name} has no effect; did you mean {right}?"]
 
 
 def test_all_settings_are_known():

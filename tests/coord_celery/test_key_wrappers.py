@@ -267,3 +267,15 @@ def test_decorated_task_is_sent_and_runs(app):
     assert task.delay(7).id == first.id != task.delay(8, True).id
     run_next(task)
     assert first.result == 7
+
+
+def test_worker_has_the_key_of_the_message_whatever_the_class_passes_on(app):
+    keys = []
+
+    @app.task(base=type("Own", (InTenant, SingletonTask), {}), shared=False, bind=True, typing=False, key="{tenant} {account}")
+    def work(self, session, account, full=False):
+        keys.append(self.coord.key)
+
+    work.delay(7, True, tenant="north")
+    run_next(work)
+    assert keys == ["north 7"]

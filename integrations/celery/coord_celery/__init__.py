@@ -14,7 +14,7 @@
     again = sync_user.delay(user_id=7)  # the same work: nothing is sent
     assert again.id == first.id
 
-The README beside this package describes all options, settings and limits.
+`coord_celery.testing` is for the tests of your tasks.  The README beside this package describes all options, settings and limits.
 """
 
 from coord_celery.app import init_app

@@ -18,6 +18,7 @@ from typing import ClassVar, Protocol
 
 from celery import Celery
 
+from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_celery.worker.deferred_acks import send_ack
 from coord_celery.worker.shared_state import STATE_VARIABLE, LeaseFence, SharedState, Slot, boottime_ns
@@ -83,14 +84,16 @@ class AppLink:
         self._connection: ProcessConnection | None = None
         self._settings: Settings | None = None
         # The URL that the program had set when the settings were read.
-        self._url_set: str | None = None
+        self._url_set: object = None
 
     @property
     def settings(self) -> Settings:
         """The app's settings.  They are read again if the program sets another `coord_url`, as tests do."""
         app = self._app()
         assert app is not None
-        url_set = app.conf.changes.get("coord_url")  # much faster than `conf.get`
+        conf = app.conf if app.configured else app.conf.finalize()
+        # `conf.get` is much slower.  With a namespace, it also finds what Django's `override_settings` sets.
+        url_set = conf.changes.get("coord_url"), conf.prefix and conf.get("coord_url")
         if self._settings is None or url_set != self._url_set:
             with self._choosing:
                 # Another thread may have read them.  Other settings would be another connection, and would close that thread's.
@@ -223,7 +226,8 @@ class PoolChildConnection:
         try:
             client.wait_connected(timeout=ATTACH_TIMEOUT_S)
             if not self._shared_state.is_of_cluster(client.session.cluster_id):
-                raise errors.Unavailable("coord_url leads to another cluster than the one that has the session of this worker")
+                what = "coord_url leads to another cluster than the one that has the session of this worker"
+                raise errors.Unavailable(with_real_names(what))
             self._close_previous(client, session)
         except errors.CoordError:
             client.close(0)

@@ -20,6 +20,7 @@ from urllib.parse import parse_qs, quote
 
 from celery import Celery
 
+from coord_celery.setting_names import with_real_names
 from coord_core.config.values import is_loopback
 from coord_core.protocol.base import Owner
 
@@ -112,9 +113,10 @@ def _warn(own: Project, other: Project) -> None:
     """Log it once for each project."""
     logger.warning(
         "the project %s uses the same namespace of the coord cluster as this one (%s), and has a task with the same name: these"
-        " tasks wait for each other; to run them side by side, set coord_namespace to another name in one of the projects",
+        " tasks wait for each other; to run them side by side, set %s to another name in one of the projects",
         other,
         own,
+        with_real_names("coord_namespace"),
     )
 
 

@@ -24,10 +24,10 @@ from typing import Any
 
 import kombu
 from celery import bootsteps
-from celery.exceptions import ImproperlyConfigured
 from kombu.utils import json
 
 from coord_celery.running.copies import HELD_PART
+from coord_celery.setting_names import misconfigured
 
 _loads: Any = json.loads
 
@@ -99,13 +99,13 @@ class SafeTaking:
     def install(self, queues: Sequence[Any]) -> None:
         """Raises `ImproperlyConfigured` if kombu is too old, or if Redis lacks the command or allows no scripts."""
         if kombu.VERSION < (5, 7):
-            raise ImproperlyConfigured(
-                f"coord: coord_safe_redis needs kombu 5.7 or newer, and this is {kombu.__version__}; "
+            raise misconfigured(
+                f"coord_safe_redis needs kombu 5.7 or newer, and this is {kombu.__version__}; "
                 "update kombu and Celery, or remove the setting"
             )
         if missing := [name for name in _PRIVATE if not hasattr(self._channel, name)]:
-            raise ImproperlyConfigured(
-                f"coord: coord_safe_redis does not work with kombu {kombu.__version__}, which has no {', '.join(missing)}; "
+            raise misconfigured(
+                f"coord_safe_redis does not work with kombu {kombu.__version__}, which has no {', '.join(missing)}; "
                 "use kombu 5.7, or remove the setting"
             )
         try:
@@ -114,7 +114,7 @@ class SafeTaking:
                 for key in self._keys([queue.name for queue in queues])[:1]:
                     client.execute_command("EVAL", _TRY, 1, key)
         except self._channel.ResponseError as error:
-            raise ImproperlyConfigured(f"coord: coord_safe_redis needs Redis 6.2 or newer, with scripts: {error}") from error
+            raise misconfigured(f"coord_safe_redis needs Redis 6.2 or newer, with scripts: {error}") from error
         self._channel._brpop_start = self.ask
         self._channel._brpop_read = self._channel.handlers["BRPOP"] = self.read
 

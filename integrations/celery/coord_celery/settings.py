@@ -20,6 +20,7 @@ Rule: read settings with `app.conf.get`, never with `app.add_defaults`, which wo
 import difflib
 import logging
 import math
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,7 @@ from celery.app import utils
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery.project import Project
+from coord_celery.setting_names import misconfigured, prefixed, real_name
 from coord_core import errors
 from coord_core.client.arguments import seconds
 from coord_core.client.url import ClientUrl, parse_url
@@ -101,24 +103,51 @@ class Settings:
     def read(cls, app: Celery) -> "Settings":
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
         warn_of_misspelt(app.conf)
+        _check_overrides(app)
         url = _url(app.conf)
         try:
             ttl_ms = parse_url(url).ttl_ms
         except errors.InvalidUrl as error:
             others = [name for name in ("coord_namespace", "coord_session_ttl") if app.conf.get(name) is not None]
-            raise ImproperlyConfigured(f"coord: {' or '.join(['coord_url', *others])}: {error}") from error
-        margin_s = _margin_s(app.conf.get("coord_lease_margin"), ttl_ms / 1000)
+            raise misconfigured(f"{' or '.join(['coord_url', *others])}: {error}", app.conf) from error
+        margin_s = _margin_s(app.conf, app.conf.get("coord_lease_margin"), ttl_ms / 1000)
         for fault in _faults(ttl_ms / 1000, margin_s):
-            raise ImproperlyConfigured(f"coord: {fault}")
+            raise misconfigured(fault, app.conf)
         visibility_timeout_s = (app.conf.get("broker_transport_options") or {}).get("visibility_timeout")
         return cls(url, margin_s, Project.of(app), float(visibility_timeout_s or VISIBILITY_TIMEOUT_S))
+
+
+def _check_overrides(app: Celery) -> None:
+    """Raise `ImproperlyConfigured` if a test has set servers of its own, and Celery ignores them: it would use the project's.
+
+    A test is known by its embedded node, or its broker in memory.  Other programs may have defaults that they mean to be ignored.
+    """
+    conf = app.conf.finalize()
+    url = conf.changes.get("coord_url")
+    broker = conf.changes.get("broker_url")
+    is_default = "broker_url" in app._preconf_set_by_auto and broker == app._preconf.get("broker_url")  # from `Celery(broker=...)`
+    is_in_memory = str(broker).startswith("memory:") and not is_default
+    is_embedded = str(url).startswith("coord+embedded:")
+    ignored = {}
+    if url and url != conf.get("coord_url"):
+        ignored["coord_url"] = prefixed(conf, "coord_url")
+    if is_in_memory and url and not str(conf.broker_write_url).startswith("memory:"):
+        variables = [name for name in ("CELERY_BROKER_WRITE_URL", "CELERY_BROKER_URL") if os.environ.get(name)]
+        setting = real_name(conf, "broker_write_url" if conf.get("broker_write_url") else "broker_url")
+        ignored["broker_url"] = f"the environment variable {variables[0]}" if variables else setting
+    what = "; ".join(f"app.conf.{name} has no effect, because Celery prefers {other}" for name, other in ignored.items())
+    if ignored and (is_embedded or is_in_memory):
+        raise ImproperlyConfigured(f"coord: {what}.  In tests, use `with coord_celery.testing.without_servers(app):` instead")
+    if ignored and what not in _told:
+        _told.add(what)
+        logger.warning("%s", what)
 
 
 def _url(conf: Any) -> str:
     """Return `coord_url` with the values of the other settings in it."""
     url = conf.get("coord_url")
     if not url:
-        raise ImproperlyConfigured(f'coord: coord_url is not set; set it to the nodes of your cluster, such as "{_EXAMPLE}"')
+        raise misconfigured(f'coord_url is not set; set it to the nodes of your cluster, such as "{_EXAMPLE}"', conf)
     base, _, query = url.partition("?")
     options = [option for option in query.split("&") if option]
     namespace, ttl_s = conf.get("coord_namespace"), conf.get("coord_session_ttl")
@@ -128,20 +157,20 @@ def _url(conf: Any) -> str:
     elif namespace:
         base = f"{scheme}://{rest.partition('/')[0]}/{namespace.strip('/')}"
     if ttl_s is not None:
-        ttl_ms = round(_seconds("coord_session_ttl", ttl_s) * 1000)
+        ttl_ms = round(_seconds(conf, "coord_session_ttl", ttl_s) * 1000)
         options = [option for option in options if not option.startswith("ttl=")] + [f"ttl={ttl_ms}ms"]
     return f"{base}?{'&'.join(options)}" if options else base
 
 
-def _margin_s(value: Any, ttl_s: float) -> float:
+def _margin_s(conf: Any, value: Any, ttl_s: float) -> float:
     """Return the margin.  The default fits each TTL, also the short ones of tests."""
-    return min(MARGIN_S, ttl_s / 3) if value is None else _seconds("coord_lease_margin", value)
+    return min(MARGIN_S, ttl_s / 3) if value is None else _seconds(conf, "coord_lease_margin", value)
 
 
-def _seconds(setting: str, value: Any) -> float:
+def _seconds(conf: Any, setting: str, value: Any) -> float:
     found = seconds(value)
     if not math.isfinite(found):
-        raise ImproperlyConfigured(f"coord: {setting} must be a number of seconds, or a timedelta, not {value!r}")
+        raise misconfigured(f"{setting} must be a number of seconds, or a timedelta, not {value!r}", conf)
     return found
 
 
@@ -163,4 +192,4 @@ def warn_of_misspelt(conf: Any) -> None:
         near = difflib.get_close_matches(name, SETTINGS, n=1, cutoff=_SIMILAR)
         if near:
             _told.add(given)
-            logger.warning("the setting %s has no effect; did you mean %s?", given, near[0])
+            logger.warning("the setting %s has no effect; did you mean %s?", given, real_name(conf, near[0]))

@@ -19,6 +19,7 @@ import msgspec
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 
+from coord_celery.setting_names import real_name, with_real_names
 from coord_celery.settings import Settings
 from coord_core import errors
 from coord_core.client.url import parse_url, split_address
@@ -81,20 +82,21 @@ def warn_of_unsigned(app: Celery) -> None:
         return
     logger.warning(
         "waiting tasks and added beat entries are not signed, so everybody with a token of the coord cluster can make workers run"
-        " any task: set coord_signing_key"
+        " any task: set %s",
+        real_name(app.conf, "coord_signing_key"),
     )
 
 
 def _keys(conf: Any) -> tuple[str, ...]:
     given, file = conf.get("coord_signing_key") or (), conf.get("coord_signing_key_file")
     if given and file:
-        raise KeysUnusable("coord: coord_signing_key and coord_signing_key_file exclude each other")
+        raise KeysUnusable(with_real_names("coord: coord_signing_key and coord_signing_key_file exclude each other", conf))
     if not file:
         return (given,) if isinstance(given, str) else tuple(given)
     try:
         return tokens_in(read_text(file)) or ("",)
     except Unreadable as error:
-        raise KeysUnusable(f"coord: coord_signing_key_file cannot be read: {error}") from error
+        raise KeysUnusable(with_real_names(f"coord: coord_signing_key_file cannot be read: {error}", conf)) from error
 
 
 def _faults(keys: tuple[Any, ...]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.project import Project
+from coord_celery.setting_names import with_real_names
 from coord_core import Candidacy, Client, errors
 from coord_core.client import clock
 from coord_core.protocol.base import Owner
@@ -146,9 +147,10 @@ class BeatElection:
             self._warned_of = leader.epoch
             logger.error(
                 "beat: this beat publishes nothing while a beat of the project %s leads (this one belongs to %s): set"
-                " coord_namespace or coord_beat_election to another name in one of the projects",
+                " %s to another name in one of the projects",
                 other,
                 self._project,
+                with_real_names("coord_namespace or coord_beat_election"),
             )
 
     def _watch_entries(self) -> None:

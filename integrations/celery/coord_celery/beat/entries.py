@@ -23,6 +23,7 @@ from coord_celery.beat.rules import describe, detail_of, in_zone, rule_of, sched
 from coord_celery.beat.settings import BeatSettings, catch_up_fault
 from coord_celery.beat.sharded_map import Row, ShardedMap, from_json, to_json
 from coord_celery.beat.stored_progress import StoredProgress
+from coord_celery.setting_names import with_real_names
 from coord_celery.signing import Keyring
 from coord_core import Client, errors
 
@@ -156,7 +157,9 @@ class BeatEntries:
                 raise errors.NotFound(f"there is no added entry named {name!r}")
             signed = self._signed(name, row)
             if not signed:
-                raise errors.InvalidRequest("there is no key: set coord_signing_key", field="coord_signing_key")
+                raise errors.InvalidRequest(
+                    with_real_names("there is no key: set coord_signing_key", self._app.conf), field="coord_signing_key"
+                )
             return {**row, **signed}
 
         return self._change(name, change)

@@ -9,10 +9,10 @@ coord_beat_catch_up    what to do with missed due times: "one" (default), "skip"
 from dataclasses import dataclass
 
 from celery import Celery
-from celery.exceptions import ImproperlyConfigured
 
 from coord_celery.beat.due_times import CATCH_UP
 from coord_celery.project import Project
+from coord_celery.setting_names import misconfigured
 from coord_celery.settings import Settings
 from coord_core.client.url import ClientUrl
 
@@ -33,10 +33,10 @@ class BeatSettings:
         settings = Settings.read(app)
         path = app.conf.get("coord_beat_election") or f"/celery/beat/{app.main or 'celery'}"
         if not path.startswith("/") or path == "/":
-            raise ImproperlyConfigured(f"coord: coord_beat_election must be a path such as /celery/beat/shop, not {path!r}")
+            raise misconfigured(f"coord_beat_election must be a path such as /celery/beat/shop, not {path!r}", app.conf)
         catch_up = app.conf.get("coord_beat_catch_up", "one")
         if fault := catch_up_fault(catch_up):
-            raise ImproperlyConfigured(f"coord: coord_beat_catch_up: {fault}")
+            raise misconfigured(f"coord_beat_catch_up: {fault}", app.conf)
         return cls(settings.cluster, settings.project, path.rstrip("/"), catch_up)
 
     @property

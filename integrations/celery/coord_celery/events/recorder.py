@@ -19,6 +19,7 @@ from celery.utils.imports import symbol_by_name
 from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
+from coord_celery.setting_names import with_real_names
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.client.blocking.threads import new_loop
 from coord_core.client.runtime.greenlets import Hub, Thread, current_hub, start_thread
@@ -144,7 +145,7 @@ class Recorder:
 
     def _record_of(self, item: Event | Gap) -> OutgoingMessage:
         if isinstance(item, Gap):
-            return self._dropped(item.lost, "the buffer (coord_events_buffer) was full")
+            return self._dropped(item.lost, with_real_names("the buffer (coord_events_buffer) was full"))
         try:
             return encode(item)
         except (TypeError, ValueError, RecursionError) as error:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from celery import Celery
-from celery.exceptions import ImproperlyConfigured
+
+from coord_celery.setting_names import misconfigured
 
 BUFFER = 10_000
 _DURABILITIES = ("async", "sync")
@@ -35,11 +36,11 @@ class EventsSettings:
             return None
         durability, buffer = conf.get("coord_events_durability", "async"), conf.get("coord_events_buffer", BUFFER)
         if not str(topic).startswith("/"):
-            raise ImproperlyConfigured(f'coord: coord_events_topic must be a path such as "/celery/events", not {topic!r}')
+            raise misconfigured(f'coord_events_topic must be a path such as "/celery/events", not {topic!r}', app.conf)
         if durability not in _DURABILITIES:
-            raise ImproperlyConfigured(f'coord: coord_events_durability must be "async" or "sync", not {durability!r}')
+            raise misconfigured(f'coord_events_durability must be "async" or "sync", not {durability!r}', app.conf)
         if not isinstance(buffer, int) or buffer < 1:
-            raise ImproperlyConfigured(f"coord: coord_events_buffer must be a number of events from 1, not {buffer!r}")
+            raise misconfigured(f"coord_events_buffer must be a number of events from 1, not {buffer!r}", app.conf)
         return cls(topic, durability == "sync", buffer, bool(conf.get("coord_events_in_worker", False)))
 
     @classmethod
@@ -47,5 +48,5 @@ class EventsSettings:
         """Return the app's settings.  Raises `ImproperlyConfigured` also if `coord_events_topic` is not set."""
         settings = cls.read(app)
         if settings is None:
-            raise ImproperlyConfigured('coord: coord_events_topic is not set; set it to a path such as "/celery/events"')
+            raise misconfigured('coord_events_topic is not set; set it to a path such as "/celery/events"', app.conf)
         return settings

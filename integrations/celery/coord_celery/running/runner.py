@@ -32,6 +32,7 @@ from coord_celery.messages import DELIVERY
 from coord_celery.publishing import replies
 from coord_celery.running import admission, ending, results
 from coord_celery.running.run_state import AlternativeResult, RunStack, RunState
+from coord_celery.setting_names import with_real_names
 from coord_celery.worker.shared_state import LeaseFence
 from coord_celery.worker.watchdog import LOST_SIGNAL
 from coord_core import errors
@@ -296,7 +297,7 @@ def _takes_lock_directly(task: "GuardedTask") -> bool:
         return True
     if task.name not in _called_directly:
         _called_directly.add(task.name)
-        how = "publish it, or set coord_eager"
+        how = with_real_names("publish it, or set coord_eager", task.app.conf)
         logger.warning("Task %s calls %s directly, so that runs without its lock: %s", caller.name, task.name, how)
     return False
 

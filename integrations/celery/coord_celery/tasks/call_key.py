@@ -23,11 +23,11 @@ from uuid import UUID
 
 from celery import Celery
 from celery._state import get_current_worker_task
-from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import symbol_by_name
 from kombu import serialization
 
 from coord_celery.messages import NUMBER_HEADER, TENANT_HEADER
+from coord_celery.setting_names import misconfigured
 from coord_celery.tasks.parameters import Default, Given, Parameters, Places, Source, value_of
 from coord_celery.tasks.values import text_of, without_process_details
 
@@ -240,9 +240,9 @@ def tenant_function(app: Celery) -> TenantOf:
         try:
             function = symbol_by_name(given)
         except (ImportError, AttributeError, ValueError) as error:
-            raise ImproperlyConfigured(f"coord: coord_key_prefix must be a function, or its name: {error}") from error
+            raise misconfigured(f"coord_key_prefix must be a function, or its name: {error}", app.conf) from error
         if not callable(function):
-            raise ImproperlyConfigured(f"coord: coord_key_prefix must be a function, or its name, not {given!r}")
+            raise misconfigured(f"coord_key_prefix must be a function, or its name, not {given!r}", app.conf)
         return function  # type: ignore[no-any-return]
     if any(kind.__module__ == _SCHEMA_APP for kind in type(app).__mro__):
         return _schema_of_connection

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coord_celery.link import NO_SESSION, SESSION_WAIT_S
+from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_celery.worker.deferred_acks import acknowledge_soon
 from coord_celery.worker.shared_state import LeaseFence, SharedState
@@ -173,7 +174,8 @@ class WorkerSession:
         try:
             client.close()
         except errors.CoordError as error:
-            logger.warning("the session with coord was not closed; it expires after coord_session_ttl: %s", error)
+            setting = with_real_names("coord_session_ttl")
+            logger.warning("the session with coord was not closed; it expires after %s: %s", setting, error)
 
     def _wait_for_fenced(self) -> None:
         """Wait until the children of the old session have been stopped, before a new session is opened."""

@@ -1,0 +1,1 @@
+"""A shop that keeps the number of orders of each product."""
