@@ -6,7 +6,7 @@ import threading
 
 import pytest
 from celery import Celery, Task
-from coord_celery import SingletonTask, limited_task, singleton_task
+from coord_celery import LimitedTask, SingletonTask, limited_task, singleton_task
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -118,6 +118,12 @@ def test_key_can_name_an_argument_that_only_the_wrapper_has(decorator):
     task = declare(decorator(sync), unique_on=("tenant", "account"))
     assert key(task, 7, True, tenant="north") == 'tenant="north",account=7'
     assert key(task, 7) == "tenant=null,account=7"
+
+
+def test_key_function_can_have_the_parameters_of_the_body_or_of_the_call():
+    """Both accept the call as it is."""
+    for function in (lambda session, account, full=False: account, lambda account, full=False: account):
+        assert key(declare(wrapping(by_position)(sync), key=function), 7, True) == "7"
 
 
 def test_misspelt_name_fails_at_declaration_also_behind_a_wrapper():
@@ -269,13 +275,39 @@ def test_decorated_task_is_sent_and_runs(app):
     assert first.result == 7
 
 
-def test_worker_has_the_key_of_the_message_whatever_the_class_passes_on(app):
+@pytest.mark.parametrize("scope", ["both", "running"])
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"key": "{tenant} {account}"}, "north 7"),
+        ({"unique_on": "account"}, "account=7"),
+        ({"key": lambda account, full, tenant: f"{tenant} {account}"}, "north 7"),
+        ({"key": lambda session, account, full, /: str(account)}, "7"),
+    ],
+)
+def test_worker_finds_the_arguments_after_a_subclass_has_changed_them(app, scope, options, expected):
     keys = []
 
-    @app.task(base=type("Own", (InTenant, SingletonTask), {}), shared=False, bind=True, typing=False, key="{tenant} {account}")
+    @app.task(base=type("Own", (InTenant, SingletonTask), {}), shared=False, bind=True, typing=False, scope=scope, **options)
     def work(self, session, account, full=False):
         keys.append(self.coord.key)
 
     work.delay(7, True, tenant="north")
     run_next(work)
-    assert keys == ["north 7"]
+    assert keys == [expected] == [key(work, 7, True, tenant="north")]
+
+
+def test_key_of_a_limited_task_can_use_what_its_class_has_made_of_an_argument(app):
+    keys = []
+
+    class OfAccount(LimitedTask):
+        def __call__(self, number):
+            return super().__call__({"host": f"h{number}"})
+
+    @app.task(base=OfAccount, shared=False, bind=True, limit=1, key="{account[host]}")
+    def work(self, account):
+        keys.append(self.coord.key)
+
+    work.delay(7)
+    run_next(work)
+    assert keys == ["h7"]

@@ -15,6 +15,7 @@ import functools
 import inspect
 import json
 import logging
+import operator
 import string
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from importlib import import_module
@@ -32,7 +33,7 @@ from coord_celery.tasks.parameters import Default, Given, Parameters, Places, So
 from coord_celery.tasks.values import text_of, without_process_details
 
 if TYPE_CHECKING:
-    from coord_celery.tasks.task import SingletonTask
+    from coord_celery.tasks.task import GuardedTask, SingletonTask
 
 logger = logging.getLogger("coord.celery")
 
@@ -157,12 +158,7 @@ def _is_same(value: Any, default: Any) -> bool:
 
 
 def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    try:
-        named = key(*args, **kwargs)
-    except TypeError as error:
-        if error.__traceback__ is None or error.__traceback__.tb_next is not None or not inspect.isfunction(key):
-            raise
-        named = _call_by_name(key, parameters().places(args, kwargs), args, kwargs)
+    named = _call(key, parameters().places(args, kwargs), args, kwargs) if inspect.isfunction(key) else key(*args, **kwargs)
     if isinstance(named, str):
         return without_process_details(named, (*args, *kwargs.values()))
     if isinstance(named, _Unknown):
@@ -172,8 +168,19 @@ def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], arg
     return text_of(named).strip('"')
 
 
+def _call(key: KeyFunction, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Call a key function with the arguments as they are, unless its parameters are those of the body behind a wrapper."""
+    if places.moved and not places.moved.isdisjoint(enumerate(key.__code__.co_varnames[: key.__code__.co_argcount])):
+        return _call_by_name(key, places, args, kwargs)
+    try:
+        return key(*args, **kwargs)
+    except TypeError as error:
+        if error.__traceback__ is None or error.__traceback__.tb_next is not None:  # it has accepted the arguments
+            raise
+    return _call_by_name(key, places, args, kwargs)
+
+
 def _call_by_name(key: KeyFunction, places: Places, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    """Call a key function that does not accept the call as it is, because it has the parameters of the body behind a wrapper."""
     positional, named = [], {}
     for name, parameter in inspect.signature(key).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
@@ -228,6 +235,45 @@ def _is_unchanged(value: Any) -> bool:
     if type(value) is str:
         return value.isascii() or value.isprintable()  # JSON joins surrogates
     return value is None or type(value) in (int, bool, float)
+
+
+# --- the worker ------------------------------------------------------------------------------------------------------------------
+
+
+class PassedOn(tuple[Any, ...]):
+    """Positional arguments as the `__call__` of a task class has passed them on, which may differ from those of the message."""
+
+    __slots__ = ()
+
+
+def arguments_for_key(task: "GuardedTask", args: Any, kwargs: Any, request: Any) -> tuple[Any, Any]:
+    """Return the arguments from which a run calculates its key.  `args`, `kwargs`: those with which it asks for its lock.
+
+    The `__call__` of a subclass may have changed them.  The publisher cannot know how, so a task that reserves its key uses those
+    of the message.  Other tasks use the changed ones if they have all that the key needs, as workers of each release do.
+    """
+    if request.called_directly:
+        return PassedOn(args), kwargs
+    sent, named = request.args or (), request.kwargs or {}
+    is_unchanged = len(args) == len(sent) and kwargs.keys() == named.keys() and all(map(operator.is_, args, sent))
+    if is_unchanged and all(value is named[name] for name, value in kwargs.items()):
+        return args, kwargs
+    if getattr(task.coord_options, "reserves", False) or not _suffice(task, args, kwargs, named.keys() - kwargs.keys()):
+        return sent, named
+    return PassedOn(args), kwargs
+
+
+def _suffice(task: "GuardedTask", args: Any, kwargs: Any, removed: set[str]) -> bool:
+    key, names = task.coord_options.key, task.coord_options.key_names
+    try:
+        if callable(key):
+            return removed.isdisjoint(inspect.signature(key).bind(*args, **kwargs).signature.parameters)
+        if key is None and names is None:
+            return bool(text_of((args, kwargs), objects=False))
+    except (TypeError, ValueError):
+        return False
+    needed = template_fields(key) if key is not None else set(names or ())
+    return needed <= {*task.coord_parameters(is_passed_on=True).declared.parameters, *kwargs}
 
 
 # --- the tenant ------------------------------------------------------------------------------------------------------------------

@@ -251,6 +251,12 @@ class Places:
         self._trace = _Trace(parameters.layers, args, kwargs)
         #: All arguments of the call by name, and the defaults of the body.
         self.whole = self._declared.named if self._declared.fits else self._traced([*args, *kwargs.values()])
+        #: Index and name of the declared parameters that seem to get a positional argument, and get another one.
+        self.moved = {
+            (source.place, name)
+            for name, source in self._declared.named.items()
+            if isinstance(source, Given) and isinstance(source.place, int) and self._trace.given.get(name, source) != source
+        }
 
     def _traced(self, arguments: list[Source]) -> dict[str, Source]:
         whole = {name: source for name, source in self._trace.of_body.items() if source is not None}

@@ -26,7 +26,7 @@ from coord_celery.running import ending, runner
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.running.run_state import RunState
 from coord_celery.tasks import hooks
-from coord_celery.tasks.call_key import TenantOf, call_key, headers_of_run, key_of_message, tenant_function
+from coord_celery.tasks.call_key import PassedOn, TenantOf, call_key, headers_of_run, key_of_message, tenant_function
 from coord_celery.tasks.declaration import complete
 from coord_celery.tasks.models import Arguments, converter_of
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
@@ -219,13 +219,12 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def coord_key(self, args: Any, kwargs: Any) -> str:
         """Return the key of a call of this task whose message has these arguments."""
+        parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
         args, kwargs = args or (), kwargs or {}
         if self._dump_pydantic_arguments is not None:
             args, kwargs = self._dump_pydantic_arguments(args, kwargs)
         options = self.coord_options
-        key_of = functools.partial(
-            call_key, self._call_parameters, key=options.key, unique_on=options.key_names, task_name=self.name
-        )
+        key_of = functools.partial(call_key, parameters, key=options.key, unique_on=options.key_names, task_name=self.name)
         if self._coord_models is None or options.key is None:
             return key_of(args, kwargs)
         try:
@@ -235,13 +234,17 @@ class GuardedTask(Task):  # type: ignore[misc]
                 return key_of(args, kwargs)
             raise
 
-    def _call_parameters(self) -> Parameters:
-        """Return the parameters of a call.  They are kept until Celery's autoretry, or a test, replaces `run`."""
-        attributes = self.__dict__
-        function = attributes.get("run", type(self).run)
-        known: tuple[Any, Parameters] | None = attributes.get("_coord_parameters")
+    def coord_parameters(self, *, is_passed_on: bool) -> Parameters:
+        """Return the parameters of a call.  They are kept until Celery's autoretry, or a test, replaces `run`.
+
+        `is_passed_on`: the call has already passed the `__call__` of all subclasses.
+        """
+        kept, kinds = self.__dict__.setdefault("_coord_parameters", {}), type(self).__mro__
+        function = self.__dict__.get("run", type(self).run)
+        known: tuple[Any, Parameters] | None = kept.get(is_passed_on)
         if known is None or known[0] is not function:
-            known = attributes["_coord_parameters"] = function, Parameters(self.run, type(self).__mro__)
+            kinds = kinds[kinds.index(GuardedTask) :] if is_passed_on else kinds
+            known = kept[is_passed_on] = function, Parameters(self.run, kinds)
         return known[1]
 
     def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any) -> Any:
