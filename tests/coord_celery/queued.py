@@ -11,6 +11,9 @@ from celery.worker.request import Request
 from celery.worker.strategy import hybrid_to_proto2
 from coord_celery.beat.due_times import milliseconds
 from coord_celery.messages import RECEIVED, receive
+from coord_celery.waiting.parking import decode_message, parking_path
+
+from tests.coord_celery.waiting import until
 
 
 def published(shop, name="tick"):
@@ -43,13 +46,18 @@ def take(task):
         return message
 
 
-def request_of(task, message, *, held=0.0, redelivered=False):
-    """Return the request of a task as a pool process gets it, `held` seconds after its worker has received the message."""
-    message.delivery_info = {**message.delivery_info, "redelivered": redelivered}
+def worker_request(task, message):
+    """Return the request that a worker's main process makes of a message."""
     converted = {}
     if "task" not in message.headers:  # task_protocol = 1
         converted = dict(zip(("body", "headers", "decoded"), hybrid_to_proto2(message, message.payload), strict=False))
-    request = Request(message, app=task.app, task=task, **converted)
+    return Request(message, app=task.app, task=task, **converted)
+
+
+def request_of(task, message, *, held=0.0, redelivered=False):
+    """Return the request of a task as a pool process gets it, `held` seconds after its worker has received the message."""
+    message.delivery_info = {**message.delivery_info, "redelivered": redelivered}
+    request = worker_request(task, message)
     receive(request)
     return pickle.loads(pickle.dumps(request.request_dict)) | {RECEIVED: time.time() - held}
 
@@ -57,6 +65,8 @@ def request_of(task, message, *, held=0.0, redelivered=False):
 def run(task, message, **delivery):
     """Run the task from its message, in this process, and return its task id.  `delivery`: see `request_of`."""
     request = request_of(task, message, **delivery)
+    if "task" in message.headers:
+        request |= message.payload[2]  # callbacks and the rest of a chain
     build_tracer(task.name, task, app=task.app)(request["id"], request["args"], request["kwargs"], request)
     return request["id"]
 
@@ -64,3 +74,26 @@ def run(task, message, **delivery):
 def run_next(task):
     """Run the task from the next message of its queue, in this process, and return its task id."""
     return run(task, take(task))
+
+
+def dispatch(app):
+    """Send the next waiting task to the broker, as a worker's dispatcher does when it is its turn.  Return its message."""
+    lot = app.coord_link.client().parking(parking_path(app))
+    until(lambda: (status := lot.info(0)) and status.uncommitted, "it is a task's turn")
+    with lot.consume() as pieces, app.producer_pool.acquire() as producer:
+        piece = next(pieces)
+        message = decode_message(piece.message)
+        message.with_turn(expired=piece.expired).publish(app, producer)
+        pieces.worked_off()
+    return message
+
+
+def parked(app):
+    """Return how many tasks wait in the cluster, or have the turn."""
+    status = app.coord_link.client().parking(parking_path(app)).info()
+    return sum(key.waiting + key.called for key in status.keys) if status else 0
+
+
+def lock_of(task, *args, label="another"):
+    """Return the lock of a call, for a task that stands in its way."""
+    return task.app.coord_link.client().lock(task.guard.gate_path(task.name, task.coord_key(args, {})), label=label)

@@ -1,0 +1,268 @@
+"""Every accepted call is served, or says that it was not: no call is given up for a task that will not run.
+
+The tasks run in the test's process, from the messages that their publishes have left with a broker in memory.
+"""
+
+import functools
+import random
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+from celery import Task, states
+from celery.worker import state as worker_state
+from celery.worker.control import Panel
+from coord_celery import revoked, singleton_task
+
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
+from tests.coord_celery.test_queued import waiting
+from tests.coord_celery.waiting import until
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+
+@pytest.fixture
+def ran():
+    return []
+
+
+@pytest.fixture
+def declare(app, ran):
+    def declare(**options):
+        @singleton_task(app, name="sync", shared=False, unique_on=("account",), **options)
+        def sync(account, text=""):
+            ran.append(text)
+            return text
+
+        return sync
+
+    return declare
+
+
+def discard(task, message):
+    """Let the main process of a worker drop a revoked or expired message."""
+    request = worker_request(task, message)
+    worker_state.revoked.add(request.id)
+    assert request.revoked()
+    worker_state.revoked.discard(request.id)
+
+
+def send(task, text, **options):
+    """Send a call without looking for duplicates, and let a worker get it."""
+    result = task.app.send_task(task.name, (7, text), **options)
+    run_next(task)
+    return result
+
+
+# --- revoked and expired tasks ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("on_duplicate", ["return", "raise", "ignore"])
+def test_call_after_a_revoke_is_sent(declare, ran, on_duplicate):
+    sync = declare(on_duplicate=on_duplicate)
+    first = sync.delay(7, "revoked")
+    first.revoke()
+    second = sync.delay(7, "second")
+    discard(sync, take(sync))
+    assert (run_next(sync), ran) == (second.id, ["second"])
+
+
+@pytest.mark.parametrize("terminate", [False, True])
+def test_running_task_serves_calls_unless_it_is_terminated(app, declare, terminate):
+    sync = declare()
+    with lock_of(sync, 7, label="running"):
+        app.control.revoke("running", terminate=terminate)
+        assert (sync.delay(7).id != "running") is terminate
+
+
+def test_worker_records_what_another_program_has_revoked(app, declare):
+    declare()
+    revoked.record_received_commands()
+    Panel.data["revoke"](SimpleNamespace(app=app), task_id=["one", "two"])
+    until(lambda: all(revoked.is_revoked(app.coord_link.client(), each) for each in ("one", "two")), "they are recorded")
+    assert not revoked.is_revoked(app.coord_link.client(), "three")
+
+
+def test_record_of_revoked_tasks_keeps_the_last_ones(app, monkeypatch):
+    monkeypatch.setattr(revoked, "_BUCKETS", 1)
+    client, ids = app.coord_link.client(), [str(number) for number in range(150)]
+    revoked.record(client, ids[:120], terminate=False)
+    revoked.record(client, ids[120:], terminate=False)
+    assert [revoked.is_revoked(client, each) for each in ("49", "50", "149")] == [False, True, True]
+
+
+@pytest.mark.parametrize("times", [{"expires": -1}, {"expires": 20, "countdown": 30}], ids=str)
+def test_task_that_expires_before_it_is_due_serves_no_call(declare, times):
+    sync = declare()
+    assert sync.apply_async((7,), **times).id != sync.delay(7).id
+
+
+@pytest.mark.parametrize("max_waiting", [None, 1])
+@pytest.mark.parametrize("fate", ["revoked", "expired"])
+def test_task_waits_if_the_one_that_waits_will_not_run(app, declare, ran, max_waiting, fate):
+    sync = declare(max_waiting=max_waiting)
+    with lock_of(sync, 7):
+        second = send(sync, "second", expires=0.01 if fate == "expired" else None)
+        if fate == "revoked":
+            second.revoke()
+        else:
+            dispatch(app)
+            discard(sync, take(sync))
+        third = send(sync, "third")
+        assert third.state == "WAITING"
+    if fate == "revoked":
+        dispatch(app)
+        discard(sync, take(sync))
+    dispatch(app)
+    run_next(sync)
+    assert (ran, third.result) == (["third"], "third")
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_skipped_call_runs_only_if_the_task_that_waits_never_starts(app, declare, ran, is_revoked, protocol):
+    """Its callback was sent when it was skipped, and is not sent again."""
+    app.conf.task_protocol = protocol
+    sync = declare()
+    with lock_of(sync, 7):
+        send(sync, "second")
+        skipped = [send(sync, text) for text in ("third", "fourth")]
+        assert ([result.get() for result in skipped], parked(app)) == ([None, None], 2)
+    dispatch(app)
+    if is_revoked:
+        discard(sync, take(sync))
+        dispatch(app)
+    run_next(sync)
+    assert (ran, parked(app), waiting(app)) == (["fourth" if is_revoked else "second"], 0, 0)
+
+
+def test_spare_has_no_callbacks_and_does_not_expire(app, declare):
+    sync = declare()
+    with lock_of(sync, 7):
+        send(sync, "second")
+        third = send(sync, "third", link=sync.si(8), expires=600, argsrepr="hidden", headers={"trace": "t1"})
+        assert take(sync).payload[0] == [8]
+    dispatch(app)
+    discard(sync, take(sync))
+    dispatch(app)
+    spare = take(sync)
+    assert spare.payload == [[7, "third"], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}]
+    assert [spare.headers[name] for name in ("expires", "argsrepr", "trace")] == [None, "hidden", "t1"]
+    assert spare.headers["id"] != third.id
+
+
+# --- calls with one task id ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", ["apply_async", "send_task", "send_task without a number"])
+def test_calls_with_one_task_id_all_wait_and_run(app, declare, ran, how):
+    sync = declare(scope="running", acks_late=True)
+    publish = sync.apply_async if how == "apply_async" else functools.partial(app.send_task, "sync")
+    with lock_of(sync, 7, label="same"):
+        for text in "abc":
+            publish((7, text), task_id="same")
+            message = take(sync)
+            if how == "send_task without a number":  # as with RabbitMQ
+                del message.properties["delivery_tag"]
+            run(sync, message)
+    for _ in "abc":
+        dispatch(app)
+        run_next(sync)
+    assert (ran, parked(app)) == (["a", "b", "c"], 0)
+
+
+# --- task classes that change or defer a publish ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sends_with", ["super", "Task", "send_task"])
+def test_call_counts_from_the_moment_at_which_its_class_sends_it(app, declare, ran, sends_with):
+    at_commit = []
+
+    class AtCommit(Task):
+        def apply_async(self, args, kwargs, **options):
+            sends = {"Task": functools.partial(Task.apply_async, self), "send_task": functools.partial(app.send_task, self.name)}
+            at_commit.append(functools.partial(sends.get(sends_with, super().apply_async), args, kwargs, **options))
+
+    sync = declare(base=AtCommit)
+    for text in ("rolled back", "first", "duplicate", "committed after the first run"):
+        sync.delay(7, text)
+    assert at_commit[1]().id == at_commit[2]().id == run_next(sync)
+    assert at_commit[3]().id == run_next(sync)
+    assert ran == ["first", "committed after the first run"]
+
+
+# --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("scope", ["both", "queued"])
+@pytest.mark.parametrize("backlog", [2, 5])
+def test_replaced_calls_run_from_time_to_time_behind_a_backlog(declare, ran, backlog, scope):
+    sync = declare(on_duplicate="replace", scope=scope)
+    for number in range(6 * backlog):
+        sync.delay(7, number)
+        if number >= backlog:
+            run_next(sync)
+    assert 2 <= len(ran) <= 4, "about once in two backlogs"
+    for _ in range(backlog):
+        run_next(sync)
+    assert (ran, ran[-1]) == (sorted(ran), 6 * backlog - 1)
+
+
+def test_replaced_calls_do_not_run_while_the_newest_is_not_due(declare, ran):
+    sync = declare(on_duplicate="replace")
+    sync.apply_async((7, 0), countdown=600)
+    for number in range(1, 6):
+        sync.apply_async((7, number), countdown=600)
+        run_next(sync)
+    assert ran == []
+
+
+@pytest.mark.parametrize("fate", ["revoked", "discarded", "expired", "may expire"])
+def test_replaced_call_runs_if_the_newest_one_may_not(app, declare, ran, fate):
+    sync = declare(on_duplicate="replace")
+    sync.delay(7, "older")
+    older = take(sync)
+    newest = sync.apply_async((7, "newest"), expires={"expired": 0.001, "may expire": 600}.get(fate))
+    if fate == "revoked":
+        newest.revoke()
+    if fate == "discarded":
+        discard(sync, take(sync))
+        reservation = app.coord_link.client().value(older.headers["coord_reservation"].partition(" ")[2])
+        until(lambda: b"abandoned" in reservation.get().value, "the worker has given up the key")
+    run(sync, older)
+    assert ran == ["older"]
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_replaced_calls_never_run_after_a_newer_one_and_the_last_one_runs(app, declare, ran, seed):
+    """Workers get the messages in any order."""
+    sync, draw = declare(on_duplicate="replace"), random.Random(seed)
+    messages = []
+    for number in range(10):
+        sync.delay(7, number)
+        messages.append(take(sync))
+        while messages and draw.random() < (1 if number == 9 else 0.45):
+            run(sync, messages.pop(draw.randrange(min(3, len(messages)))))
+    assert (ran, ran[-1]) == (sorted(ran), 9)
+
+
+# --- rpc:// ----------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("end", ["succeeds", "fails", "is revoked"])
+def test_duplicates_of_other_threads_get_the_result_with_rpc(app, end):
+    app.conf.update(result_backend="rpc://", broker_transport_options={"polling_interval": 0.01})
+
+    @singleton_task(app, shared=False)
+    def divide(number):
+        return 1 / number
+
+    number = 0 if end == "fails" else 2
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
+        results = {thread: thread.submit(divide.delay, number).result() for thread in (one, two)}
+        assert (results[one].id, waiting(app)) == (results[two].id, 1)
+        discard(divide, take(divide)) if end == "is revoked" else run_next(divide)
+        for thread, result in results.items():
+            value = thread.submit(result.get, timeout=30, propagate=False).result()
+            assert result.state == {"succeeds": states.SUCCESS, "fails": states.FAILURE, "is revoked": states.REVOKED}[end]
+            assert value == 0.5 if end == "succeeds" else isinstance(value, Exception)
