@@ -95,12 +95,14 @@ class Release:
         return [json.loads(line) for line in said.stdout.splitlines()]
 
 
-def released(commit: str, to: Path) -> Release:
+def released(commit: str, to: Path, *folders: str) -> Release:
     """Unpack the release of a commit into a new directory.  Skips the test in a copy of the sources without that history."""
     git = ["git", "-C", str(ROOT)]
     if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
         pytest.skip(f"needs git, and the commit {commit}: run `git fetch --unshallow`")
-    archive = subprocess.run([*git, "archive", commit, "coord_core", "migrations"], stdout=subprocess.PIPE, check=True).stdout
+    archive = subprocess.run(
+        [*git, "archive", commit, "coord_core", "migrations", *folders], stdout=subprocess.PIPE, check=True
+    ).stdout
     to.mkdir()
     subprocess.run(["tar", "-x", "-C", str(to)], input=archive, check=True)
     return Release(to)

@@ -1,0 +1,65 @@
+"""Messages and waiting tasks of release 0.3.0 run with today's workers, and the other way round."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from coord_celery.paths import lock_path, permits_path
+
+from tests.cli.running import written
+from tests.cluster.releases import ROOT, released
+from tests.coord_celery.conftest import on_both_brokers
+from tests.coord_celery.waiting import until
+
+pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more, on_both_brokers]
+
+APP = str(Path(__file__).with_name("deployed.py"))
+
+
+def environment_of(shop, release):
+    path = [release, release / "integrations/celery", Path(APP).parent, *filter(None, sys.path)]
+    return {**shop.environment, "PYTHONPATH": os.pathsep.join(map(str, path)), "PYTHONSAFEPATH": "1"}
+
+
+def publish(shop, release, when):
+    ids = subprocess.run([sys.executable, APP, when], env=environment_of(shop, release), check=True, stdout=subprocess.PIPE).stdout
+    return [shop.app.AsyncResult(each) for each in json.loads(ids)]
+
+
+@contextlib.contextmanager
+def worker(shop, release):
+    options = ("-c", "1", "--without-mingle", "--without-gossip")
+    command = [sys.executable, "-m", "celery", "-q", "-A", "deployed", "worker", *options]
+    with subprocess.Popen(command, env=environment_of(shop, release), cwd=shop.directory) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
+def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, direction):
+    old = released("88bb08f0", tmp_path / "old", "integrations/celery").path
+    before, after = (old, ROOT) if direction == "upgrade" else (ROOT, old)
+    with contextlib.ExitStack() as held:
+        for name in ("book", "sync", "render"):
+            held.enter_context(shop.client.lock(lock_path(name, "*"), label="running"))
+        held.enter_context(shop.client.semaphore(permits_path("fetch", "*"), 1, label="running"))
+        results = publish(shop, before, "waits")
+        with worker(shop, before):
+            until(lambda: results[-1].state == "WAITING", "the worker has parked all tasks")
+        results += publish(shop, before, "queued")
+    with worker(shop, after):
+        for result in results:
+            result.get(timeout=90)
+    runs = list(written(Path(shop.environment["SHOP_LOG"])))
+    assert {run["plugin"] for run in runs} == {str(after / "integrations/celery/coord_celery/__init__.py")}
+    ran = {name: [run["text"] for run in runs if run["task"] == name] for name in ("book", "sync", "render", "fetch")}
+    assert ran["book"] == [f"{when} {number}" for when in ("waits", "queued") for number in (1, 2, 3)]
+    assert sorted(ran["fetch"]) == ["queued", "queued step", "waits", "waits step"]
+    assert ran["render"] == ["queued 2"]
+    assert ran["sync"][0] == "waits 1"
