@@ -67,7 +67,8 @@ def run(task, message, **delivery):
     request = request_of(task, message, **delivery)
     if "task" in message.headers:
         request |= message.payload[2]  # callbacks and the rest of a chain
-    build_tracer(task.name, task, app=task.app)(request["id"], request["args"], request["kwargs"], request)
+    task.__trace__ = build_tracer(task.name, task, app=task.app)
+    task.__trace__(request["id"], request["args"], request["kwargs"], request)
     return request["id"]
 
 

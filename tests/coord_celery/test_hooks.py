@@ -3,9 +3,11 @@
 The tasks run in the test's process, from the messages that their publishes have left with a broker in memory.
 """
 
+import contextlib
 import contextvars
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from functools import partialmethod
 from unittest import mock
 
 import pytest
@@ -139,6 +141,30 @@ def test_hooks_of_a_registered_parent_class_are_called_once(app, note, log):
     child.delay()
     run_next(child)
     assert log == [("parent", states.STARTED, True), ("child", states.STARTED, True)]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("broken", ["on_retry", "on_failure", "the result backend"])
+def test_lock_covers_the_on_failure_that_follows_an_error_outside_the_body(app, monkeypatch, broken):
+    tokens = []
+
+    def hook(task, *_, name):
+        tokens.append(task.coord.holder().token)
+        if name == broken:
+            raise OSError(name)
+
+    @singleton_task(app, shared=False, bind=True, **{name: partialmethod(hook, name=name) for name in ("on_retry", "on_failure")})
+    def work(self):
+        tokens.append(self.coord.token)
+        raise self.retry(countdown=600) if broken == "on_retry" else ValueError()
+
+    if broken == "the result backend":
+        monkeypatch.setattr(work.backend, "store_result", mock.Mock(side_effect=OSError(broken)))
+    work.delay()
+    with contextlib.suppress(OSError):
+        run_next(work)
+    assert tokens == tokens[:1] * (1 if broken == "the result backend" else 3)
+    assert lock_of(work).holder() is None
 
 
 def test_task_whose_before_start_fails_gives_up_its_key_and_is_not_retried(app):

@@ -12,8 +12,10 @@ import pytest
 from celery import Task, states
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
-from coord_celery import revoked, singleton_task
+from coord_celery import CoordUnavailable, revoked, singleton_task
+from coord_celery.publishing.reservation import reserve
 
+from coord_core import errors
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
 from tests.coord_celery.test_queued import waiting
 from tests.coord_celery.waiting import until
@@ -149,6 +151,33 @@ def test_spare_has_no_callbacks_and_does_not_expire(app, declare):
     assert spare.payload == [[7, "third"], {}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}]
     assert [spare.headers[name] for name in ("expires", "argsrepr", "trace")] == [None, "hidden", "t1"]
     assert spare.headers["id"] != third.id
+
+
+def test_duplicate_of_a_call_that_is_not_sent_after_all_says_so(app, declare, monkeypatch):
+    sync, duplicates = declare(), []
+
+    def fail(*_, **__):
+        duplicates.append(sync.delay(7))
+        raise OSError("the broker is down")
+
+    monkeypatch.setattr(type(app), "send_task", fail)
+    with pytest.raises(OSError, match="the broker is down"):
+        sync.delay(7)
+    assert "was not sent" in str(duplicates[0].get(timeout=30, interval=0.01, propagate=False))
+
+
+def test_call_is_sent_although_an_unconfirmed_reservation_is_not_deleted_yet(app, declare, monkeypatch):
+    def lose_the_answer(*args, **options):
+        reserve(*args, **options)
+        raise errors.OutcomeUnknown("no answer")
+
+    sync = declare()
+    monkeypatch.setattr("coord_celery.publishing.publish.withdraw_task_later", lambda *_: None)
+    with monkeypatch.context() as outage:
+        outage.setattr("coord_celery.publishing.publish.reserve", lose_the_answer)
+        with pytest.raises(CoordUnavailable):
+            sync.delay(7)
+    assert sync.delay(7).id == run_next(sync)
 
 
 # --- calls with one task id ------------------------------------------------------------------------------------------------------

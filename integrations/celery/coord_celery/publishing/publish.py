@@ -37,6 +37,7 @@ from coord_celery.project import Project
 from coord_celery.publishing import replies
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
+from coord_celery.publishing.unsent import is_unsent, report_unsent
 from coord_celery.revoked import is_revoked, is_terminated
 from coord_celery.tasks.call_key import key_of_message, name_tenant
 from coord_core import Client, errors
@@ -117,8 +118,10 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
         headers[CONDITION_HEADER] = wanted.condition().header()
     try:
         result = send(task_id=task_id, headers=headers)
-    except BaseException:
+    except BaseException as error:
         restore(link, found)
+        if not options.get("task_id"):  # a caller may send it again under an id of its own
+            report_unsent(task, task_id, error)
         raise
     if found.replaced is not None and wanted.is_replaceable:
         confirm(link, found.reservation, wanted.after(found.replaced))
@@ -176,6 +179,8 @@ def _reserve(
             withdraw_task_later(task.coord_link, reservation_path(task.name, key), wanted.task_id)
         if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
             return None
+        if not isinstance(error, errors.RetryableError) and not options.get("task_id"):
+            report_unsent(task, wanted.task_id, error)
         raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
     if isinstance(found, KeyTaken) and wanted.is_retry:
         # A retry is always sent.  If a newer call may replace it, it has lost its place already, and the worker sees that.
@@ -204,7 +209,7 @@ def _reserve_or_find(
                 despite.add(ended)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        elif (is_terminated if found.queued is None else is_revoked)(client, found.task_id):
+        elif is_unsent(found.task_id) or (is_terminated if found.queued is None else is_revoked)(client, found.task_id):
             despite.add(found.task_id)
         elif not needs_reply or found.task_id == subscribed:
             break

@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -305,6 +306,8 @@ class RunStack(threading.local):
         self.stack: list[RunState] = []
         #: Names of the tasks that have run in this thread.
         self.names: set[str] = set()
+        #: Set while a worker's tracer runs: what to do when it has returned.
+        self.late_ends: ExitStack | None = None
 
     def push(self, run: RunState) -> None:
         self.stack.append(run)

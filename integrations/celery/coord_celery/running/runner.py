@@ -2,8 +2,9 @@
 
 Celery calls `before_start`, then the task's `__call__`, which calls the body.  The first of these three that has to be under the
 lock calls `_start`.  `task_postrun` calls `end`, after Celery has stored the result, called the other hooks, and published
-callbacks, the rest of a chain, or a retry.  If the pool process dies in between, the main process closes its attachment
-(`child_monitor.py`); if that dies too, the session expires.
+callbacks, the rest of a chain, or a retry.  If a hook has raised an error, `on_failure` comes later still, and `trace` ends the
+run.  If the pool process dies in between, the main process closes its attachment (`child_monitor.py`); if that dies too, the
+session expires.
 
 Usually `GuardedTask.__call__` starts the run, and `before_start` is put off until then.  There are two exceptions:
 
@@ -20,6 +21,7 @@ import contextlib
 import logging
 import random
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -93,6 +95,16 @@ def _may_be_helper_thread(task: "GuardedTask") -> bool:
 # --- Celery's calls, in their order ----------------------------------------------------------------------------------------------
 
 
+def trace(tracer: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call Celery's tracer, which handles one message in a worker, and then end the run if `end` has left that to this function."""
+    _runs.late_ends = late_ends = contextlib.ExitStack()
+    try:
+        with late_ends:
+            return tracer(*args, **kwargs)
+    finally:
+        _runs.late_ends = None
+
+
 def before_start(task: "GuardedTask", hook: Callable[[], object]) -> None:
     """Call `hook` as soon as the message is admitted, and not at all otherwise."""
     request, run = task.request, current(task)
@@ -140,7 +152,7 @@ def call(task: "GuardedTask", args: Any, kwargs: Any, inner: Callable[["GuardedT
 def calls_hooks(task: "GuardedTask") -> bool:
     """Whether the hooks that follow the body are called for the message of this thread."""
     run = current(task)
-    return run is None or run.calls_hooks or run.task_id != task.request.id
+    return run is None or run.calls_hooks or task.request.id not in (None, run.task_id)
 
 
 def end(task: "GuardedTask", task_id: str, state: str | None, result: Any) -> None:
@@ -154,11 +166,12 @@ def end(task: "GuardedTask", task_id: str, state: str | None, result: Any) -> No
         return  # an eager task has replaced itself
     if state == states.SUCCESS and run.is_new and not run.is_call:
         _warn_unguarded(task)
-    _end(run, state)
-    if state != states.REJECTED:
-        _acknowledge(run)
-    if state is not None and state in states.READY_STATES and not run.is_call:
-        replies.forward(task, task_id, state, result, run.request.reply_to)
+    error = sys.exception()
+    if isinstance(error, Exception) and _runs.late_ends is not None and not run.is_call:
+        # A hook or the result backend has raised it.  Celery has yet to store FAILURE, and to call `on_failure`.
+        _runs.late_ends.callback(_end_late, run, states.REJECTED if isinstance(error, Reject) else states.FAILURE, error)
+    else:
+        _end(run, state, result)
 
 
 # --- the steps -------------------------------------------------------------------------------------------------------------------
@@ -266,12 +279,21 @@ def _start(run: RunState) -> None:
         run.alternative = AlternativeResult(error=error)
 
 
-def _end(run: RunState, state: str | None) -> None:
+def _end(run: RunState, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
     run.is_finished = run.is_finished and state != states.REJECTED
     if run.has_started and state not in (states.RETRY, states.REJECTED):
         run.cooldown_s = run.options.cooldown_s
     run.release()
+    if state != states.REJECTED:
+        _acknowledge(run)
+    if state is not None and state in states.READY_STATES and not run.is_call:
+        replies.forward(run.task, run.task_id, state, result, run.request.reply_to)
+
+
+def _end_late(run: RunState, state: str, error: Exception) -> None:
+    with _in_this_thread(run):
+        _end(run, state, error)
 
 
 def _acknowledge(run: RunState) -> None:

@@ -72,6 +72,14 @@ class TrackStarted(Wrapped):
         return False
 
 
+class Tracer(Wrapped):
+    """The attribute `__trace__`, in which a worker keeps the function that handles the task's messages."""
+
+    def for_celery(self, task: "GuardedTask") -> Callable[..., Any] | None:
+        tracer = self.declared(task)
+        return None if tracer is None else partial(runner.trace, tracer)
+
+
 class _GuardedHook:
     def __init__(self, task: "GuardedTask", name: str, hook: Callable[..., Any]) -> None:
         self._task, self._name, self.__wrapped__ = task, name, hook
@@ -86,10 +94,11 @@ class _GuardedHook:
 
 
 def install(kind: type) -> None:
-    """Wrap the hooks and `track_started` of a class that Celery has bound."""
+    """Wrap the hooks, `track_started` and the tracer of a class that Celery has bound."""
     for name in HOOKS:
         Hook.install(kind, name)
     TrackStarted.install(kind, "track_started")
+    Tracer.install(kind, "__trace__")
 
 
 def declared(task: "GuardedTask", name: str) -> Any:
