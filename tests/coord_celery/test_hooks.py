@@ -296,13 +296,14 @@ def test_call_of_another_base_class_is_entered_without_the_lock_only_for_a_funct
 
 # --- tasks that follow a run -----------------------------------------------------------------------------------------------------
 
-#: Tasks that do not wait for their lock, as a decorator and its options.
+#: Tasks that do not wait for their lock, or not long, as a decorator and its options.
 IMPATIENT = {
     **{
         policy: (singleton_task, {"scope": "running", "unique_on": (), "on_conflict": policy})
         for policy in ("skip", "fail", "join")
     },
     "limited": (limited_task, {"limit": 1, "on_full": "skip"}),
+    "timeout": (limited_task, {"limit": 1, "wait_timeout": 0.001}),
 }
 
 

@@ -177,29 +177,30 @@ def apply_policy(run: RunState, holder: Holder) -> AlternativeResult:
     """
     how = run.options.conflict
     if not run.is_call:
+        is_another = holder.task_id not in (None, run.task_id)
+        if is_another and is_any_ending(run, holder.all_task_ids):
+            return _wait(run, holder, is_conflict=False)
         if holder.task_id == run.task_id or holder.other_project or how == "wait":
-            return _wait(run, holder, _waiting_max(run, holder))
-        if not run.options.cooldown_s and is_any_ending(run, holder.all_task_ids):
-            return _wait(run, holder, None)
+            return _wait(run, holder)
         if how == "join":
-            return _join(run, holder.task_id) if holder.task_id else _wait(run, holder, _waiting_max(run, holder))
+            return _join(run, holder.task_id) if holder.task_id else _wait(run, holder)
     if how == "skip":
         return _skip(run, f"task {holder.task_id} has the lock, or its cooldown is not over")
     raise SingletonConflict(run.key, holder.task_id)
 
 
-def _wait(run: RunState, holder: Holder, limit: int | None) -> AlternativeResult:
-    """Park the task.  Returns if `limit` tasks wait already, so that this one is skipped."""
+def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> AlternativeResult:
+    """Park the task.  Returns if `max_waiting` tasks wait already, so that this one is skipped."""
     options, is_itself = run.options, holder.task_id == run.task_id
     if not is_itself:  # otherwise the result belongs to the attempt that is running
         store_waiting(run, holder.task_id)
     # For the same reason, a second delivery is not skipped, and does not fail after `wait_timeout`.
     is_copy = is_itself and _is_second_delivery(run)
     # A retry, and a task that has waited before, is never skipped.  If a task was sent again, perhaps the one that waits is itself.
-    if is_copy or run.request.retries or run.parked_header or is_second_number(run.number):
-        limit = None
+    never_skipped = is_copy or run.request.retries or run.parked_header or is_second_number(run.number)
+    limit = None if never_skipped or not (is_conflict or options.conflict == "wait") else _waiting_max(run, holder)
     try:
-        ahead = _park(run, None if is_copy or holder.other_project else options.parked_s, limit)
+        ahead = _park(run, options.parked_s if is_conflict and not (is_copy or holder.other_project) else None, limit)
         if options.merges_waiting and holder.other_project is None:
             park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:

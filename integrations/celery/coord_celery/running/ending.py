@@ -31,9 +31,9 @@ def mark_if_followed(run: RunState) -> None:
 
 
 def mark(run: RunState) -> None:
-    """Note that the body has ended.  Tasks that wait for the lock anyway need not know."""
+    """Note that the body has ended."""
     was_ending, run.is_ending = run.is_ending, True
-    if was_ending or run.is_call or run.grant is None or run.options.conflict == "wait":
+    if was_ending or run.is_call or run.grant is None or not _matters(run):
         return
     try:
         run.task.coord_link.client().value(_path(run)).set(run.task_id.encode(), ttl=MARK_S)
@@ -43,13 +43,19 @@ def mark(run: RunState) -> None:
 
 def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
-    if not holders:
+    if not (holders and _matters(run)):
         return False
     client = run.task.coord_link.client()
     marked = client.value(_path(run)).get()
     if marked is not None and marked.value.decode(errors="replace") in holders:
         return True
     return stored_state(run.task, holders[0]) in states.READY_STATES or is_terminated(client, holders[0])
+
+
+def _matters(run: RunState) -> bool:
+    """Whether other tasks need to know.  Those that wait without a timeout do not, and a cooldown is a conflict in any case."""
+    options = run.options
+    return not options.cooldown_s and (options.conflict != "wait" or options.wait_timeout is not None)
 
 
 def _path(run: RunState) -> str:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from celery import Celery
+from celery.worker.state import active_requests
 
 from coord_celery.messages import TaskMessage, queue_of
 from coord_celery.paths import is_lock_of
@@ -74,6 +75,8 @@ class LostTurns:
         empty = {queue for queue in {sent.queue for sent in late.values()} if self._is_empty(queue)}
         missing = [key for key, sent in late.items() if sent.queue in empty]
         prefetched = self._prefetched() if missing else set()
+        if prefetched is None:
+            return
         for key in missing:
             is_lost = self._sent[key] is late[key] and not any(is_lock_of(name, key) for name in prefetched)
             if is_lost and self._lot.call_next(key).missing:
@@ -99,12 +102,17 @@ class LostTurns:
             connection.ensure_connection(max_retries=1)
             return not any(_length(connection, name) for name in ([queue] if queue else list(self._app.amqp.queues)))
 
-    def _prefetched(self) -> set[str]:
-        """Return the names of the tasks that workers have received and not started, as far as they answer."""
+    def _prefetched(self) -> set[str] | None:
+        """Return the names of the tasks that workers have received and not started, as far as they answer.
+
+        Return None if even this worker is too busy to answer, as in the solo pool.
+        """
         with self._app.connection_for_write() as connection:
             if not (self._app.conf.worker_enable_remote_control and connection.supports_exchange_type("fanout")):
                 return set()
             replies = self._app.control.inspect(timeout=_REPLY_S, connection=connection).reserved(safe=True) or {}
+        if not replies and active_requests:
+            return None
         return {request["name"] for requests in replies.values() if isinstance(requests, list) for request in requests}
 
 
