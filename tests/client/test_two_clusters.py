@@ -9,11 +9,15 @@ import coord_core
 from coord_core.client.runtime import url_check
 from coord_core.client.runtime.conversation import Conversation
 from coord_core.client.session.leader_link import Route
+from coord_core.client.session.settings import SessionConfig
 from coord_core.errors import WrongCluster
 from coord_core.health.verdict import FindingKind, judge
 from coord_core.protocol.administration import RemoveMember
+from coord_core.protocol.members import Member
+from coord_core.protocol.messages import Told, Welcome
+from coord_core.protocol.queries import SessionState
 from tests.server.conftest import nodes
-from tests.server.support import until
+from tests.server.support import OWNER, until
 from tests.server.test_copies import copies, copy_cluster, is_recorded, start
 
 __all__ = ["copies", "nodes"]
@@ -116,6 +120,34 @@ async def test_other_names_of_members_and_dead_or_silent_addresses_are_no_error(
         async with coord_core.AsyncClient(url(*aliases, *others)) as client:
             assert await client.counter("/c").add(1) == 1
             assert (await client.status(0.5)).foreign == ()
+
+
+@pytest.mark.parametrize("has_ids", [True, False], ids=["process ids", "database or older release"])
+@pytest.mark.parametrize(("chosen", "is_copy"), [("n2", False), ("n1", True)])
+async def test_load_balancer_that_follows_a_failover_is_no_copy(monkeypatch, has_ids, chosen, is_copy):
+    """It leads to n1 first.  Then n2 confirms that it leads.  There are two leaders only if n1 itself confirms after that."""
+
+    def leader(name):
+        member = Member(int(name[1]), name, f"{name}:2", f"{name}:1", "life")
+        return Welcome(1, "c" * 32, name, (member,), member.client_address, process_id=name if has_ids else "")
+
+    class ScriptedConversation(Conversation):
+        is_accepted = True
+
+        async def welcome(self):
+            return {"balancer:1": leader(chosen), "n2:1": leader("n2")}[self._address]
+
+        async def ask(self, message, welcome_s):
+            self.welcomed = await self.welcome()
+            return Told(message.seq, SessionState(False, 0, 0))
+
+    monkeypatch.setattr(url_check, "Conversation", ScriptedConversation)
+    check = url_check.UrlCheck(SessionConfig(seeds=("balancer:1", "n2:1"), owner=OWNER), list, None)
+    errors = []
+    assert check.start("balancer:1", leader("n1"), errors.append)
+    await until(lambda: errors, "the end of the check")
+    assert isinstance(errors[0], WrongCluster) == is_copy
+    assert check.has_passed != is_copy
 
 
 async def test_url_with_only_members_costs_no_further_connection(nodes, monkeypatch):

@@ -129,7 +129,7 @@ class UrlCheck:
         """Return whether the node answers a linearizable read.  A deposed leader may say that it leads, but cannot do that."""
         conversation = Conversation(address, self._tokens(), self._tls)
         answer = await conversation.ask(Ask(1, SessionInfo(SessionId(1))), None)
-        if conversation.welcomed is None or conversation.welcomed.process_id != welcome.process_id:
+        if conversation.welcomed is None or not _is_same_process(welcome, conversation.welcomed):
             return False  # a load balancer has chosen another node
         return isinstance(answer, Told) and isinstance(answer.answer, SessionState)
 
