@@ -295,6 +295,22 @@ async def test_a_link_is_dialled_again_when_it_was_lost(fake: tuple[FakePeer, Pe
     await until(lambda: recorder.lost == [2] and recorder.unreachable_peers == [2, 2, 2], "the loss, between two beginnings")
 
 
+async def test_a_member_is_heard_again_after_a_failed_probe(fake: tuple[FakePeer, Peers, Recorder]) -> None:
+    """Only a new connection shows which process answers.  Until then, a copy of the member would be believed."""
+    fake_peer, links, _ = fake
+    link, welcome = link_of(links), msgspec.structs.replace(fake_peer.answer, process_id="original")
+    copy = msgspec.structs.replace(identity(link.member), process_id="copy")
+    fake_peer.answer = welcome
+    links.start()
+    await until(lambda: link.is_up, "the link")
+    fake_peer.answer = Refused("Busy", "too many connections")
+    links.probe(link.member)
+    await until(lambda: not links._probes, "the end of the probe")
+    assert links._contacts.believes(NodeId(2), copy)
+    fake_peer.answer = welcome
+    await until(lambda: not links._contacts.believes(NodeId(2), copy), "the member's answer")
+
+
 async def test_a_link_that_is_to_hurry_and_to_stop_at_one_moment_stops(fake: tuple[FakePeer, Peers, Recorder]) -> None:
     """The node that it leads to comes back while this one is shut down, which would wait for the link for ever."""
     _, links, _ = fake

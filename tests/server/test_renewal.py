@@ -1,6 +1,7 @@
 """After a database has lost writes: how long the cluster waits, and what stays closed after that."""
 
 import random
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 
 from coord_core import Detached, connect_async
 from coord_core.client.client import AsyncClient
+from coord_core.errors import LostTail
 from coord_core.machine import Machine
 from coord_core.machine.bounds import NUMBER_MAX
 from coord_core.protocol.commands import KEEPS_ANSWER, Attempt, CloseSession, ExpireSession, HandOff, OpenDetached, OpenSession
@@ -16,12 +18,13 @@ from coord_core.protocol.elections import ElectionTransfer
 from coord_core.protocol.locks import Granted, LockBreak
 from coord_core.protocol.queries import PathInfo, PathState
 from coord_core.protocol.results import Failed, NotGranted
+from coord_core.server import renewal
 from coord_core.server.renewal import end_sessions, wait_for_leases_ms
 from coord_core.types import LogIndex
 from tests.machine.driver import OWNER, Log, Process
-from tests.server.support import Nodes
+from tests.server.support import Nodes, until
 from tests.simulator.invariants import check
-from tests.simulator.shared_memory import SharedMemory
+from tests.simulator.shared_memory import SharedMemory, SharedMemoryStorage
 
 WAIT_MS, LONG_MS = 15_000, 600_000
 HTTP = f"/x/http-{'0' * 32}"
@@ -79,6 +82,37 @@ async def test_lease_is_limited_on_an_asynchronous_database(tmp_path: Path, repl
             renewed = await plain.driver().renew(job.session.session_id, job.session.attachment_id)
             assert renewed.ttl_ms == ttl_s * 1000
             assert [row.ttl_ms for row in (await plain.list_sessions()).rows] == [LONG_MS, LONG_MS]
+    finally:
+        await nodes.stop_all()
+
+
+class LossyStorage(SharedMemoryStorage):
+    """Reports lost writes as soon as it has a cluster."""
+
+    load_remains = SharedMemoryStorage.load
+
+    def load(self) -> None:
+        if self.load_remains() is not None:
+            raise LostTail("lost by the test")
+
+    def renew(self, *_: object) -> None:
+        raise AssertionError("the wait is not over")
+
+
+@pytest.mark.parametrize(("version", "wait_s"), [(3, 30), (4, 15)])
+async def test_wait_covers_the_default_http_lease_until_the_machine_can_limit_leases(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, version: int, wait_s: int
+) -> None:
+    """Before version 4, a lost session had its whole TTL, also on an asynchronous database."""
+    monkeypatch.setattr(SharedMemory, "open", lambda engine: LossyStorage(engine))
+    monkeypatch.setattr(renewal, "machine_of", lambda _: (Log(version=version).machine, []))
+    nodes = Nodes(tmp_path, engine=SharedMemory())
+    config = nodes.config
+    nodes.config = lambda name: replace(config(name), engine="postgresql://shared/memory?coord_replication=asynchronous")
+    try:
+        await nodes.start("a")
+        announced = await until(lambda: re.search(r"In (\d+) s, when all leases have ended", caplog.text), "the wait")
+        assert int(announced[1]) == wait_s
     finally:
         await nodes.stop_all()
 
