@@ -11,6 +11,7 @@
     locked.py       P2: all of a run is under its lock
     plain.py        P3: without a conflict, a coord task is a plain task
     order.py        calls of one key run in order
+    duplicates.py   a call during a run is not sent, if the options say so
 
 The steps only steer towards interesting interleavings.  The checkers never assume that a step had its intended effect: they judge
 by the order of the log's lines, so they hold on a machine of any speed.  For the same reason, a seed replays the scenario, but not

@@ -142,6 +142,8 @@ class _WithConflicts(_Draft):
         #: The calls whose gates are closed.
         self.held: list[int] = []
         self.has_backlog = False
+        if self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.3):
+            self.steady_calls()
         if self.chance(0.75) or self.setup.disaster:
             for _ in range(self.task.limit):
                 self.hold()
@@ -156,11 +158,18 @@ class _WithConflicts(_Draft):
 
     def move(self) -> None:
         is_free = not self.has_backlog
-        weights = {"single": 5, "burst": 2, "dead_call": 4, "same_id": 1, "eager": 0.7, "release": 2}
+        weights = {
+            "single": 5,
+            "burst": 2,
+            "dead_call": 4,
+            "same_id": 3 if self.task.scope == "running" else 1,
+            "eager": 0.7,
+            "release": 2,
+        }
         weights |= {"any_canvas": 2.5 * self.can_nest, "self_call": 0.8 * self.can_nest}
         weights |= {"transaction": 8 * self.task.sends_at_commit, "broken_function": 2 * self.task.has_function}
         weights |= {"hold": 1.5 * is_free * (len(self.held) < 2), "backlog": 1.2 * is_free, "call_after_result": 1.5 * is_free}
-        weights |= {"kill": 1.5 * (is_free and self.can_kill and bool(self.held))}
+        weights |= {"kill": 3 * (is_free and self.can_kill and bool(self.held))}
         getattr(self, self.pick(**weights))()
 
     def seen(self, number: int, probability: float = 0.7) -> None:
@@ -188,18 +197,30 @@ class _WithConflicts(_Draft):
         for _ in range(self.rng.randint(3, 5)):
             self.call(key=0, caller=0, body="returns")
 
+    def steady_calls(self) -> None:
+        """The worker gets each message only after the next call."""
+        for number in range(5):
+            self.step("start_backlog")
+            self.call(key=0, how="apply_async", body="returns", broken=None)
+            if number:
+                self.step("end_backlog")
+                self.step("wait_seen", number - 1)
+        self.step("end_backlog")
+
     def dead_call(self) -> None:
         """A call is revoked or expires, and other calls are made before and after that."""
         end = self.pick(revoke=3, wait_expired=2)
         countdown = 2 * EXPIRES_S if self.chance(0.1 if self.held else 0.6) else None
-        number = self.call(key=0, countdown=countdown, expires=EXPIRES_S if end == "wait_expired" else None)
+        # During a run, only `send_task` makes sure that a worker gets the message.
+        given = {"key": 0, "how": self.pick(apply_async=1, send_task=1.5 if self.held else 0.3)}
+        number = self.call(**given, countdown=countdown, expires=EXPIRES_S if end == "wait_expired" else None)
         self.seen(number, 0 if countdown else 0.85)
         is_before = self.chance(0.4)
         if is_before:
-            self.seen(self.call(key=0))
+            self.seen(self.call(**given))
         self.step(end, number)
         if not is_before or self.chance(0.4):
-            self.seen(self.call(key=0))
+            self.seen(self.call(**given))
 
     def same_id(self) -> None:
         label = f"id{len(self.calls)}"

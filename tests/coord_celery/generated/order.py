@@ -10,6 +10,28 @@ from tests.coord_celery.generated.history import History, first, position
 
 
 def check_order(history: History) -> Iterator[str]:
+    yield from _overtaken(history)
+    yield from _starved(history)
+
+
+def _starved(history: History) -> Iterator[str]:
+    """With "replace", a task runs from time to time, even if each message is old when a worker gets it.
+
+    After a worker has dropped one message, one of the calls until then must run, unless a later one does.
+    """
+    if history.scenario.task.on_duplicate != "replace" or history.scenario.setup.disaster:
+        return
+    start = position(history.lines, "before_start", "on_failure", "revoking", "revoked")
+    calls = [call for call in history.scenario.calls if position(history.of(call), "made") < start]
+    if any(call.expires or call.countdown or call.key or call.how != "apply_async" for call in calls):
+        return
+    spans = sorted((position(history.of(call), "made"), position(history.of(call), "postrun")) for call in calls)
+    dropped = list(itertools.takewhile(lambda span: span[1] < start, spans))
+    if dropped and min(end for _, end in dropped) < dropped[-1][0]:
+        yield f"order: {len(dropped)} calls in a row were replaced, and none has run"
+
+
+def _overtaken(history: History) -> Iterator[str]:
     scenario, task = history.scenario, history.scenario.task
     if scenario.setup.disaster or history.has("kill", "terminate", "copy") or not task.holds_lock or task.limit > 1:
         return

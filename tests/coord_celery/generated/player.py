@@ -17,6 +17,7 @@ from celery.result import AsyncResult
 
 from tests.cli.running import is_running
 from tests.coord_celery.generated.calls import Subject, context, result_of, transaction
+from tests.coord_celery.generated.duplicates import check_duplicates
 from tests.coord_celery.generated.history import READY, History, Line, Result, first
 from tests.coord_celery.generated.locked import check_locked
 from tests.coord_celery.generated.order import check_order
@@ -61,7 +62,7 @@ def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float =
         failures = []
         for seed, (player, _) in pairs.items():
             history = History(player.scenario, player.lines())
-            if faults := [*unsettled.get(seed, ()), *check_locked(history), *check_order(history)]:
+            if faults := [*unsettled.get(seed, ()), *check_locked(history), *check_order(history), *check_duplicates(history)]:
                 failures.append(Failure(player.scenario, list(dict.fromkeys(faults)), history.lines))
         return failures
 
@@ -122,7 +123,8 @@ class Player:
         self._callers: dict[int, ThreadPoolExecutor] = defaultdict(lambda: ThreadPoolExecutor(1))
         self._replies: dict[int, Result] = {}
         self._is_closed = False
-        self._gates: dict[int | str, IO[str]] = {}
+        self._gates: dict[int, IO[str]] = {}
+        self._backlogs: list[IO[str]] = []
         self._transactions: dict[int, list[Callable[[], Any]]] = {}
         self._terminated: set[int] = set()
 
@@ -137,7 +139,7 @@ class Player:
                 barrier.abort()
             raise
         finally:
-            for gate in self._gates.values():
+            for gate in (*self._gates.values(), *self._backlogs):
                 gate.close()
 
     def close(self) -> None:
@@ -178,7 +180,7 @@ class Player:
         future = caller.submit(in_context)
         if self._has_rpc:
             caller.submit(lambda: self._wait_for_reply(call, future.result()))
-        is_holding = any(not gate.closed for gate in self._gates.values())
+        is_holding = any(not gate.closed for gate in (*self._gates.values(), *self._backlogs))
         wait([future], CALL_S if is_holding and not self.scenario.is_compared else self._timeout_s)
 
     def _wait_for_reply(self, call: Call, result: AsyncResult | None) -> None:
@@ -308,10 +310,10 @@ class Player:
         self._gates[call.number].close()
 
     def start_backlog(self) -> None:
-        self._gates["backlog"] = self._stage.start_backlog()
+        self._backlogs.append(self._stage.start_backlog())
 
     def end_backlog(self) -> None:
-        self._gates["backlog"].close()
+        self._backlogs.pop(0).close()
 
     def redeliver(self) -> None:
         """Let the visibility timeout pass, and deliver the messages again that the worker has kept all the time."""

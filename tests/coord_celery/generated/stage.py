@@ -112,7 +112,8 @@ class Stage:
 
     def start_disaster(self) -> None:
         for subject in self.app.subjects.values():
-            subject.log.write("disaster")
+            if subject.log.path.exists():  # its scenario has started
+                subject.log.write("disaster")
         if self.setup.disaster == "kill":
             self._kill_workers()
         else:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.coord_celery.generated.duplicates import check_duplicates
 from tests.coord_celery.generated.generator import SEEDS_PER_SETUP, SETUPS, generate
 from tests.coord_celery.generated.history import PARTS, History, Line, Log, Result
 from tests.coord_celery.generated.locked import check_locked
@@ -160,6 +161,12 @@ def test_only_a_newer_call_replaces_a_task():
     assert "call 0 has run after the newer call 1" in faults(check_order, both + run(1) + run(0), on_duplicate="replace")
 
 
+def test_replaced_calls_do_not_starve():
+    lines = sent(0) + sent(1) + no_run(0) + sent(2)
+    assert faults(check_order, lines + run(1) + sent(3) + no_run(2), on_duplicate="replace") == ""
+    assert "3 calls in a row" in faults(check_order, lines + no_run(1) + sent(3) + no_run(2), on_duplicate="replace")
+
+
 def test_runs_of_one_key_do_not_overlap_even_in_their_hooks():
     lines = start(0) + hooks(0) + start(1) + end(0) + finish(1)
     assert faults(check_locked, run(0) + run(1)) == ""
@@ -193,6 +200,13 @@ def test_calls_run_in_the_order_in_which_one_worker_has_received_them():
     assert "call 1 has overtaken call 0" in faults(check_order, sent(0) + sent(1) + run(1) + run(0), scope="running")
     assert faults(check_order, sent(0) + sent(1, pid=2) + run(1) + run(0), scope="running") == ""
     assert faults(check_order, sent(0) + sent(1) + run(1) + run(0), calls=[Call(0, countdown=1)], scope="running") == ""
+
+
+def test_call_during_a_run_is_not_sent():
+    assert faults(check_duplicates, sent(0) + start(0) + duplicate(1, 0) + finish(0)) == ""
+    assert "call 1 was sent during" in faults(check_duplicates, sent(0) + start(0) + sent(1) + finish(0))
+    assert faults(check_duplicates, sent(0) + start(0) + sent(1) + finish(0), rerun_if_dirty=True) == ""
+    assert faults(check_duplicates, sent(0) + start(0) + hooks(0) + sent(1) + end(0)) == ""
 
 
 def test_task_is_compared_with_its_plain_twin():
