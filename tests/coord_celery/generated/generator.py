@@ -142,7 +142,7 @@ class _WithConflicts(_Draft):
         #: The calls whose gates are closed.
         self.held: list[int] = []
         self.has_backlog = False
-        if self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.3):
+        if self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.45):
             self.steady_calls()
         if self.chance(0.75) or self.setup.disaster:
             for _ in range(self.task.limit):

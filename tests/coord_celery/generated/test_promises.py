@@ -1,0 +1,40 @@
+"""Generated scenarios keep the plugin's promises.  Each test plays a range of seeds on one set of workers."""
+
+import pytest
+
+from tests.cli.running import CALM_COORD, Dev
+from tests.coord_celery.generated.generator import setup_of
+from tests.coord_celery.generated.player import play
+from tests.coord_celery.generated.stage import Servers
+
+QUICK = [range(0, 76), range(1000, 1016)]
+MORE = [
+    range(76, 176),
+    range(2000, 2030),
+    range(3000, 3020),
+    range(4000, 4020),
+    range(5000, 5016),
+    range(6000, 6030),
+    range(7000, 7010),
+]
+
+
+def _param(seeds, *marks):
+    return pytest.param(seeds, id=f"{setup_of(seeds[0]).name}-{seeds[0]}-{seeds[-1]}", marks=marks)
+
+
+@pytest.fixture(scope="module")
+def own_cluster():
+    """One node: the scenarios stop it, and they need no elections."""
+    cluster = Dev("--nodes", "1", command=CALM_COORD)
+    yield cluster
+    cluster.stop()
+
+
+@pytest.mark.parametrize("seeds", [*map(_param, QUICK), *(_param(seeds, pytest.mark.more) for seeds in MORE)])
+def test_scenarios_keep_the_promises(seeds, own_cluster, redis_socket, tmp_path, request):
+    rabbitmq_url = request.getfixturevalue("rabbitmq").url if setup_of(seeds[0]).broker == "rabbitmq" else None
+    failures = play(list(seeds), Servers(own_cluster, f"redis+socket://{redis_socket}", rabbitmq_url), tmp_path)
+    if failures:
+        log = "\n".join(map(str, failures[0].lines))
+        pytest.fail("\n\n".join((*map(str, failures), f"the log of seed {failures[0].scenario.seed}:\n{log}")), pytrace=False)
