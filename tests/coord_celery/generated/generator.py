@@ -158,14 +158,9 @@ class _WithConflicts(_Draft):
 
     def move(self) -> None:
         is_free = not self.has_backlog
-        weights = {
-            "single": 5,
-            "burst": 2,
-            "dead_call": 4,
-            "same_id": 3 if self.task.scope == "running" else 1,
-            "eager": 0.7,
-            "release": 2,
-        }
+        waits_alone = (self.task.scope, self.task.on_conflict) == ("both", "wait")
+        weights = {"single": 5, "burst": 2, "eager": 0.7, "release": 2}
+        weights |= {"dead_call": 14 if waits_alone else 4, "same_id": 3 if self.task.scope == "running" else 1}
         weights |= {"any_canvas": 2.5 * self.can_nest, "self_call": 0.8 * self.can_nest}
         weights |= {"transaction": 8 * self.task.sends_at_commit, "broken_function": 2 * self.task.has_function}
         weights |= {"hold": 1.5 * is_free * (len(self.held) < 2), "backlog": 1.2 * is_free, "call_after_result": 1.5 * is_free}
@@ -289,7 +284,15 @@ class _WithConflicts(_Draft):
     def copies(self) -> None:
         """Redis delivers the messages again that the worker keeps: for their ETA, behind a backlog, or with `acks_late`."""
         number = self.call(key=0, countdown=self.rng.choice((None, 1.6)), body=self.pick(returns=2, raises=2, retries=1))
-        self.step("redeliver")
+        if self.held and self.chance(0.5):  # the copies come after the runs
+            held = self.held[0]
+            self.step("start_backlog")
+            self.step("redeliver")
+            self.release()
+            self.step("wait_result", held)
+            self.step("end_backlog")
+        else:
+            self.step("redeliver")
         self.seen(number)
 
     def disaster(self) -> None:

@@ -7,7 +7,7 @@ from tests.coord_celery.generated.generator import setup_of
 from tests.coord_celery.generated.player import play
 from tests.coord_celery.generated.stage import Servers
 
-QUICK = [range(0, 76), range(1000, 1016)]
+QUICK = [range(76), range(1000, 1016)]
 MORE = [
     range(76, 176),
     range(2000, 2030),
