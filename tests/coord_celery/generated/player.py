@@ -35,6 +35,7 @@ STEER_S = 3.0
 CALL_S = 0.5
 #: A call that is not served counts as lost when nothing has happened for this long, in seconds.
 TIMEOUT_S = 60.0
+SETTLE_POLL_S = 0.3
 
 
 @dataclass
@@ -81,20 +82,24 @@ def _play_all(stage: Stage, players: list["Player"]) -> None:
 def _settle(pairs: dict[int, tuple["Player", "Player | None"]], timeout_s: float) -> dict[int, list[str]]:
     """Wait until P1 and P3 hold for each seed, and its tasks have ended.  Return the faults that are left at the timeout."""
     faults: dict[int, list[str]] = {seed: [] for seed in pairs}
-    end_s, deadline_s, known = time.monotonic() + 3 * timeout_s, 0.0, -1
-    while True:
+    # Rounds are counted instead of seconds, so that a machine that stands still uses up no time.
+    rounds_max = int(timeout_s / SETTLE_POLL_S)
+    quiet_rounds, known = 0, -1
+    for _ in range(3 * rounds_max):
         for seed in list(faults):
             player, twin = pairs[seed]
             history = player.history()
             faults[seed] = [*check_served(history), *(check_plain(history, twin.history()) if twin else ())]
-            if not faults[seed] and _is_idle(history):
+            if not _is_idle(history):
+                faults[seed].append("P1: a message has not come to an end")
+            if not faults[seed]:
                 del faults[seed]
-        lines = sum(len(pairs[seed][0].lines()) for seed in faults)
-        if lines != known:
-            known, deadline_s = lines, min(end_s, time.monotonic() + timeout_s)
-        if not faults or time.monotonic() > deadline_s:
-            return faults
-        time.sleep(0.3)
+        lines = sum(len(player.lines()) for player, _ in pairs.values())
+        quiet_rounds, known = quiet_rounds + 1 if lines == known else 0, lines
+        if not faults or quiet_rounds > rounds_max:
+            break
+        time.sleep(SETTLE_POLL_S)
+    return faults
 
 
 def _is_idle(history: History) -> bool:

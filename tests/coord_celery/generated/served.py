@@ -73,6 +73,10 @@ class Attempt:
         return any(not delivery.is_complete for delivery in self.deliveries)
 
     @property
+    def has_ended_run(self) -> bool:
+        return any(run.outcome for run in self.runs)
+
+    @property
     def last_start(self) -> float:
         """The position at which its last run has started; NEVER without a run."""
         return max((run.parts[0].position for run in self.runs), default=NEVER)
@@ -218,7 +222,9 @@ class _Judge:
         if self._may_be_skipped():
             allowed.add(SKIPPED)
         if task.on_conflict == "join" or (task.on_duplicate == "return" and self.setup.backend == "rpc"):
-            for other in self._substitutes(NEVER):
+            # During a cooldown, a call joins the run that has started it.
+            has_cooldown = task.on_conflict == "join" and "cooldown" in options
+            for other in [*self._substitutes(NEVER), *(each for each in self.others if has_cooldown and each.runs)]:
                 allowed |= _results_of(other)
         if task.on_conflict == "join" and self.call.how == "eager" and self._has_conflict():
             allowed.add(CONFLICT)
@@ -262,7 +268,10 @@ class _Judge:
     def _rivals(self, until: float) -> list[Attempt]:
         """Return the attempts that were queued or running at some moment from this attempt's call to `until`."""
         made = self.attempt.made
-        return [each for each in self.others if each.is_sent and each.made.position < until and not each.is_dead_at(made)]
+        # With rpc://, only its own caller can see the result of a task.  For all others, it runs until its lock is released.
+        is_blind = self.setup.backend == "rpc"
+        earlier = [each for each in self.others if each.is_sent and each.made.position < until]
+        return [each for each in earlier if not each.is_dead_at(made) or (is_blind and each.has_ended_run)]
 
     def _substitutes(self, until: float) -> list[Attempt]:
         start = self.attempt.made.position if self.task.needs_later_run else -1

@@ -136,6 +136,11 @@ def test_conflict_needs_a_task_in_the_way(on_conflict, result):
     assert "call 1" in faults(check_served, during, [success(0), result], scope="running")
 
 
+def test_call_joins_an_ended_run_only_with_a_cooldown():
+    lines = sent(0) + run(0) + sent(1) + no_run(1)
+    assert faults(check_served, lines, [success(0)] * 2, on_conflict="join", cooldown=1) == ""
+
+
 def test_step_of_a_chain_does_not_conflict_with_the_step_before_it():
     lines = [*sent(0), line("made", 1), line("returned", 1), *start(0), *hooks(0), line("sent", 1), *no_run(1), *end(0)]
     calls = [Call(0, how="canvas"), Call(1, how="canvas", after=(0,))]
