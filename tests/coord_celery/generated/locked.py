@@ -29,7 +29,7 @@ def _faults_of_run(history: History, run: Delivery) -> Iterator[str]:
 def _traces(history: History, delivery: Delivery) -> Iterator[str]:
     """Yield what a message that has not run should not have done."""
     call = history.scenario.calls[delivery.call]
-    if not delivery.is_complete or call.broken == "function":
+    if not delivery.is_complete:
         return
     if delivery.parts:
         yield f"has not run, but has called {', '.join(line.event for line in delivery.parts)}"

@@ -22,7 +22,7 @@ def _starved(history: History) -> Iterator[str]:
     if history.scenario.task.on_duplicate != "replace" or history.scenario.setup.disaster:
         return
     starts = [each.lines[0].position for each in history.deliveries if each.is_run or not each.is_complete]
-    start = min([*starts, position(history.lines, "on_failure", "revoking", "revoked")])
+    start = min([*starts, position(history.lines, "failure", "revoking", "revoked")])
     calls = [call for call in history.scenario.calls if position(history.of(call), "made") < start]
     if any(call.expires or call.countdown or call.key or call.how != "apply_async" for call in calls):
         return

@@ -89,6 +89,8 @@ class Attempt:
         before = [line for line in self.history.of(self.call) if line.position < moment.position]
         if first(before, "on_success", "on_failure", "after_return") and self.call.broken != "on_retry":
             return not self.history.has("disaster") or self.last_start < moment.position  # Celery has stored its result
+        if self.call.broken == "function" and first(before, "failure"):
+            return True
         revokes = [line for line in self.about_its_id("revoke", "terminate") if line.position < moment.position]
         seen = [] if self.history.shares_id(self.call) else self.about_its_id("ready")
         states = {line.detail for line in seen if line.position < moment.position}
