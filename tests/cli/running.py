@@ -45,7 +45,10 @@ def written(log: Path) -> list[Any]:
 
 def is_running(pid: int) -> bool:
     """Whether a thread of the process lives.  Its first one may be a zombie while another one still writes to the disk."""
-    return any(map(_is_alive, Path(f"/proc/{pid}/task").glob("*/stat")))
+    try:
+        return any(map(_is_alive, Path(f"/proc/{pid}/task").glob("*/stat")))
+    except (FileNotFoundError, ProcessLookupError):  # it has ended while its threads were listed
+        return False
 
 
 def _is_alive(stat: Path) -> bool:

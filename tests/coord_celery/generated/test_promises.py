@@ -31,6 +31,7 @@ def own_cluster():
     cluster.stop()
 
 
+@pytest.mark.filterwarnings("ignore:the task .* has a cooldown")
 @pytest.mark.parametrize("seeds", [*map(_param, QUICK), *(_param(seeds, pytest.mark.more) for seeds in MORE)])
 def test_scenarios_keep_the_promises(seeds, own_cluster, redis_socket, tmp_path, request):
     rabbitmq_url = request.getfixturevalue("rabbitmq").url if setup_of(seeds[0]).broker == "rabbitmq" else None
