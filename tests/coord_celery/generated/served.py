@@ -239,8 +239,10 @@ class _Judge:
             return any(other.is_sent and (other.answer is None or other.answer.position > called) for other in self.others)
         if task.on_conflict == "skip":
             return self._has_conflict()
-        if task.on_conflict != "wait" or self.attempt.retries:
+        if task.on_conflict != "wait":
             return False
+        if self.attempt.retries:  # a retry is never skipped, but the call may have been, before coord ran it under a new id
+            return all(run.lines[0].task_id != self.attempt.answer.task_id for run in self.history.runs_of(self.call))
         if "max_waiting" in task.options:
             waiting = [other for other in self._rivals(self._decided()) if other.last_start > made.position]
             return len(waiting) >= task.options["max_waiting"]

@@ -125,6 +125,8 @@ def test_call_beyond_the_default_max_waiting_needs_a_later_run():
     results = [success(0), REVOKED, SKIPPED]
     assert "call 2 was skipped" in faults(check_served, lines, results)
     assert faults(check_served, lines + run(2, task_id="new"), results) == ""
+    retried = start(2, task_id="new") + delivery(2, "left body retries", "postrun RETRY", task_id="new")
+    assert faults(check_served, lines + retried + run(2, task_id="new", name="-retry", retries=1), results) == ""
     assert faults(check_served, lines, results, max_waiting=1) == ""
 
 
