@@ -253,11 +253,41 @@ def test_key_function_runs_in_the_context_of_the_apps_class(app, autoretry, in_t
 
     first = work.delay()
     run_next(work)
-    assert (first.get(), seen, entered) == (["north", True], ["north"], [True])
+    assert (first.get(timeout=5), seen, entered) == (["north", True], ["north"], [True])
     with app.coord_link.client().lock(work.guard.gate_path(work.name, "north"), label="another"):
         second = work.delay()
         run_next(work)
     assert (second.state, seen) == (states.FAILURE, ["north"])
+
+
+@pytest.mark.parametrize("in_context", [False, True])
+def test_body_gets_the_keyword_arguments_as_before_start_has_left_them(app, in_context):
+    def before_start(task, task_id, args, kwargs):
+        kwargs["user"] = kwargs.pop("name").title()
+
+    if in_context:
+        app.Task = entering([])
+
+    @singleton_task(app, shared=False, key=lambda **_: "one", before_start=before_start)
+    def work(**kwargs):
+        return kwargs
+
+    result = work.delay(name="ada", page=2)
+    run_next(work)
+    assert result.get(timeout=5) == {"user": "Ada", "page": 2}
+
+
+@pytest.mark.parametrize("call", [lambda *_: 1 / 0, lambda *_: "cached"], ids=["raises", "returns"])
+def test_no_hook_is_called_if_the_context_ends_before_the_lock_is_taken(app, hooks, log, call):
+    app.Task = type("Context", (Task,), {"__call__": call})
+
+    @singleton_task(app, shared=False, key=tenant.get, **hooks)
+    def work(): ...
+
+    first = work.delay()
+    run_next(work)
+    assert (first.ready(), log) == (True, [])
+    assert work.delay().id != first.id
 
 
 def test_body_is_refused_in_a_thread_that_cannot_find_its_run(app):
@@ -288,10 +318,10 @@ def test_call_of_another_base_class_is_entered_without_the_lock_only_for_a_funct
     with app.coord_link.client().semaphore(work.guard.gate_path(work.name, "*"), 1, label="another"):
         skipped = work.delay()
         run_next(work)
-    assert (skipped.get(), len(entered)) == (None, needs_it)
+    assert (skipped.get(timeout=5), len(entered)) == (None, needs_it)
     result = work.delay()
     run_next(work)
-    assert result.get() == "ran"
+    assert result.get(timeout=5) == "ran"
 
 
 # --- tasks that follow a run -----------------------------------------------------------------------------------------------------
@@ -335,6 +365,33 @@ def test_task_that_follows_a_run_waits_for_its_hooks(app, policy, follows):
     dispatch(app)
     run_next(work)
     assert ran == [1, 2]
+
+
+def test_eager_call_waits_for_the_hooks_of_a_task_that_has_its_result(app):
+    app.conf.coord_eager = True
+
+    @singleton_task(app, shared=False, on_conflict="skip")
+    def work():
+        return "ran"
+
+    work.backend.store_result("ending", None, states.SUCCESS)
+    lock = lock_of(work, label="ending")
+    with ThreadPoolExecutor(1) as caller:
+        with lock:
+            called = caller.submit(work.apply)
+            until(lambda: lock.waiters() or called.done(), "it waits")
+        assert called.result().result == "ran"
+
+
+def test_only_one_of_the_tasks_that_would_be_skipped_waits_for_the_hooks(app):
+    @singleton_task(app, shared=False, scope="running", on_conflict="skip")
+    def work(): ...
+
+    work.backend.store_result("ending", None, states.SUCCESS)
+    with lock_of(work, label="ending"):
+        results = [work.delay() for _ in range(3)]
+        [run_next(work) for _ in results]
+    assert [result.state for result in results] == ["WAITING", states.SUCCESS, states.SUCCESS]
 
 
 def test_task_is_still_skipped_in_the_cooldown_of_one_that_has_a_result(app):

@@ -131,6 +131,13 @@ def test_task_that_has_waited_in_the_cluster_is_the_one_that_was_published(app, 
     place = Location("/waiting", "/lock", "task")
     parked = encode_message(TaskMessage.of_run(request, {PARKED_HEADER: "n1 ok /lock"}), Keyring(), place)
     publish_again(app, decode_message(parked).with_turn(expired=False))
+    called, request = take(app)
+    # Only a worker may drop it now, because that gives up its turn.  If it is sent once more, it has the broker's expiry again.
+    of_broker = {"expiration": published.properties["expiration"]} if published.headers.get("expires") else {}
+    assert not of_broker.keys() & called.properties.keys()
+    called.properties |= of_broker
+    assert facts(called) == facts(published)
+    publish_again(app, TaskMessage.of_run(request, {}))
     assert facts(take(app)[0]) == facts(published)
 
 

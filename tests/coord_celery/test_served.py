@@ -4,9 +4,12 @@ The tasks run in the test's process, from the messages that their publishes have
 """
 
 import functools
+import pickle
 import random
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from celery import Task, states
@@ -129,7 +132,7 @@ def test_skipped_call_runs_only_if_the_task_that_waits_never_starts(app, declare
     with lock_of(sync, 7):
         send(sync, "second")
         skipped = [send(sync, text) for text in ("third", "fourth")]
-        assert ([result.get() for result in skipped], parked(app)) == ([None, None], 2)
+        assert ([result.get(timeout=5) for result in skipped], parked(app)) == ([None, None], 2)
     dispatch(app)
     if is_revoked:
         discard(sync, take(sync))
@@ -220,6 +223,117 @@ def test_call_counts_from_the_moment_at_which_its_class_sends_it(app, declare, r
     assert ran == ["first", "committed after the first run"]
 
 
+@pytest.mark.parametrize("first_is", ["over", "running", "overtaken"])
+def test_duplicate_whose_caller_has_its_id_before_the_commit_gets_the_result(app, declare, ran, first_is):
+    at_commit = []
+
+    class AtCommit(Task):
+        def apply_async(self, *args, task_id, **options):
+            task_id = str(uuid.uuid4())
+            at_commit.append(functools.partial(super().apply_async, *args, task_id=task_id, **options))
+            return self.AsyncResult(task_id)
+
+    def meanwhile(*_):
+        if first_is == "running":
+            with ThreadPoolExecutor(1) as other:
+                other.submit(run, sync, second).result()
+
+    sync = declare(base=AtCommit, before_start=meanwhile)
+    results = [sync.delay(7, text) for text in ("first", "second")]
+    [send() for send in at_commit]
+    first, second = take(sync), take(sync)
+    if first_is == "overtaken":
+        run(sync, second)
+    run(sync, first)
+    if first_is == "running":
+        dispatch(app)
+    run(sync, second if first_is == "over" else take(sync))
+    assert (ran, [result.get(timeout=5) for result in results]) == (["first"], ["first", "first"])
+
+
+def test_app_can_be_pickled_and_its_methods_patched(app, declare):
+    """A spawned pool process gets the pickled app."""
+    sync = declare(scope="running")
+    assert pickle.loads(pickle.dumps(app.control_cls)).func is app.control_cls.func
+    assert pickle.dumps(app)
+    with mock.patch("celery.Celery.send_task") as send, mock.patch("celery.app.control.Control.revoke") as revoke:
+        assert (sync.delay(7), app.control.revoke("one")) == (send.return_value, revoke.return_value)
+
+
+# --- tasks that end early, or call themselves ------------------------------------------------------------------------------------
+
+
+def test_task_that_has_waited_runs_again_after_a_cold_shutdown(app, ran):
+    @singleton_task(app, shared=False, scope="running", acks_late=True, cooldown=600)
+    def work():
+        ran.append("started")
+        if len(ran) == 1:
+            raise SystemExit
+
+    with lock_of(work):
+        work.delay()
+        run_next(work)
+    dispatch(app)
+    message = take(work)
+    with pytest.raises(SystemExit):
+        run(work, message)
+    run(work, message, redelivered=True)
+    assert ran == ["started"] * 2
+
+
+def test_task_that_is_terminated_starts_no_cooldown(app):
+    @singleton_task(app, shared=False, cooldown=600)
+    def work():
+        raise SystemExit
+
+    work.delay()
+    with pytest.raises(SystemExit):
+        run_next(work)
+    assert lock_of(work).closure() is None
+
+
+def test_bodies_of_two_chords_are_both_sent(app, declare):
+    """Celery 5.5 sends a body as it is here: frozen, and without the options of other callbacks."""
+    sync = declare()
+    bodies = [sync.si(7) for _ in range(2)]
+    assert [body.freeze().id for body in bodies] == [body.delay().id for body in bodies]
+
+
+@pytest.mark.parametrize("bind", [False, True])
+def test_calls_are_told_apart_behind_a_decorator_of_wrapt(app, bind):
+    wrapt = pytest.importorskip("wrapt")
+
+    @wrapt.decorator
+    def with_session(function, instance, args, kwargs):
+        return function("session", *args, **kwargs)
+
+    def function(session, account, full=False): ...
+
+    def method(self, session, account, full=False): ...
+
+    body = method if bind else function
+    task = singleton_task(app, name="sync", shared=False, bind=bind, unique_on="account")(with_session(body))
+    assert [task.coord_key((account, True), {}) for account in (7, 8)] == ["account=7", "account=8"]
+
+
+def test_call_from_a_hook_is_no_duplicate_of_its_own_run(declare, ran):
+    sync = declare(ignore_result=True, on_success=lambda task, text, *_: text == "first" and task.delay(7, "second"))
+    sync.delay(7, "first")
+    run_next(sync)
+    run_next(sync)
+    assert ran == ["first", "second"]
+
+
+def test_broker_is_not_told_to_drop_a_task_that_has_its_turn(app, declare):
+    """Then nobody would give up that turn."""
+    sync = declare(scope="running")
+    with lock_of(sync, 7):
+        send(sync, "waits", expires=600)
+    assert round(dispatch(app).options["expiration"]) == 600
+    message = take(sync)
+    assert (message.properties.get("expiration"), bool(message.headers["expires"])) == (None, True)
+
+
 # --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
 
 
@@ -235,6 +349,23 @@ def test_replaced_calls_run_from_time_to_time_behind_a_backlog(declare, ran, bac
     for _ in range(backlog):
         run_next(sync)
     assert (ran, ran[-1]) == (sorted(ran), 6 * backlog - 1)
+
+
+def test_newest_of_the_calls_with_one_task_id_runs_and_has_the_result(declare, ran):
+    sync, same = declare(on_duplicate="replace"), str(uuid.uuid4())
+    results = [sync.apply_async((7, text), task_id=same) for text in "abc"]
+    states_seen = [run_next(sync) and sync.backend.get_state(same) for _ in results]
+    assert (ran, states_seen, results[0].get(timeout=5)) == (["c"], [states.PENDING, states.PENDING, states.SUCCESS], "c")
+
+
+def test_retry_runs_if_the_call_that_has_displaced_it_is_revoked(app, declare, ran):
+    sync = declare(on_duplicate="replace")
+    newer = sync.delay(7, "newer")
+    sync.apply_async((7, "retry"), retries=1)
+    newer.revoke()
+    discard(sync, take(sync))
+    run_next(sync)
+    assert ran == ["retry"]
 
 
 def test_replaced_calls_do_not_run_while_the_newest_is_not_due(declare, ran):

@@ -19,7 +19,7 @@ INTERNAL = {
         app beat.* bootsteps cleanup commands.* events.bootsteps events.buffer events.consumers events.dispatcher events.handlers
         events.recorder events.records events.settings link messages paths project publishing.* redis_restart revoked running.*
         safe_redis events.calling
-        setting_names settings signing tasks.* waiting.* worker.*
+        setting_names settings signing tasks.* waiting.* worker.* wrapping
     """,
     "coord_airflow": """
         agreement compat guard hold_limit holding hooks.connection leader_check operators.keeper operators.release plugins.page

@@ -20,6 +20,7 @@ from coord_celery.link import AppLink
 from coord_celery.revoked import record_received_commands
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
+from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.worker.arrival_order import ArrivalOrder
@@ -93,6 +94,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         can_read_acks = self._ack_pipe is None or worker.use_eventloop
         for task in worker.app.tasks.values():
             if isinstance(task, GuardedTask):
+                hooks.install(type(task))  # the program may have given the class another hook since it was bound
                 keep_results(task)
                 if can_read_acks and not worker.app.conf.worker_deduplicate_successful_tasks:
                     defer_acks(task)

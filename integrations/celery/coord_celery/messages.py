@@ -424,7 +424,11 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         parked_header = ParkedHeader.from_headers(self.headers)
         assert parked_header is not None, "checked by `decode_message`"
         headers = {**self.headers, PARKED_HEADER: replace(parked_header, expired=expired).header()}
-        return TaskMessage(self.body, headers, self.options)
+        if not (self.headers.get("expires") and self.options.get("expiration") is not None):
+            return TaskMessage(self.body, headers, self.options)
+        # RabbitMQ would drop it in silence.  A worker revokes it instead, and gives up its turn.
+        headers[PUBLISHED_HEADER] = Changes(options={"expiration": self.options["expiration"]}).header()
+        return TaskMessage(self.body, headers, {**self.options, "expiration": None})
 
     def publish(self, app: Celery, producer: Any, **how: Any) -> None:
         """Publish it.  `how`: options of this publish, such as `retry`."""

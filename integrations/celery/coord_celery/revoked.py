@@ -23,6 +23,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker.control import Panel
 
 from coord_celery.cleanup import cleanup
+from coord_celery.wrapping import method_of_class
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")
@@ -85,23 +86,24 @@ def _entries(content: bytes) -> list[bytes]:
 # --- where Celery revokes --------------------------------------------------------------------------------------------------------
 
 
-class RecordingControl:
-    """Mixin for `app.control`."""
-
-    app: Celery
-
-    def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **options: Any) -> Any:
-        """Revoke as Celery does, and record that."""
-        replies = super().revoke(task_id, destination, terminate, *args, **options)  # type: ignore[misc]
-        _record_for(self.app, task_id, terminate=terminate, waits=not self.app.coord_link.must_not_block)
-        return replies
-
-
 def record_own_commands(app: Celery) -> None:
     """Make `app.control.revoke` record its tasks.  Does not read the app's settings, which may not be complete yet."""
-    app.control_cls = type("Control", (RecordingControl, symbol_by_name(app.control_cls)), {})
-    if "control" in vars(app) and type(app.control) is app.control_cls.__bases__[1]:
-        app.control.__class__ = app.control_cls
+    if getattr(app.control_cls, "func", None) is not _new_control:  # a spawned pool process gets it with the pickled app
+        app.control_cls = functools.partial(_new_control, app.control_cls)
+    if "control" in vars(app):
+        app.control.revoke = functools.partial(_revoke, app.control)
+
+
+def _new_control(kind: Any, app: Celery) -> Any:
+    control = symbol_by_name(kind)(app=app)
+    control.revoke = functools.partial(_revoke, control)
+    return control
+
+
+def _revoke(control: Any, task_id: Any, *args: Any, **options: Any) -> Any:
+    replies = method_of_class(control, "revoke")(task_id, *args, **options)
+    _record_for(control.app, task_id, terminate=bool(options.get("terminate") or any(args[1:2])), waits=True)
+    return replies
 
 
 def record_received_commands() -> None:
@@ -132,7 +134,7 @@ def _record_for(app: Celery, task_id: Any, *, terminate: bool, waits: bool) -> N
     def act() -> None:
         record(app.coord_link.client(), task_ids, terminate=terminate)
 
-    if not waits:
+    if not waits or app.coord_link.must_not_block:
         cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)
         return
     try:

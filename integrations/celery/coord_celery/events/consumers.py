@@ -245,6 +245,7 @@ class _GroupConsumer:
         while (error := self._call(handler, message)) is not None:
             _log_failure(error, f"event handler {handler.name} failed for {event_type[:100]}, attempt {attempt} of {attempts}")
             if attempt == attempts:
+                logger.error("event handler %s has no attempt left; the event goes to %s", handler.name, self._dead_letters.path)
                 return self._dead_letter(message, handler.name, error)
             if self.stopping.wait(next(pauses)):
                 return False

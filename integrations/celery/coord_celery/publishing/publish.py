@@ -20,6 +20,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -31,7 +32,7 @@ from kombu.utils.uuid import uuid
 
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import CONDITION_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
+from coord_celery.messages import CONDITION_HEADER, JOINED_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
 from coord_celery.publishing import replies
@@ -39,7 +40,10 @@ from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTas
 from coord_celery.publishing.sent_again import send_again
 from coord_celery.publishing.unsent import is_unsent, report_unsent
 from coord_celery.revoked import is_revoked, is_terminated
+from coord_celery.running import ending
+from coord_celery.running.results import is_readable
 from coord_celery.tasks.call_key import key_of_message, name_tenant
+from coord_celery.wrapping import method_of_class
 from coord_core import Client, errors
 
 if TYPE_CHECKING:
@@ -53,8 +57,11 @@ _own_duplicates: set[str] = set()
 #: An option that `GuardedTask` adds to its calls, for `Sender`: whether to look for duplicates.
 RESERVES_OPTION = "coord_reserves"
 
-#: Options that are only used for members of a canvas and for callbacks.
-_CANVAS_OPTIONS = ("group_id", "chord", "chain", "root_id", "parent_id")
+#: True until `GuardedTask.apply_async` returns to its caller.
+is_in_apply_async = ContextVar("is_in_apply_async", default=False)
+
+#: Options that are only used for members of a canvas and for callbacks.  In Celery 5.5, a chord's body has only the last one.
+_CANVAS_OPTIONS = ("group_id", "chord", "chain", "root_id", "parent_id", "reply_to")
 
 #: How long to wait for the release, in seconds.  It takes milliseconds, unless the worker dies or the cluster elects a leader.
 RELEASE_S = 3.0
@@ -86,7 +93,7 @@ class Sender:
         self._patched = vars(app).get("send_task")
 
     def __call__(self, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
-        send = functools.partial(self._patched or type(self._app).send_task.__get__(self._app), name, args, kwargs, *more)
+        send = functools.partial(self._patched or method_of_class(self._app, "send_task"), name, args, kwargs, *more)
         reserves = options.pop(RESERVES_OPTION, None)
         task = options.get("task_type") or (None if reserves is None else self._app.tasks.get(name))
         if task is None or not hasattr(task, "coord_options"):
@@ -110,6 +117,8 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
     found = None if 0 < wanted.expires <= wanted.due else _reserve(task, connection, key, wanted, options)
     if isinstance(found, KeyTaken):
         send_again(task, found, headers, send)
+        if _has_caller_with_own_id(task, options):
+            send(task_id=task_id, headers={**headers, JOINED_HEADER: found.task_id})
         return _answer_duplicate(task, key, task_id, found.task_id)
     if found is None:
         return send(task_id=task_id, headers=headers)
@@ -126,6 +135,15 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
     if found.replaced is not None and wanted.is_replaceable:
         confirm(link, found.reservation, wanted.after(found.replaced))
     return result
+
+
+def _has_caller_with_own_id(task: "SingletonTask", options: dict[str, Any]) -> bool:
+    """Whether the task's class has kept the call for later, and has given the caller a result with this call's id.
+
+    The caller cannot get the other task's `AsyncResult` any more.  So a message is sent that only takes over that task's result.
+    """
+    wants_result = task.singleton.on_duplicate == "return" and options.get("task_id") and not options.get("ignore_result")
+    return bool(wants_result and not is_in_apply_async.get() and is_readable(task.backend))
 
 
 def _asks_first(task: "SingletonTask", link: AppLink, options: dict[str, Any]) -> bool:
@@ -202,6 +220,9 @@ def _reserve_or_find(
     deadline_s, pause_s = time.monotonic() + RELEASE_S, _PAUSE_S
     despite: set[str] = set()
     ended = subscribed = None
+    if (run := task.own_run) is not None and run.has_returned and run.lock_path == lock:  # one of its hooks makes the call
+        ending.mark(run)
+        despite.add(run.task_id)
     while isinstance(found := reserve(client, path, wanted, lock=running, despite=despite), KeyTaken):
         if found.queued is None and (found.task_id == ended or _has_ended(task, found.task_id)):
             ended = found.task_id
@@ -223,7 +244,7 @@ def _reserve_or_find(
 def _has_ended(task: "SingletonTask", task_id: str) -> bool:
     if task.ignore_result:
         return False
-    if task_id == task.request.id:  # it calls itself, for example in `on_success`, and its lock is released after that
+    if task_id == task.request.id:  # it calls itself
         return False
     if time.monotonic() < _ask_again_s.get(task.app, 0.0):
         return False

@@ -57,7 +57,7 @@ class QueuedTask:
     #: run, and the version from which on a replaced message has the turn.  0: there is none.
     oldest: int = 0
     turn: int = 0
-    #: It will not run.  The reservation stays for the messages that it has replaced.
+    #: It will not run.  The reservation stays for the messages that it has replaced, and for a retry that it has displaced.
     is_abandoned: bool = False
 
     def ttl(self) -> float:
@@ -71,6 +71,10 @@ class QueuedTask:
         rare = {"retry": self.is_retry, "expires": self.expires, "oldest": self.oldest, "turn": self.turn}
         rare["abandoned"] = self.is_abandoned
         return json.dumps({**facts, **times, **replacing, **{name: value for name, value in rare.items() if value}}).encode()
+
+    def is_of(self, task_id: str, number: str | None) -> bool:
+        """Return whether it belongs to this task.  Calls that replace each other may have one id, and differ by their numbers."""
+        return self.task_id == task_id and (not self.is_replaceable or self.number in ("", number))
 
     def has_ended(self) -> bool:
         """Return whether it keeps no other task from being queued, although its value still exists."""
@@ -162,7 +166,7 @@ def reserve(
             path, expected = project_path(path, wanted.project.name), 0
             continue
         expected = 0 if present is None else present.version
-        if queued is not None and queued.task_id != wanted.task_id:
+        if queued is not None and not queued.is_of(wanted.task_id, wanted.number):
             if wanted.takes_place_of(queued):
                 replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
             elif not queued.has_ended() and queued.task_id not in despite:
@@ -245,7 +249,7 @@ def abandon_reservation(client: Client, reservation: Reservation, number: str | 
     while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) is not None:
         if present.version != reservation.version and queued.number != number:
             return
-        if not queued.oldest:
+        if not queued.is_replaceable:
             is_done = value.delete(expected=present.version)
         else:
             abandoned = replace(queued, is_abandoned=True).encode()

@@ -30,8 +30,9 @@ from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import ATTEMPT_HEADER, JOINED_HEADER, TaskMessage, headers_of_copies, is_second_number, publish_again
-from coord_celery.paths import is_spare, task_ids_of
+from coord_celery.paths import is_spare, reservation_path, task_ids_of
 from coord_celery.project import Project
+from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.copies import held_long_s, is_redelivered, number_to_run
 from coord_celery.running.ending import is_any_ending
@@ -55,6 +56,8 @@ REQUEUE_S_MAX = 40.0
 _CHECKED_MAX = 100
 #: How often a task tries to be parked while other tasks of its key come and go.  Then it goes back to the broker.
 _PARK_ATTEMPTS = 5
+#: How often a message that was sent to take over a task's result goes back to the broker if it overtakes that task.  Then it runs.
+_OVERTAKINGS_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,8 +103,10 @@ def awaits_release(run: RunState) -> bool:
 
 
 def blocks_call(run: RunState, holder: Holder) -> bool:
-    """Whether a direct or eager call waits in the lock's queue because of another project's task, whatever its options say."""
-    return holder.other_project is not None and run.is_call
+    """Whether a direct or eager call waits in the lock's queue, whatever its options say: the holder is no duplicate of it."""
+    if not run.is_call or queue_timeout_s(run):  # then it has waited for `wait_timeout`
+        return False
+    return holder.other_project is not None or is_any_ending(run, holder.all_task_ids)
 
 
 def queue_timeout_s(run: RunState) -> float | None:
@@ -114,19 +119,26 @@ def queue_timeout_s(run: RunState) -> float | None:
 
 
 def check_turn(run: RunState) -> AlternativeResult | None:
-    """Check whether a task that was parked still has to run; return its result if not.
+    """Check whether a task that was parked, or has joined another one, still has to run; return its result if not.
 
     Raises `SingletonConflict` if it has waited for `wait_timeout`, and `Ignore` if a copy has run.
     """
-    if run.parked_header is None:
+    parked_header, joined = run.parked_header, run.headers.get(JOINED_HEADER)
+    has_timed_out = parked_header is not None and parked_header.expired and run.options.wait_timeout is not None
+    if not has_timed_out and joined is None:
         return None
     run.connection = run.task.coord_link.connection()
-    has_timed_out, joined = run.parked_header.expired and run.options.wait_timeout is not None, run.headers.get(JOINED_HEADER)
-    if has_timed_out or joined is not None:
-        check_copies(run)
+    check_copies(run)
     if has_timed_out:
         raise SingletonConflict(run.key, None, f"its turn did not come within {run.options.wait_timeout} s")
-    return None if joined is None else _result_of(run, joined)
+    if parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _OVERTAKINGS_MAX and _is_queued(run, str(joined)):
+        requeue(run, SingletonConflict(run.key, joined, "that task has not started yet"))
+    return _result_of(run, str(joined))
+
+
+def _is_queued(run: RunState, task_id: str) -> bool:
+    present = run.task.coord_link.client().value(reservation_path(run.task.name, run.key)).get()
+    return present is not None and (queued := QueuedTask.decode(present.value)) is not None and queued.task_id == task_id
 
 
 def check_copies(run: RunState) -> bool:
@@ -177,6 +189,8 @@ def apply_policy(run: RunState, holder: Holder) -> AlternativeResult:
     """
     how = run.options.conflict
     if not run.is_call:
+        if holder.task_id is not None and holder.task_id == run.headers.get(JOINED_HEADER) and run.parked_header is None:
+            return _join(run, holder.task_id)
         is_another = holder.task_id not in (None, run.task_id)
         if is_another and is_any_ending(run, holder.all_task_ids):
             return _wait(run, holder, is_conflict=False)
@@ -198,16 +212,17 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     is_copy = is_itself and _is_second_delivery(run)
     # A retry, and a task that has waited before, is never skipped.  If a task was sent again, perhaps the one that waits is itself.
     never_skipped = is_copy or run.request.retries or run.parked_header or is_second_number(run.number)
-    limit = None if never_skipped or not (is_conflict or options.conflict == "wait") else _waiting_max(run, holder)
+    limit = None if never_skipped else _waiting_max(run, holder) if is_conflict else _following_max(run, holder)
     try:
         ahead = _park(run, options.parked_s if is_conflict and not (is_copy or holder.other_project) else None, limit)
         if options.merges_waiting and holder.other_project is None:
             park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:
         _not_parked(run, error)
+    why = "a task already waits" if limit == 1 else f"{limit} tasks already wait"
     if options.conflict == "fail":
-        raise SingletonConflict(run.key, holder.task_id, f"{limit} tasks already wait")
-    return _skip(run, f"{limit} tasks already wait")
+        raise SingletonConflict(run.key, holder.task_id, why)
+    return _skip(run, why)
 
 
 def _park(run: RunState, timeout: float | None, limit: int | None) -> str:
@@ -236,6 +251,13 @@ def _waiting_max(run: RunState, holder: Holder) -> int | None:
         return None  # the two projects have the same parking lot, so the waiting tasks may be those of the other one
     # One waiting task does the work of all that would be skipped.
     return 1 if options.conflict in ("skip", "fail") else options.waiting_max
+
+
+def _following_max(run: RunState, holder: Holder) -> int | None:
+    """Return how many tasks may wait for a holder that has finished.  Those that would be skipped are, once one of them waits."""
+    if run.options.conflict == "wait":
+        return _waiting_max(run, holder)
+    return None if run.request.parent_id or run.options.conflict == "join" else 1
 
 
 def _join(run: RunState, holder_task_id: str) -> NoReturn:

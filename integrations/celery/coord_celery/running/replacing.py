@@ -15,11 +15,14 @@ import math
 import time
 from dataclasses import replace
 
-from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of
+from celery.exceptions import Ignore
+
+from coord_celery.messages import ATTEMPT_HEADER, GIVEN_ID_HEADER, Condition, Reservation, expiry_of, number_of
 from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.conflict_policy import check_copies
 from coord_celery.running.copies import is_redelivered
+from coord_celery.running.results import has_followers
 from coord_celery.running.run_lock import key_lock
 from coord_celery.running.run_state import AlternativeResult, RunState
 
@@ -43,15 +46,15 @@ def check(run: RunState) -> AlternativeResult | None:
     queued = QueuedTask.decode(present.value)
     if queued is None or present.version == own.version or run.task_id in queued.instead_of:
         return None
-    if queued.task_id == run.task_id:  # it was written again
+    if queued.is_of(run.task_id, number_of(run.request)):  # it was written again
         run.reservation = Reservation(own.path, present.version)
         return None
     if _runs_before(run, own, queued):
-        run.is_replaced = True
+        run.is_replaced = own.version > 0
         return None
-    if not (queued.turn or queued.instead_of) and queued.due <= time.time() and not _is_locked(run):
+    if not (queued.turn or queued.instead_of) and queued.due <= time.time() and not _holders(run):
         _write(run, Reservation(own.path, present.version), replace(queued, turn=present.version))
-    return _drop(run)
+    return _drop(run, queued.task_id)
 
 
 def check_at_start(run: RunState) -> AlternativeResult | None:
@@ -65,7 +68,7 @@ def check_at_start(run: RunState) -> AlternativeResult | None:
         if present is None or queued is None or not 0 < queued.oldest <= own.version:
             return _drop(run) if run.is_replaced else None
         place = Reservation(own.path, present.version)
-        if queued.task_id == run.task_id:  # it was written again after `check`
+        if queued.is_of(run.task_id, number_of(run.request)):  # it was written again after `check`
             run.reservation = place
             return None
         if _write(run, place, replace(queued, oldest=own.version + 1, turn=0)):
@@ -74,7 +77,7 @@ def check_at_start(run: RunState) -> AlternativeResult | None:
 
 def _runs_before(run: RunState, own: Reservation, newest: QueuedTask) -> bool:
     """Whether a message runs although a newer call has the reservation."""
-    if not 0 < newest.oldest <= own.version:
+    if own.version and not 0 < newest.oldest <= own.version:  # a retry that came after the newest call has no version
         return False
     if 0 < newest.turn <= own.version or newest.is_abandoned:
         return True
@@ -82,8 +85,9 @@ def _runs_before(run: RunState, own: Reservation, newest: QueuedTask) -> bool:
     return may_expire or is_revoked(run.task.coord_link.client(), newest.task_id)
 
 
-def _is_locked(run: RunState) -> bool:
-    return run.options.locks and bool(key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False).holders())
+def _holders(run: RunState) -> list[str]:
+    lock = key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False)
+    return [owner.label for owner in lock.holders()] if run.options.locks else []
 
 
 def _write(run: RunState, place: Reservation, queued: QueuedTask) -> bool:
@@ -91,8 +95,11 @@ def _write(run: RunState, place: Reservation, queued: QueuedTask) -> bool:
     return value.compare_and_set(place.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
 
 
-def _drop(run: RunState) -> AlternativeResult:
+def _drop(run: RunState, newest_task_id: str | None = None) -> AlternativeResult:
     run.reservation = None
     check_copies(run)  # a task that was parked may be sent twice, and the result belongs to the first run
     logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
+    may_be_same_id = GIVEN_ID_HEADER in run.headers and not has_followers(run.request)
+    if may_be_same_id and (newest_task_id == run.task_id or (run.grant is None and run.task_id in _holders(run))):
+        raise Ignore("the result belongs to the newer call, which has the same task id")
     return AlternativeResult()

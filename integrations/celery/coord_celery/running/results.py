@@ -26,9 +26,14 @@ logger = logging.getLogger("coord.celery")
 _BEFORE_RUN = frozenset({None, states.PENDING, states.RECEIVED, states.RETRY, WAITING})
 
 
+def is_readable(backend: Any) -> bool:
+    """Return whether a worker can read the results of other tasks."""
+    return not isinstance(backend, DisabledBackend | RPCBackend)
+
+
 def stored_state(task: Task, task_id: str) -> str | None:
     """Return the state of a task; None if a worker cannot read it."""
-    if isinstance(task.backend, DisabledBackend | RPCBackend):
+    if not is_readable(task.backend):
         return None
     try:
         return str(task.backend.get_state(task_id))

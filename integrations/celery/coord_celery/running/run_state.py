@@ -79,8 +79,10 @@ class RunState:
     has_started: bool = False
     #: Set if the body is not called.
     alternative: AlternativeResult | None = None
-    #: False from the moment at which it asks to be admitted until it is.
-    calls_hooks: bool = True
+    #: Whether the hooks after the body are called: only if it was admitted, or if its arguments do not fit the task.
+    calls_hooks: bool = False
+    #: The body has ended, and is not retried.
+    has_returned: bool = False
     #: The body has ended, and other tasks follow it (`ending.py`).
     is_ending: bool = False
     #: A newer call has the reservation, but this message may run all the same (`replacing.py`).

@@ -6,11 +6,12 @@ callbacks, the rest of a chain, or a retry.  If a hook has raised an error, `on_
 run.  If the pool process dies in between, the main process closes its attachment (`child_monitor.py`); if that dies too, the
 session expires.
 
-Usually `GuardedTask.__call__` starts the run, and `before_start` is put off until then.  There are two exceptions:
+Usually `before_start` starts the run.  It is put off, together with the task's own hook, in two cases:
 
-- A subclass has a `__call__` that comes first, and hooks.  Then `before_start` starts the run, so that Celery's order is kept.
-- `key` or `limit` is a function, and needs the context that a later `__call__` enters, such as Flask's app context.  Then the body
-  starts the run, inside of this context.
+- A subclass has a `__call__` that comes first, and may change the arguments or enter a context for `key` and `limit`.  Then
+  `GuardedTask.__call__` or the body starts the run.  This is not done if the class has hooks and no such function.
+- `key` or `limit` needs the context that a later `__call__` enters, such as Flask's app context.  Then the body starts the run,
+  inside of this context.
 
 Direct calls, `sync_user(7)` instead of `sync_user.delay(7)`, are plain function calls, as in Celery.  They take the lock only with
 the setting `coord_eager`, and for `sync_user.map(...)`, `starmap` and `chunks`: these are published, and then one task calls the
@@ -113,8 +114,8 @@ def before_start(task: "GuardedTask", hook: Callable[[], object]) -> None:
         return
     run = _new_run(task, request.id)
     run.before_start = hook
-    if task.coord_class.starts_before_call:
-        run.call = request.args, request.kwargs
+    run.call = request.args, request.kwargs
+    if task.coord_class.starts_before_call and not _needs_context(run):
         _start(run)
         if run.alternative is not None and run.alternative.error is not None:
             raise run.alternative.error
@@ -128,7 +129,7 @@ def call(task: "GuardedTask", args: Any, kwargs: Any, inner: Callable[["GuardedT
     run = task.own_run
     if is_body and run in _in_context:
         assert run is not None
-        return _start_in_context(run, inner)
+        return _start_in_context(run, kwargs, inner)
     if not task.request.called_directly:
         if not _takes_lock(task):
             return inner(task)
@@ -193,7 +194,7 @@ def _call(run: RunState, args: Any, kwargs: Any, inner: Callable[["GuardedTask"]
             run.call = args, kwargs
             if not is_body and _needs_context(run):
                 return _enter_context(run, inner)
-            _start(run)
+            _start_late(run, kwargs)
         return inner(run.task) if run.alternative is None else run.alternative.get()
     except (Retry, Reject):
         is_last_attempt = False
@@ -201,6 +202,7 @@ def _call(run: RunState, args: Any, kwargs: Any, inner: Callable[["GuardedTask"]
     finally:
         run.depth -= 1
         if run.depth == 0 and is_last_attempt:
+            run.has_returned = True
             ending.mark_if_followed(run)
 
 
@@ -233,10 +235,10 @@ def _enter_context(run: RunState, inner: Callable[["GuardedTask"], Any]) -> Any:
     return run.alternative.get()
 
 
-def _start_in_context(run: RunState, body: Callable[["GuardedTask"], Any]) -> Any:
+def _start_in_context(run: RunState, kwargs: dict[str, Any], body: Callable[["GuardedTask"], Any]) -> Any:
     if run.is_new:
         with _in_this_thread(run):
-            _start(run)
+            _start_late(run, kwargs)
     if run.alternative is not None:
         raise _NotStarted
     _in_context.discard(run)
@@ -255,9 +257,19 @@ def _in_this_thread(run: RunState) -> Iterator[None]:
         _runs.stack.pop()
 
 
+def _start_late(run: RunState, kwargs: dict[str, Any]) -> None:
+    """Start a run whose arguments Celery has already passed on.  `kwargs` gets what `before_start` changes in the call's."""
+    of_call = run.request.kwargs or {}
+    before = dict(of_call)
+    _start(run)
+    for name in before.keys() - of_call.keys():
+        kwargs.pop(name, None)
+    kwargs.update({name: value for name, value in of_call.items() if name not in before or before[name] is not value})
+
+
 def _start(run: RunState) -> None:
     """Admit the message, and do what precedes the body.  If the body must not be called, set `run.alternative`."""
-    run.is_new = run.calls_hooks = False
+    run.is_new = False
     try:
         alternative = admission.admit(run, _runs.stack)
     except Exception as error:  # noqa: BLE001 - it is raised in place of the body
@@ -281,11 +293,14 @@ def _start(run: RunState) -> None:
 
 def _end(run: RunState, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
-    run.is_finished = run.is_finished and state != states.REJECTED
-    if run.has_started and state not in (states.RETRY, states.REJECTED):
+    # Without a state, the process was told to exit.  The broker delivers the message again unless it is acknowledged.
+    is_interrupted = state is None and not run.is_call
+    comes_again = state == states.REJECTED or (is_interrupted and (run.task.acks_late or not run.has_started))
+    run.is_finished = run.is_finished and not comes_again
+    if run.has_started and not is_interrupted and state not in (states.RETRY, states.REJECTED):
         run.cooldown_s = run.options.cooldown_s
     run.release()
-    if state != states.REJECTED:
+    if not comes_again:
         _acknowledge(run)
     if state is not None and state in states.READY_STATES and not run.is_call:
         replies.forward(run.task, run.task_id, state, result, run.request.reply_to)

@@ -123,8 +123,10 @@ class TaskClass:
 
     @property
     def starts_before_call(self) -> bool:
-        """Whether the lock is needed before the `__call__` of a subclass, which may enter a context for the functions."""
-        if type(self.task).__call__ is self.guard.__call__ or self.has_functions:
+        """Whether the lock is taken before `__call__`.  That of a subclass comes first, unless hooks need the lock before it."""
+        if type(self.task).__call__ is self.guard.__call__:
+            return True
+        if self.has_functions:
             return False
         hooks = ((declared(self.task, name), getattr(Task, name)) for name in HOOKS)
         return self.task.tracks_started or any(getattr(hook, "__func__", hook) is not plain for hook, plain in hooks)

@@ -161,10 +161,10 @@ def _layers(body: Any, kinds: Iterable[type]) -> list[_Layer]:
             layers.append(_Layer(method, _own_signature(method), forwarding_of_method(method), True, False))
     is_method = is_hidden = False
     for _ in range(_WRAPPERS_MAX):
-        if inspect.ismethod(body):
+        if type(body) is MethodType:
             body, is_method = body.__func__, True
         wrapped = getattr(body, "__wrapped__", None)
-        if inspect.isfunction(body) and wrapped is not None and _is_transparent(body):
+        if type(body) is FunctionType and wrapped is not None and _is_transparent(body):
             body = wrapped
             continue
         forwarding = forwarding_of(body)

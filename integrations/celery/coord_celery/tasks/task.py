@@ -21,7 +21,7 @@ from celery import Celery, Task
 
 from coord_celery.link import AppLink
 from coord_celery.messages import TENANT_HEADER, queue_of
-from coord_celery.publishing.publish import RESERVES_OPTION
+from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
 from coord_celery.running import ending, runner
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.running.run_state import RunState
@@ -256,7 +256,11 @@ class GuardedTask(Task):  # type: ignore[misc]
         `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
         """
         options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
-        return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
+        token = is_in_apply_async.set(True)
+        try:
+            return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
+        finally:
+            is_in_apply_async.reset(token)
 
     def publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
         """Publish as Celery does, without looking for duplicates."""

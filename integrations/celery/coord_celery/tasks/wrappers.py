@@ -23,6 +23,8 @@ _Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 #: The target of a call, and its positional arguments.
 _Call: TypeAlias = tuple[Any, list[ast.expr]]
 
+_PARSE_ATTEMPTS = 20
+
 _VARIADIC = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
 
 
@@ -69,9 +71,29 @@ def forwarding_of(wrapper: Any) -> Forwarding | None:
         positional = (*(None for _ in wrapper.args), Rest())
         return Forwarding(wrapper.func, positional, dict.fromkeys(wrapper.keywords), hides_keywords=False)
     function, found = code_of(wrapper), None
+    if is_of_wrapt(wrapper):
+        found = _read_wrapt(wrapper._self_wrapper, wrapped)
     if function is not None and (wrapped is not None or _may_hide(wrapper, function)):
         found = _read(function, functools.partial(_wrapped_call, wrapper, function))
     return found or (None if wrapped is None else Forwarding(wrapped))
+
+
+def is_of_wrapt(wrapper: Any) -> bool:
+    """Return whether this is a decorator of the package wrapt, which passes for the function that it wraps."""
+    return any(kind.__name__ == "_FunctionWrapperBase" for kind in type(wrapper).__mro__)
+
+
+def _read_wrapt(function: Any, wrapped: Any) -> Forwarding | None:
+    """Read a function with the parameters `(wrapped, instance, args, kwargs)`, under any names."""
+    function = getattr(function, "__func__", function)
+    if type(function) is not FunctionType or function.__code__.co_argcount < len(("wrapped", "instance", "args", "kwargs")):
+        return None
+    target, _, args, kwargs = function.__code__.co_varnames[: function.__code__.co_argcount][-4:]
+
+    def recognize(call: ast.Call) -> _Call | None:
+        return (wrapped, call.args) if isinstance(call.func, ast.Name) and call.func.id == target else None
+
+    return _read(function, recognize, (args, kwargs))
 
 
 def forwarding_of_method(method: FunctionType) -> Forwarding:
@@ -81,6 +103,8 @@ def forwarding_of_method(method: FunctionType) -> Forwarding:
 
 def code_of(wrapper: Any) -> FunctionType | None:
     """Return the function that runs when `wrapper` is called: itself, or its method `__call__`."""
+    if is_of_wrapt(wrapper):
+        return None
     function = wrapper if inspect.isfunction(wrapper) else inspect.getattr_static(type(wrapper), "__call__", None)
     return function if inspect.isfunction(function) else None
 
@@ -114,12 +138,17 @@ def _next_call(call: ast.Call) -> _Call | None:
     return None
 
 
-def _read(function: FunctionType, recognize: Callable[[ast.Call], _Call | None]) -> Forwarding | None:
-    """Return what a function passes on in the calls that `recognize` accepts; None if there are none, or if they differ."""
+def _read(
+    function: FunctionType, recognize: Callable[[ast.Call], _Call | None], variadic: tuple[str, str] | None = None
+) -> Forwarding | None:
+    """Return what a function passes on in the calls that `recognize` accepts; None if there are none, or if they differ.
+
+    `variadic`: the parameters with the call's arguments, if they are not `*args` and `**kwargs`.
+    """
     definition = _definition(function)
     if definition is None:
         return None
-    reader = _Reader(function, definition)
+    reader = _Reader(function, definition, variadic)
     calls = (node for node in ast.walk(definition) if isinstance(node, ast.Call))
     found = [reader.forwarding(*recognized, call.keywords) for call in calls if (recognized := recognize(call))]
     if any(each.target is not found[0].target or each.positional != found[0].positional for each in found):
@@ -157,7 +186,7 @@ def _definition(function: FunctionType) -> _Definition | None:
 def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
     """Return the source of a function; None if there is none, or if it is ambiguous."""
     try:
-        tree = ast.parse("".join(linecache.getlines(file)))
+        tree = _parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):
         return None
     count = code.co_argcount + code.co_kwonlyargcount + (code.co_flags & _VARIADIC).bit_count()
@@ -170,6 +199,14 @@ def _definition_of_code(code: CodeType, file: str) -> _Definition | None:
         and _parameter_names(node) == set(code.co_varnames[:count])
     ]
     return found[0] if len(found) == 1 else None
+
+
+def _parse(source: str) -> ast.Module:
+    """Python 3.11 raises SystemError if another thread parses at the same time."""
+    for _ in range(_PARSE_ATTEMPTS - 1):
+        with contextlib.suppress(SystemError):
+            return ast.parse(source)
+    return ast.parse(source)
 
 
 def _parameter_names(definition: _Definition) -> set[str]:
@@ -187,11 +224,11 @@ def _unconditional(statements: Any) -> Iterator[ast.stmt]:
 class _Reader:
     """Reads the source of one wrapper."""
 
-    def __init__(self, function: FunctionType, definition: _Definition) -> None:
+    def __init__(self, function: FunctionType, definition: _Definition, variadic: tuple[str, str] | None) -> None:
         self._function = function
         self._nodes = list(ast.walk(definition))
-        self._args = definition.args.vararg and definition.args.vararg.arg
-        self._kwargs = definition.args.kwarg and definition.args.kwarg.arg
+        own = [None if node is None else node.arg for node in (definition.args.vararg, definition.args.kwarg)]
+        self._args, self._kwargs = variadic or own
         self._parameters = _parameter_names(definition)
         self._assigned = Counter(node.id for node in self._nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
         #: The variables that are assigned once, in each call.

@@ -38,6 +38,7 @@ class _Sent:
     at_s: float
     #: None: another worker has sent it, or it may go to several queues.
     queue: str | None
+    task_id: str = "unknown"
 
 
 class LostTurns:
@@ -61,7 +62,7 @@ class LostTurns:
         """The dispatcher has sent this message."""
         options = message.options
         queue = queue_of(self._app, options) if options.get("exchange") else options.get("routing_key")
-        self._sent[key] = _Sent(time.monotonic(), queue)
+        self._sent[key] = _Sent(time.monotonic(), queue, str(message.headers.get("id")))
 
     def check(self) -> None:
         """Let the next tasks go on where messages are lost.  Raises the errors of the cluster and of the broker."""
@@ -80,7 +81,8 @@ class LostTurns:
         for key in missing:
             is_lost = self._sent[key] is late[key] and not any(is_lock_of(name, key) for name in prefetched)
             if is_lost and self._lot.call_next(key).missing:
-                logger.warning("a task that has waited for %s has not come back from the broker; the next one goes on", key)
+                what = "has not come back from the broker, and may be lost; the next one goes on"
+                logger.warning("the task that has waited for %s (id %s) %s", key, late[key].task_id, what)
 
     def _run(self) -> None:
         while not self._stopping.wait(CHECK_S):
