@@ -88,8 +88,9 @@ def test_reservation_of_a_newer_task_lasts_as_long_as_the_older_one_may_need_it(
     assert (QueuedTask.decode(value).instead_of, ttl) == (("old",), 600 + CLOCKS_S)
 
 
-def test_second_message_of_a_parked_task_that_has_run_leaves_its_result_alone(values):
+def test_second_message_of_a_parked_task_that_has_run_leaves_its_result_alone(values, monkeypatch):
     """The dispatcher may send a task twice.  Its reservation is gone, as if a newer call had replaced it."""
+    monkeypatch.setattr(replacing, "_holders", lambda _: [])
     headers = {CONDITION_HEADER: Condition(time.time() + 600).header()}
     link = SimpleNamespace(client=lambda: values, connection=lambda: link)
     request = SimpleNamespace(headers=headers, delivery_info={})

@@ -358,6 +358,29 @@ def test_newest_of_the_calls_with_one_task_id_runs_and_has_the_result(declare, r
     assert (ran, states_seen, results[0].get(timeout=5)) == (["c"], [states.PENDING, states.PENDING, states.SUCCESS], "c")
 
 
+def test_copy_of_a_running_task_is_not_taken_for_a_replaced_one(declare):
+    sync = declare(on_duplicate="replace")
+    result = sync.delay(7)
+    copy = take(sync)
+    sync.delay(7, "newer")
+    with lock_of(sync, 7, label=result.id):
+        run(sync, copy, redelivered=True)
+    assert result.state == states.PENDING
+
+
+@pytest.mark.parametrize("key", ["{account}", lambda account: str(account)], ids=["text", "function"])
+def test_eager_and_direct_calls_have_the_key_of_a_worker(app, key):
+    app.conf.coord_eager = True
+
+    @singleton_task(app, shared=False, bind=True, key=key)
+    def work(self, account):
+        return self.coord.key
+
+    result = work.delay((7, "north"))
+    run_next(work)
+    assert work((7, "north")) == work.apply([(7, "north")]).result == result.result == "[7, 'north']"
+
+
 def test_retry_runs_if_the_call_that_has_displaced_it_is_revoked(app, declare, ran):
     sync = declare(on_duplicate="replace")
     newer = sync.delay(7, "newer")

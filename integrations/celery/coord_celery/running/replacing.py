@@ -17,12 +17,11 @@ from dataclasses import replace
 
 from celery.exceptions import Ignore
 
-from coord_celery.messages import ATTEMPT_HEADER, GIVEN_ID_HEADER, Condition, Reservation, expiry_of, number_of
+from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, number_of
 from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.running.conflict_policy import check_copies
 from coord_celery.running.copies import is_redelivered
-from coord_celery.running.results import has_followers
 from coord_celery.running.run_lock import key_lock
 from coord_celery.running.run_state import AlternativeResult, RunState
 
@@ -87,7 +86,7 @@ def _runs_before(run: RunState, own: Reservation, newest: QueuedTask) -> bool:
 
 def _holders(run: RunState) -> list[str]:
     lock = key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False)
-    return [owner.label for owner in lock.holders()] if run.options.locks else []
+    return [owner.label for owner in lock.holders()] if run.takes_lock else []
 
 
 def _write(run: RunState, place: Reservation, queued: QueuedTask) -> bool:
@@ -99,7 +98,6 @@ def _drop(run: RunState, newest_task_id: str | None = None) -> AlternativeResult
     run.reservation = None
     check_copies(run)  # a task that was parked may be sent twice, and the result belongs to the first run
     logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
-    may_be_same_id = GIVEN_ID_HEADER in run.headers and not has_followers(run.request)
-    if may_be_same_id and (newest_task_id == run.task_id or (run.grant is None and run.task_id in _holders(run))):
-        raise Ignore("the result belongs to the newer call, which has the same task id")
+    if newest_task_id == run.task_id or (run.grant is None and run.task_id in _holders(run)):
+        raise Ignore("the result belongs to another message with this task id: a copy that runs, a retry or a newer call")
     return AlternativeResult()

@@ -16,7 +16,7 @@ from coord_celery.publishing import replies
 from coord_celery.publishing.reservation import abandon, withdraw, withdraw_number
 from coord_celery.running.copies import can_have_copies, is_delivered_again, message_lock_path, record_run, remembered_s
 from coord_celery.running.run_lock import RunLock
-from coord_celery.tasks.call_key import arguments_for_key
+from coord_celery.tasks.call_key import arguments_for_key, key_of_call
 from coord_celery.waiting.parking import unpark
 from coord_celery.worker import arrival_order
 from coord_celery.worker.shared_state import LeaseFence
@@ -116,7 +116,8 @@ class RunState:
         """Calculate the key and the limit, once.  Raises what the task's functions raise."""
         if not self._is_identified:
             call = arguments_for_key(self.task, *self.call, self.request)
-            self.key, self.limit = self.task.key_of_run(*call), self.options.limit_of(self.call)
+            self.key = key_of_call(self.task, *call) if self.is_call else self.task.key_of_run(*call)
+            self.limit = self.options.limit_of(self.call)
             self._is_identified = True
 
     @property

@@ -36,7 +36,7 @@ from coord_celery.publishing import replies
 from coord_celery.running import admission, ending, results
 from coord_celery.running.run_state import AlternativeResult, RunStack, RunState
 from coord_celery.setting_names import with_real_names
-from coord_celery.tasks.call_key import PassedOn
+from coord_celery.tasks.call_key import PassedOn, key_of_call
 from coord_celery.worker.shared_state import LeaseFence
 from coord_celery.worker.watchdog import LOST_SIGNAL
 from coord_core import errors
@@ -141,7 +141,7 @@ def call(task: "GuardedTask", args: Any, kwargs: Any, inner: Callable[["GuardedT
         raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
     if (is_body and current(task) is not None) or not _takes_lock_directly(task):
         return inner(task)
-    if run is not None and run.lock is not None and run.key == task.key_of_run(PassedOn(args), kwargs):
+    if run is not None and run.lock is not None and run.key == key_of_call(task, PassedOn(args), kwargs):
         return inner(task)  # it would wait for itself
     run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
     try:

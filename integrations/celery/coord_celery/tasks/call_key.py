@@ -215,20 +215,36 @@ def template_fields(template: str) -> frozenset[str]:
 def _key_in_worker(task: "SingletonTask", args: Any, kwargs: Any, serializer: str) -> str:
     """Return the key that the worker will calculate.  Raises kombu's `EncodeError` if the call cannot be sent."""
     args, kwargs = args or (), kwargs or {}
-    if serializer in _EXACT_SERIALIZERS and all(map(_is_unchanged, args)) and all(map(_is_unchanged, kwargs.values())):
+    receive = _sent(task, args, kwargs, serializer)
+    if receive is None:
         return task.coord_key(args, kwargs)
-    sent = args, kwargs
-    if task._dump_pydantic_arguments is not None and serializer != "pickle":
-        sent = task._dump_pydantic_arguments(args, kwargs)
-    registry: Any = serialization.registry
-    content_type, encoding, body = registry.dumps((*sent, {}), serializer)  # the shape of Celery's messages
     try:
-        return task.coord_key(*registry.loads(body, content_type, encoding, accept=[content_type])[:2])
+        return task.coord_key(*receive())
     except Exception as error:  # noqa: BLE001 - the user's function or decoder; the worker may have one that works
         key = task.coord_key(args, kwargs)
         what = f"its key cannot be calculated from the arguments as {serializer} delivers them ({type(error).__name__})"
         _warn(task.name, f"{what}, so the task may fail in the worker", "let the key use the arguments as the task gets them")
         return key
+
+
+def key_of_call(task: "GuardedTask", args: Any, kwargs: Any) -> str:
+    """Return the key of a direct or eager call: the one that a worker would have for it, if its arguments can be sent."""
+    with contextlib.suppress(Exception):  # of the serializer, or of a key that only works with the caller's objects
+        if (receive := _sent(task, tuple(args), kwargs, task.serializer)) is not None:
+            received, named = receive()
+            return task.key_of_run(PassedOn(received) if isinstance(args, PassedOn) else received, named)
+    return task.key_of_run(args, kwargs)
+
+
+def _sent(task: "GuardedTask", args: Any, kwargs: Any, serializer: str) -> Callable[[], Any] | None:
+    """Encode a call, and return a function that decodes its arguments.  Return None if they would be the same."""
+    if serializer in _EXACT_SERIALIZERS and all(map(_is_unchanged, args)) and all(map(_is_unchanged, kwargs.values())):
+        return None
+    if task._dump_pydantic_arguments is not None and serializer != "pickle":
+        args, kwargs = task._dump_pydantic_arguments(args, kwargs)
+    registry: Any = serialization.registry
+    content_type, encoding, body = registry.dumps((args, kwargs, {}), serializer)  # the shape of Celery's messages
+    return lambda: registry.loads(body, content_type, encoding, accept=[content_type])[:2]
 
 
 def _is_unchanged(value: Any) -> bool:

@@ -227,8 +227,8 @@ class _Reader:
     def __init__(self, function: FunctionType, definition: _Definition, variadic: tuple[str, str] | None) -> None:
         self._function = function
         self._nodes = list(ast.walk(definition))
-        own = [None if node is None else node.arg for node in (definition.args.vararg, definition.args.kwarg)]
-        self._args, self._kwargs = variadic or own
+        self._args = variadic[0] if variadic else definition.args.vararg and definition.args.vararg.arg
+        self._kwargs = variadic[1] if variadic else definition.args.kwarg and definition.args.kwarg.arg
         self._parameters = _parameter_names(definition)
         self._assigned = Counter(node.id for node in self._nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
         #: The variables that are assigned once, in each call.
