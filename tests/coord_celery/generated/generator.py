@@ -226,8 +226,9 @@ class _WithConflicts(_Draft):
         self.call(how="eager")
 
     def self_call(self) -> None:
-        inner = self.new_call(how=self.pick(eager=1, apply_async=1), key=0, body="returns", broken=None)
-        self.seen(self.call(key=0, inner=inner))
+        inner = self.new_call(how=self.pick(eager=2, apply_async=1), key=0, body="returns", broken=None)
+        self.release()  # otherwise the outer call is often a duplicate, and never runs
+        self.seen(self.call(key=0, inner=inner, how="send_task"))
 
     def any_canvas(self) -> None:
         kind = self.pick(chain=3, link=1, group=1, chord=1.5)
