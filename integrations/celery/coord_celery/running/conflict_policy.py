@@ -161,10 +161,16 @@ def check_copies(run: RunState) -> bool:
 
 
 def check_first(run: RunState) -> None:
-    """Send the task back to the broker if a copy of its message is running under another permit."""
-    if run.number is not None and run.lock is not None and run.lock.is_second():
+    """Send the task back to the broker if a copy of its message is running under another permit.
+
+    Raises `Ignore` if that one has ended since this one got its permit.
+    """
+    if run.number is None or run.lock is None or run.limit is None:
+        return
+    if run.lock.is_second():
         run.release_lock()
         requeue(run, SingletonConflict(run.key, run.task_id, "the broker has delivered it twice"))
+    check_copies(run)
 
 
 def _result_of(run: RunState, task_id: str) -> AlternativeResult | None:
