@@ -15,8 +15,10 @@ import pytest
 from celery import Task, states
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
-from coord_celery import CoordUnavailable, revoked, singleton_task
+from coord_celery import CoordUnavailable, limited_task, revoked, singleton_task
 from coord_celery.publishing.reservation import reserve
+from coord_celery.running.copies import run_record_path
+from coord_celery.running.run_lock import KeyPermit
 
 from coord_core import errors
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
@@ -279,6 +281,22 @@ def test_task_that_has_waited_runs_again_after_a_cold_shutdown(app, ran):
         run(work, message)
     run(work, message, redelivered=True)
     assert ran == ["started"] * 2
+
+
+def test_copy_does_not_run_if_the_original_ends_just_after_both_have_a_permit(app, ran, monkeypatch):
+    @limited_task(app, shared=False, limit=2)
+    def work():
+        ran.append("ran")
+
+    def original_ends(permit):
+        app.coord_link.client().value(run_record_path(work, message.headers["coord_number"])).set(b"")
+        return False
+
+    work.delay()
+    message = take(work)
+    monkeypatch.setattr(KeyPermit, "is_second", original_ends)
+    run(work, message, redelivered=True)
+    assert ran == []
 
 
 def test_task_that_is_terminated_starts_no_cooldown(app):
