@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from celery import chain, chord, states
+from celery import Celery, chain, chord, states
 from celery.app.trace import trace_task
 from celery.exceptions import TaskRevokedError
 from celery.signals import before_task_publish
@@ -39,20 +39,21 @@ def held(shop, name):
 
 
 @pytest.fixture
-def deliver_again(shop):
+def deliver_again(shop, monkeypatch):
     """Send a copy of a task's message, as a broker does: it has the same number."""
-    sent = {}
+    sent, send = {}, Celery.send_task
 
-    def note(body, headers, **_):
-        sent[headers["id"]] = headers["task"], body[0], {NUMBER_HEADER: headers.get(NUMBER_HEADER)}
+    def note(app, name, args=None, *more, **options):
+        result = send(app, name, args, *more, **options)
+        sent[result.id] = name, args, options.get("headers")
+        return result
 
     def deliver_again(result):
-        task, args, headers = sent[result.id]
-        shop.app.send_task(task, args, task_id=result.id, headers=headers)
+        name, args, headers = sent[result.id]
+        send(shop.app, name, args, task_id=result.id, headers={NUMBER_HEADER: headers[NUMBER_HEADER]})
 
-    before_task_publish.connect(note)
-    yield deliver_again
-    before_task_publish.disconnect(note)
+    monkeypatch.setattr(Celery, "send_task", note)
+    return deliver_again
 
 
 def test_duplicates_wait_without_a_worker_and_run_in_order(shop, name, held):
