@@ -290,7 +290,7 @@ class DatabaseLink:
                 yield connection
             self._check_confirmed(connection)
 
-    def run_short(self, statement: sa.Select[Any] | sa.Update) -> Sequence[Sequence[Any]]:
+    def run_short(self, statement: "sa.Select[Any] | sa.Update") -> Sequence[Sequence[Any]]:
         """Run a transaction of one statement, whose parameters are numbers, and return its rows.
 
         PostgreSQL gets it in one message, and commits it by itself, even if this process freezes meanwhile.
