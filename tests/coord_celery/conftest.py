@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import redis
 from celery import Celery
-from coord_celery import init_app
+from coord_celery import init_app, singleton_task
 from coord_celery.waiting.parking import parking_path
 from coord_celery.worker.shared_state import process_started
 
@@ -73,6 +73,27 @@ def app(cluster):
     app.conf.update(coord_url=f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}", task_default_queue=uuid.uuid4().hex)
     yield app
     app.coord_link.close()
+
+
+@pytest.fixture
+def ran():
+    """The arguments of all runs."""
+    return []
+
+
+@pytest.fixture
+def declare(app, ran):
+    """Declare a singleton task `sync` with the given options."""
+
+    def declare(**options):
+        @singleton_task(app, name="sync", shared=False, unique_on=("account",), **options)
+        def sync(account, text=""):
+            ran.append(text)
+            return text
+
+        return sync
+
+    return declare
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,7 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 from celery import states
 from click.testing import CliRunner
-from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions, singleton_task
+from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions
 from coord_celery.commands.queue import queue
 from coord_celery.paths import reservation_path
 from coord_celery.publishing.reservation import reserve
@@ -24,25 +24,6 @@ from tests.coord_celery.queued import run, run_next, take
 from tests.coord_celery.waiting import until
 
 pytestmark = pytest.mark.xdist_group("celery")
-
-
-@pytest.fixture
-def ran():
-    """The arguments of all runs."""
-    return []
-
-
-@pytest.fixture
-def declare(app, ran):
-    def declare(**options):
-        @singleton_task(app, name="sync", shared=False, unique_on=("account",), **options)
-        def sync(account, text=""):
-            ran.append(text)
-            return text
-
-        return sync
-
-    return declare
 
 
 @pytest.fixture

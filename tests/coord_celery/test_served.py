@@ -28,24 +28,6 @@ from tests.coord_celery.waiting import until
 pytestmark = pytest.mark.xdist_group("celery")
 
 
-@pytest.fixture
-def ran():
-    return []
-
-
-@pytest.fixture
-def declare(app, ran):
-    def declare(**options):
-        @singleton_task(app, name="sync", shared=False, unique_on=("account",), **options)
-        def sync(account, text=""):
-            ran.append(text)
-            return text
-
-        return sync
-
-    return declare
-
-
 def discard(task, message):
     """Let the main process of a worker drop a revoked or expired message."""
     request = worker_request(task, message)

@@ -107,7 +107,7 @@ def _revoke(control: Any, task_id: Any, *args: Any, **options: Any) -> Any:
 
 
 def record_received_commands() -> None:
-    """Make the workers of this process record the tasks that they are told to revoke."""
+    """Make the workers of this process record the tasks of each revoke command that they receive."""
     for name in ("revoke", "terminate"):
         if not hasattr(Panel.data[name], "records_tasks"):
             Panel.data[name] = _recording(Panel.data[name], always_terminates=name == "terminate")

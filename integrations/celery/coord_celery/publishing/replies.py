@@ -50,7 +50,7 @@ def subscribe(task: Task, task_id: str) -> bool:
 
 
 def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | None) -> None:
-    """Send the result of a task that has given up its key to those who have subscribed.  `reply_to` has got it from Celery."""
+    """Send the result of a task that has given up its key to the subscribed queues.  Celery sends it to `reply_to`."""
     if not are_forwarded(task):
         return
     try:

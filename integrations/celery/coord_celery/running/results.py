@@ -3,7 +3,7 @@
 Rule: a message that does not run stores nothing over the state of one that has.  Both have the same task id if they are copies, or
 if the caller has used the id twice.
 
-Celery would store STARTED before the message is admitted.  So it is told not to (`tasks/hooks.py`), and `store_started` does it.
+Celery would store STARTED before the message is admitted.  So `tasks/hooks.py` turns that off, and `store_started` stores it.
 """
 
 import logging
