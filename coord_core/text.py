@@ -1,10 +1,11 @@
-"""Text for people: escapes names, labels and other text of programs, and writes durations.
+"""Text for people: escapes names, labels and other text of programs, and reads and writes durations.
 
 A newline in a name could fake a second line, and an escape sequence could control the terminal.  JSON has its own escape syntax, so
 it gets the text as it is.
 """
 
 import logging
+import math
 import pwd
 import re
 from contextlib import suppress
@@ -12,6 +13,10 @@ from contextlib import suppress
 #: Control characters, line separators, marks that change the direction of text, and halves of characters, which cannot be encoded.
 #: Other invisible characters stay, because emoji and some languages need them.
 _UNSAFE = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+_NUMBER = r"\d+(?:\.\d+)?"
+_DURATION_PART = re.compile(rf"({_NUMBER})\s*(ms|s|m|h|d)\s*")
+_UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def escaped(text: str) -> str:
@@ -33,6 +38,29 @@ def _escape_message(record: logging.LogRecord) -> bool:
         if (safe := escaped(text)) != text:
             record.msg, record.args = safe, ()
     return True
+
+
+def duration_ms(text: str) -> float:
+    """Return the milliseconds of `500ms`, `15s`, `1.5m`, `1h30m` or `90d`.  A number without a unit is in seconds.
+
+    This is the only parser of durations: for the command line, URLs, settings and HTTP.
+
+    Raises:
+        ValueError: `text` is not a duration; the message shows what one looks like.
+    """
+    plain = text.strip().lower()
+    if re.fullmatch(_NUMBER, plain):
+        plain += "s"
+    if re.fullmatch(f"(?:{_DURATION_PART.pattern})+", plain):
+        ms = sum(float(number) * _UNIT_MS[unit] for number, unit in _DURATION_PART.findall(plain))
+        if math.isfinite(ms):
+            return ms
+    raise ValueError(f"{text!r} is not a duration; write one such as 15s, 500ms, 2m or 1h30m")
+
+
+def parse_duration(text: str) -> float:
+    """Like `duration_ms`, but return seconds."""
+    return duration_ms(text) / 1000
 
 
 def show_duration(seconds: float) -> str:

@@ -9,6 +9,7 @@ import re
 import sys
 import traceback
 from collections.abc import Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
@@ -129,7 +130,7 @@ Examples:
 )
 @click.option("-n", "--namespace", help="Namespace of all names; overrides the one in the URL.")
 @click.option("-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=OUTPUT_HELP)
-@click.option("--timeout", type=DURATION, default="10s", show_default=True, help="Maximum time for one request.")
+@click.option("--timeout", type=DURATION, help="Maximum time for one request.  [default: the URL's timeout, or 10s]")
 @click.option(
     "--token-file",
     envvar="COORD_TOKEN_FILE",
@@ -157,7 +158,7 @@ def coord(
     url: str | None,
     namespace: str | None,
     output: str,
-    timeout: float,
+    timeout: float | None,
     token_file: str | None,
     cacert: str | None,
     cert: str | None,
@@ -176,7 +177,7 @@ def coord(
         url=url or None,
         namespace=namespace,
         output=output,
-        timeout=timeout,
+        timeout=_timeout_of(url) if timeout is None else timeout,
         token_file=token_file,
         cacert=cacert,
         cert=cert,
@@ -185,6 +186,16 @@ def coord(
         verbose=verbose,
         color=color_wanted(no_color),
     )
+
+
+def _timeout_of(url: str | None) -> float:
+    """Return the URL's timeout.  If the URL is not valid, the commands that use it say so."""
+    if url and "timeout" in url:
+        from coord_core.client.url import parse_url
+
+        with suppress(CoordError):
+            return parse_url(url).timeout_ms / 1000
+    return Settings().timeout
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
+from coord_core.text import duration_ms
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -39,8 +40,6 @@ _LABEL_MAX = 63
 _SHOWN_MAX = 15
 #: A valid host name of letters and digits only that is as long as this is rather a token, such as 16 bytes in hexadecimal.
 _TOKEN_MIN = 32
-_DURATION = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?)(ms|s|m|h)", re.ASCII)
-_UNIT_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,11 +193,11 @@ def shown_address(address: str) -> str:
 
 
 def parse_duration_ms(text: str) -> int:
-    """Return the milliseconds of "500ms", "15s", "1.5m" or "2h".  Raises `InvalidUrl`."""
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        raise InvalidUrl(f"{text!r} is not a duration: write a number and a unit (ms, s, m, h), such as 15s", part="duration")
-    return round(float(match[1]) * _UNIT_MS[match[2]])
+    """Return the milliseconds of a duration, such as "15s" or "1h30m".  Raises `InvalidUrl`."""
+    try:
+        return round(duration_ms(text))
+    except ValueError as error:
+        raise InvalidUrl(str(error), part="duration") from None
 
 
 def _tls_of(scheme: str) -> bool:

@@ -1,22 +1,27 @@
 """Parses single values from text or TOML.  A `ValueError` says what was expected."""
 
-import re
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h)")
-_UNIT_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
+from coord_core.text import duration_ms
+
+#: The times of a node are short.  From this number on, one without a unit was probably meant as milliseconds.
+_AMBIGUOUS_FROM: Final = 100
 _TRUE: Final = ("1", "true", "yes", "on")
 _FALSE: Final = ("0", "false", "no", "off")
 
 
 def parse_duration_ms(value: object) -> int:
-    """Return the milliseconds of `300ms`, `15s`, `1.5m` or `1h`.  A number without a unit is refused, because it is ambiguous."""
-    found = _DURATION.fullmatch(value.strip()) if isinstance(value, str) else None
-    if found is None:
-        raise ValueError("expected a duration with its unit, such as 300ms or 15s")
-    return round(float(found[1]) * _UNIT_MS[found[2]])
+    """Return the milliseconds of a duration, which is text or a number of TOML."""
+    text = str(value).strip()
+    try:
+        ms = round(duration_ms(text))
+    except ValueError:
+        raise ValueError("expected a duration, such as 300ms, 15s or 1h30m") from None
+    if text[-1].isdigit() and ms >= _AMBIGUOUS_FROM * 1000:
+        raise ValueError(f"expected a duration with its unit, such as {text}ms or {text}s")
+    return ms
 
 
 def parse_address(value: str) -> tuple[str, int]:

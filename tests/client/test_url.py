@@ -80,7 +80,7 @@ def test_slashes_around_a_namespace_do_not_count(text: str) -> None:
         ("coord://h?wait=5s", "options", "ttl, timeout, token_file, ca, cert, key"),
         ("coord://h?ttl=5s&ttl=6s", "options", "twice"),
         ("coord://h?ttl=soon", "options", "such as 15s"),
-        ("coord://h?ttl=15", "options", "such as 15s"),
+        ("coord://h?ttl=1h30", "options", "such as 15s"),
         ("coord://h?ttl=1ms", "options", "500ms"),
         ("coord://h:7401;i:7402", "host", "commas between the nodes"),
         ("coord://h?ttl=", "options", "no value"),

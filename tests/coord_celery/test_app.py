@@ -318,7 +318,7 @@ def test_reports_of_celery_do_not_show_the_token(app, name):
         ({}, "coord_url is not set; set it to"),
         ({"coord_url": "redis://h"}, "coord_url.*scheme 'redis'"),
         ({"coord_url": URL, "coord_session_ttl": 0.1}, "ttl"),
-        ({"coord_url": URL, "coord_session_ttl": "15s"}, "coord_session_ttl must be a number of seconds"),
+        ({"coord_url": URL, "coord_session_ttl": "soon"}, "coord_session_ttl must be a number of seconds"),
         (
             {"coord_url": URL, "coord_session_ttl": 3, "coord_lease_margin": 2},
             r"coord_lease_margin \(2 s\) must be .* at most a third",

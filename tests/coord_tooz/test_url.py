@@ -36,7 +36,7 @@ def test_arguments_take_precedence_over_the_url():
     [
         ("coord://h1/app?lock_timeout=30", {}, "there is no option 'lock_timeout'"),
         ("coord://h1/app", {"membership_timeout": 30}, "there is no option 'membership_timeout'"),
-        ("coord://h1/app?timeout=30", {}, "'30' is not a duration"),
+        ("coord://h1/app?timeout=soon", {}, "'soon' is not a duration"),
         ("coord://h1/app?ca=/etc/ca.pem", {}, "needs TLS: use coords://"),
         ("coord://h1/app#part", {}, "must not have a '#'"),
     ],

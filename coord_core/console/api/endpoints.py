@@ -7,6 +7,7 @@ limits are the fields of a record.  Only bytes to store, such as a value or a me
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -29,12 +30,15 @@ from coord_core.console.api.problems import (
 )
 from coord_core.errors import AuthenticationFailed, CoordError
 from coord_core.protocol.base import LABEL_BYTES_MAX, VALUE_BYTES_MAX, Owner
+from coord_core.text import parse_duration
 
 #: Requests of one token that wait for other clients.  Each takes a place in the window of the console's client.
 WAITING_MAX = 768
 KEY_HEADER = "Idempotency-Key"
 KEY_LENGTH_MAX = 255
 KEY_FORM = re.compile(f"[!-~]{{1,{KEY_LENGTH_MAX}}}")
+#: The options that are durations.  Handlers get them in seconds.
+_DURATIONS = frozenset({"ttl", "wait"})
 
 OptionsT = TypeVar("OptionsT", bound="Options")
 
@@ -203,6 +207,9 @@ def _options_of(request: Request, kind: type[OptionsT]) -> OptionsT:
     options = dict(given)
     if len(options) < len(given):
         raise BadRequest("an option occurs twice in the URL")
+    for name in _DURATIONS & options.keys():
+        with suppress(ValueError):  # it may still be a number, such as 1e3
+            options[name] = repr(parse_duration(options[name]))
     try:
         return msgspec.convert(options, kind, strict=False)
     except msgspec.ValidationError as error:
@@ -217,7 +224,10 @@ def _fault_of(options: Mapping[str, str], kind: type[Options], error: msgspec.Va
     if missing := next((field.encode_name for field in fields if field.required and field.encode_name not in options), None):
         return f"the option {missing!r} is missing in the URL"
     fault, _, name = str(error).partition(" - at `$.")
-    return f"the option {name.rstrip('`')!r} is not valid: {fault[:1].lower()}{fault[1:]}"
+    name = name.rstrip("`")
+    if name in _DURATIONS and "got `str`" in fault:
+        fault = "expected a duration, such as 30, 500ms or 1h30m"
+    return f"the option {name!r} is not valid: {fault[:1].lower()}{fault[1:]}"
 
 
 async def _body_of(request: Request, body: Body | None) -> bytes:

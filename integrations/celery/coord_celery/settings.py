@@ -23,6 +23,7 @@ import math
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -35,6 +36,7 @@ from coord_celery.setting_names import misconfigured, prefixed, real_name
 from coord_core import errors
 from coord_core.client.arguments import seconds
 from coord_core.client.url import ClientUrl, parse_url
+from coord_core.text import parse_duration
 
 logger = logging.getLogger("coord.celery")
 
@@ -169,8 +171,11 @@ def _margin_s(conf: Any, value: Any, ttl_s: float) -> float:
 
 def _seconds(conf: Any, setting: str, value: Any) -> float:
     found = seconds(value)
+    if isinstance(value, str):  # as from an environment variable
+        with suppress(ValueError):
+            found = parse_duration(value)
     if not math.isfinite(found):
-        raise misconfigured(f"{setting} must be a number of seconds, or a timedelta, not {value!r}", conf)
+        raise misconfigured(f"{setting} must be a number of seconds, a timedelta, or text such as '15s', not {value!r}", conf)
     return found
 
 

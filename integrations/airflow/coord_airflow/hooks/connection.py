@@ -110,12 +110,10 @@ def _unknown(name: str) -> str:
 
 
 def _text(name: str, value: object) -> str:
-    """Return the value as it stands in a URL.  A duration without a unit is in seconds."""
+    """Return the value as it stands in a URL."""
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
-    if name in _DURATIONS and (is_number or (isinstance(value, str) and re.fullmatch(r"[0-9.]+", value.strip()))):
-        return f"{str(value).strip()}s"
-    if isinstance(value, str):
-        return value
+    if isinstance(value, str) or (is_number and name in _DURATIONS):
+        return str(value)
     what = "a duration, such as 15s" if name in _DURATIONS else "the path of a file"
     raise InvalidUrl(f"the connection's extra {name!r} must be {what}, not {value!r:.40}", part="options", option=name)
 
