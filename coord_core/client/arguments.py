@@ -19,7 +19,7 @@ from fractions import Fraction
 from itertools import islice
 from numbers import Number
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeAlias, TypeVar
 
 import msgspec
 
@@ -54,10 +54,19 @@ _log = logging.getLogger("coord.client")
 T = TypeVar("T")
 
 #: A duration, such as a timeout.
-Seconds: TypeAlias = float | timedelta
+Seconds: TypeAlias = SupportsFloat | timedelta
+
+#: A whole number of any type, also `5.0`.
+Whole: TypeAlias = SupportsIndex | float
+
+#: The path of a resource.
+ResourcePath: TypeAlias = str | PurePosixPath
+
+#: A value or a message.
+Data: TypeAlias = bytes | bytearray | memoryview
 
 #: What sorts those who wait, such as the date of the data that they load.
-Order: TypeAlias = float | date | str
+Order: TypeAlias = SupportsFloat | date | str
 
 #: The least duration where it must not be 0.
 _ABOVE_0 = math.ulp(0)
@@ -241,7 +250,7 @@ def shown(given: object) -> str:
 # --- each argument, with its limits -----------------------------------------------------------------------------------------------
 
 
-def full_path(namespace: str, path: str | PurePosixPath, field: str = "path") -> str:
+def full_path(namespace: str, path: ResourcePath, field: str = "path") -> str:
     """Return the path with the namespace. Raises `InvalidRequest`.
 
     Paths are compared byte by byte. So `/jobs//lock`, made from an empty variable, and `/jobs/nightly/` would be locks of their
@@ -262,7 +271,7 @@ def full_path(namespace: str, path: str | PurePosixPath, field: str = "path") ->
     return full
 
 
-def numbered(field: str, given: tuple[str, int]) -> tuple[str, int]:
+def numbered(field: str, given: tuple[ResourcePath, Whole]) -> tuple[ResourcePath, int]:
     """Return a path and the number that comes with it, such as a lock's fencing token. Raises `InvalidRequest`."""
     if not isinstance(given, str | bytes):
         with suppress(TypeError, ValueError, InvalidRequest):
@@ -294,7 +303,7 @@ def acquire_wait_ms(timeout: Seconds | None, *, blocking: bool = True) -> int | 
     As with locks of `threading`, True, -1 and times that nobody lives to see mean no limit, and False does not wait.
     """
     if blocking is not True and not switch("blocking", blocking):
-        if timeout:
+        if timeout and seconds(timeout) != -1:
             raise InvalidRequest("pass a timeout or blocking=False, not both", field="blocking")
         return 0
     if timeout is None or timeout is True:
@@ -367,17 +376,17 @@ def number(field: str, given: object) -> int:
     return whole(field, given, COUNTER_MIN, COUNTER_MAX)
 
 
-def value(given: bytes) -> bytes:
+def value(given: Data) -> bytes:
     """Return the value. Raises `InvalidRequest`, `LimitExceeded`."""
     return _bytes("value", "a value", given, VALUE_BYTES_MAX)
 
 
-def payload(given: bytes, field: str = "message") -> bytes:
+def payload(given: Data, field: str = "message") -> bytes:
     """Return the message. Raises `InvalidRequest`, `LimitExceeded`."""
     return _bytes(field, "a message", given, PAYLOAD_BYTES_MAX)
 
 
-def key(given: str | bytes | None) -> bytes | None:
+def key(given: str | Data | None) -> bytes | None:
     """Return a message's key. Raises `InvalidRequest`, `LimitExceeded`."""
     return None if given is None else _bytes("key", "a key", _encoded("key", given), KEY_BYTES_MAX)
 
@@ -396,7 +405,7 @@ def together(messages: Iterable["OutgoingMessage"]) -> tuple[Message, ...]:
     return found
 
 
-def headers(given: Mapping[str, str | bytes] | None) -> Headers:
+def headers(given: Mapping[str, str | Data] | None) -> Headers:
     """Return a message's headers.  Raises `InvalidRequest`, `LimitExceeded`."""
     if not given:
         return ()
@@ -535,11 +544,11 @@ def _text(field: str, given: object, most: int, of: str = "a piece") -> str:
     raise InvalidRequest(f"the {field} of {of} must be text of 1 to {most} bytes, not {shown(given)}", field=field)
 
 
-def _header(content: str | bytes) -> bytes:
+def _header(content: str | Data) -> bytes:
     return _bytes("headers", "a header", _encoded("headers", content), HEADERS_BYTES_MAX)
 
 
-def _encoded(field: str, given: str | bytes) -> bytes:
+def _encoded(field: str, given: str | Data) -> Data:
     if isinstance(given, bytes | bytearray | memoryview):
         return given
     if isinstance(given, str):
@@ -548,7 +557,7 @@ def _encoded(field: str, given: str | bytes) -> bytes:
     raise InvalidRequest(f"{field} must be text or bytes, not {shown(given)}", field=field)
 
 
-def _bytes(field: str, what: str, given: bytes, most: int) -> bytes:
+def _bytes(field: str, what: str, given: Data, most: int) -> bytes:
     found = given if type(given) is bytes else data(field, given)
     if len(found) > most:
         raise LimitExceeded(f"{what} can have at most {most} bytes, not {len(found)}", limit=most, value=len(found))

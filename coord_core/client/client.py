@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, check_administration, length, path_prefix, patience, switch, texts, whole
+from coord_core.client.arguments import Seconds, Whole, check_administration, length, path_prefix, patience, switch, texts, whole
 from coord_core.client.core import CLOSE_TIMEOUT_S
 from coord_core.client.operators.listing import LockListing, SessionListing, end_session, list_locks, list_sessions
 from coord_core.client.operators.oneshot import administer
@@ -138,7 +138,7 @@ class AsyncClient(AsyncResourceFactory):
         self,
         prefix: str = "/",
         *,
-        limit: int = 1_000,
+        limit: Whole = 1_000,
         after: ListCursor | None = None,
         kinds: Sequence[str] = ("lock", "semaphore", "read-write lock", "barrier"),
         contended: bool = False,
@@ -163,7 +163,7 @@ class AsyncClient(AsyncResourceFactory):
         start, most = self._url.namespace + path_prefix(prefix), length("limit", limit)
         return await list_locks(self.driver(), start, most, after, texts("kinds", kinds), contended=switch("contended", contended))
 
-    async def list_sessions(self, *, limit: int = 1_000, after: int = 0) -> SessionListing:
+    async def list_sessions(self, *, limit: Whole = 1_000, after: Whole = 0) -> SessionListing:
         """Return the sessions of the cluster, of all namespaces, sorted by number.
 
         Args:

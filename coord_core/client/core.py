@@ -211,7 +211,7 @@ class Core:
             if host is not None:
                 return host
 
-    def full_path(self, path: str, field: str = "path") -> str:
+    def full_path(self, path: arguments.ResourcePath, field: str = "path") -> str:
         """Return the path as the cluster knows it. Raises `InvalidRequest`, which calls the path `field`."""
         return arguments.full_path(self._url.namespace, path, field)
 
@@ -253,7 +253,7 @@ class Core:
         state: LockState = await driver.ask(LockInfo(self.full_path(path), waiters_max), timeout_ms=timeout_ms)
         return state
 
-    def _handle_path(self, path: str) -> str:
+    def _handle_path(self, path: arguments.ResourcePath) -> str:
         """Return the path of a new handle, which only adds the namespace. Raises `UsedAfterFork`, `InvalidRequest`."""
         forks.check(self._born)
         return arguments.full_path(self._url.namespace, path).removeprefix(self._url.namespace)

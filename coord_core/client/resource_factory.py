@@ -1,9 +1,8 @@
 """`AsyncResourceFactory`: the methods of a client that return handles. `blocking.resource_factory` has the blocking form."""
 
-from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any, SupportsFloat, TypeVar
 
-from coord_core.client.arguments import Order, Seconds, length, path_prefix
+from coord_core.client.arguments import Order, ResourcePath, Seconds, Whole, length, path_prefix
 from coord_core.client.bus.bus import AsyncDistributedMessageBus
 from coord_core.client.core import Core
 from coord_core.client.detached import fences
@@ -31,7 +30,7 @@ class AsyncResourceFactory(Core):
 
     def lock(
         self,
-        path: str,
+        path: ResourcePath,
         *,
         label: str | None = None,
         reentrant: bool = False,
@@ -83,10 +82,10 @@ class AsyncResourceFactory(Core):
 
     def semaphore(
         self,
-        path: str,
-        limit: int,
+        path: ResourcePath,
+        limit: Whole,
         *,
-        permits: int = 1,
+        permits: Whole = 1,
         label: str | None = None,
         after_parked: bool = False,
         adjust: bool = False,
@@ -127,7 +126,7 @@ class AsyncResourceFactory(Core):
             order=order,
         )
 
-    def read_write_lock(self, path: str, *, label: str | None = None) -> AsyncReadWriteLock:
+    def read_write_lock(self, path: ResourcePath, *, label: str | None = None) -> AsyncReadWriteLock:
         """Return the read-write lock at `path`.
 
             async with client.read_write_lock("/catalogue").read():
@@ -144,7 +143,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncReadWriteLock(self, self._handle_path(path), self._owner_with(label))
 
-    def rate_limiter(self, path: str, rate: float | Fraction, burst: int | None = None) -> AsyncRateLimiter:
+    def rate_limiter(self, path: ResourcePath, rate: SupportsFloat, burst: Whole | None = None) -> AsyncRateLimiter:
         """Return a handle of the rate limiter at `path`.
 
             decision = await client.rate_limiter("/api/geocoder", rate=5).try_acquire()
@@ -163,7 +162,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncRateLimiter(self, self._handle_path(path), rate, burst)
 
-    def value(self, path: str) -> AsyncDistributedValue:
+    def value(self, path: ResourcePath) -> AsyncDistributedValue:
         """Return a handle of the value at `path`.
 
             await client.value("/settings/mode").set(b"read-only")
@@ -178,7 +177,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncDistributedValue(self, self._handle_path(path))
 
-    def counter(self, path: str) -> AsyncAtomicCounter:
+    def counter(self, path: ResourcePath) -> AsyncAtomicCounter:
         """Return a handle of the counter at `path`.
 
             invoice = await client.counter("/invoices/last").add()
@@ -193,7 +192,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncAtomicCounter(self, self._handle_path(path))
 
-    def latch(self, path: str, count: int) -> AsyncCountDownLatch:
+    def latch(self, path: ResourcePath, count: Whole) -> AsyncCountDownLatch:
         """Return a handle of the latch at `path`, which opens after `count` counts.
 
             await client.latch("/import/files", count=3).count_down()
@@ -207,7 +206,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncCountDownLatch(self, self._handle_path(path), count)
 
-    def barrier(self, path: str, parties: int, *, label: str | None = None) -> AsyncBarrier:
+    def barrier(self, path: ResourcePath, parties: Whole, *, label: str | None = None) -> AsyncBarrier:
         """Return a handle of the barrier at `path`, where `parties` callers wait for each other.
 
             meeting = await client.barrier("/load-test/start", parties=3).wait(timeout=60)
@@ -223,7 +222,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncBarrier(self, self._handle_path(path), parties, self._owner_with(label))
 
-    def election(self, path: str, *, label: str | None = None, takeover: str = "fence") -> AsyncDistributedLeaderElection:
+    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> AsyncDistributedLeaderElection:
         """Return a handle of the leader election at `path`.
 
             async with client.election("/scheduler").lead() as leadership:
@@ -242,7 +241,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncDistributedLeaderElection(self, self._handle_path(path), self._owner_with(label), fences=fences(takeover))
 
-    def group(self, path: str, *, label: str | None = None) -> AsyncDistributedMembershipGroup:
+    def group(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedMembershipGroup:
         """Return a handle of the membership group at `path`.
 
             member = await client.group("/workers").join(b"queue=mail")
@@ -258,7 +257,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncDistributedMembershipGroup(self, self._handle_path(path), self._owner_with(label))
 
-    def bus(self, path: str, *, label: str | None = None) -> AsyncDistributedMessageBus:
+    def bus(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedMessageBus:
         """Return a handle of the message bus at `path`.
 
             reply = await client.bus("/services").producer("greet").send("hello", timeout=5)
@@ -275,7 +274,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncDistributedMessageBus(self, self._handle_path(path), self.group(path, label=label))
 
-    def topic(self, path: str, *, label: str | None = None) -> AsyncDistributedTopic:
+    def topic(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedTopic:
         """Return a handle of the topic at `path`.
 
             await client.topic("/orders").publish(b"new order", key="4711")
@@ -291,7 +290,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncDistributedTopic(self, self._handle_path(path), self._owner_with(label))
 
-    def parking(self, path: str, *, label: str | None = None) -> AsyncParkingLot:
+    def parking(self, path: ResourcePath, *, label: str | None = None) -> AsyncParkingLot:
         """Return a handle of the parking lot at `path`.
 
             lot = client.parking("/mail/lot")
@@ -308,7 +307,7 @@ class AsyncResourceFactory(Core):
         """
         return AsyncParkingLot(self, self._handle_path(path), self._owner_with(label))
 
-    async def topics(self, prefix: str = "/", limit: int = 1_000) -> list[TopicListed]:
+    async def topics(self, prefix: str = "/", limit: Whole = 1_000) -> list[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
 
         Args:
@@ -329,7 +328,7 @@ class AsyncResourceFactory(Core):
             after = listing.topics[-1].path if listing.topics else after
         return found
 
-    async def create(self, path: str, kind: type[R], **options: Any) -> R:
+    async def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.
 
             topic = await client.create("/orders", coord_core.AsyncDistributedTopic)
@@ -353,7 +352,7 @@ class AsyncResourceFactory(Core):
             await handle.create()
         return handle
 
-    async def get(self, path: str, kind: type[R], **options: Any) -> R:
+    async def get(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource that exists, given its class.
 
             await client.value("/settings/mode").set(b"read-only")

@@ -9,12 +9,25 @@ MEMBER_METADATA_BYTES_MAX = 4096
 
 
 class GroupMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A member of a group, as `members` returns it and listeners get it.
+
+        for member in client.group("/workers").members():
+            print(member.member, member.owner.host, member.metadata)
+
+    Attributes:
+        member: Its number in the group.
+        session: The session with which the membership ends.
+        attachment: The process in that session.
+        owner: Host, process id and label.
+        metadata: The bytes that it passed to `join` or `update`.
+        since_ms: Milliseconds of cluster time since it joined.
+    """
+
     member: MemberId
     session: SessionId
     attachment: AttachmentId
     owner: Owner
     metadata: bytes
-    #: Milliseconds of cluster time since it joined.
     since_ms: int
 
     def __repr__(self) -> str:

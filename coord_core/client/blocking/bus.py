@@ -6,7 +6,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from coord_core.client.arguments import Seconds
+from coord_core.client.arguments import Seconds, Whole
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.bus.bus import CLOSE_TIMEOUT_S, AsyncBusConsumer, AsyncBusProducer, AsyncDistributedMessageBus, BusInstance
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
@@ -152,7 +152,12 @@ class DistributedMessageBus(Blocking[AsyncDistributedMessageBus]):
         return self._client.run(lambda: self._inner.open(listen, advertise=advertise, insecure=insecure, timeout=timeout))
 
     def consumer(
-        self, address: str, handler: Callable[[Any], Any], *, concurrency: int | None = None, timeout: Seconds = ANNOUNCE_TIMEOUT_S
+        self,
+        address: str,
+        handler: Callable[[Any], Any],
+        *,
+        concurrency: Whole | None = None,
+        timeout: Seconds = ANNOUNCE_TIMEOUT_S,
     ) -> "BusConsumer":
         """Call `handler(message)` for messages to `address`; what it returns is the reply.
 

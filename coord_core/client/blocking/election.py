@@ -5,7 +5,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 
 from collections.abc import Callable, Sequence
 
-from coord_core.client.arguments import Seconds, patience, plain_function
+from coord_core.client.arguments import Seconds, Whole, patience, plain_function
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.candidacy import Candidacy
 from coord_core.client.blocking.leadership import Leadership
@@ -14,6 +14,7 @@ from coord_core.client.resources.candidacy import AsyncCandidacy
 from coord_core.client.resources.election import AsyncDistributedLeaderElection, P, T
 from coord_core.client.resources.listeners import Listener
 from coord_core.protocol.elections import Candidate
+from coord_core.types import Epoch
 
 
 class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
@@ -104,7 +105,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         with self.lead():
             return work(*args, **kwargs)
 
-    def on_election(self, listener: Listener, on_lost: Listener | None = None) -> None:
+    def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.
 
             election = client.election("/scheduler")
@@ -144,7 +145,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         self._client.end(self._inner.resign)
 
-    def is_leader(self, epoch: int) -> bool:
+    def is_leader(self, epoch: Whole) -> bool:
         """Return whether anyone leads in epoch `epoch`, as the cluster knows it now.
 
         Raises:
@@ -162,7 +163,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         return self._client.run(self._inner.leader)
 
-    def candidates(self, limit: int = 100) -> Sequence[Candidate]:
+    def candidates(self, limit: Whole = 100) -> Sequence[Candidate]:
         """Return who waits to lead, the next leader first.
 
         Args:
@@ -187,7 +188,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         return Watch(self._client, self._inner.observe())
 
-    def transfer(self, candidate: int = 0, *, epoch: int | None = None, force: bool = False) -> None:
+    def transfer(self, candidate: Whole = 0, *, epoch: Whole | None = None, force: bool = False) -> None:
         """Make a waiting candidate the leader; the old leader goes to the end of the queue.
 
         The cluster asks the old leader to stop. It elects the new one when the work of the old

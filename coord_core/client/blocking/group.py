@@ -5,7 +5,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 
 from collections.abc import Callable, Sequence
 
-from coord_core.client.arguments import Seconds
+from coord_core.client.arguments import Data, Seconds
 from coord_core.client.blocking.bridge import Blocking, ended
 from coord_core.client.blocking.remote_calls import RemoteMember
 from coord_core.client.blocking.watch import Watch
@@ -60,7 +60,7 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
         """
         self._client.end(self._inner.leave)
 
-    def update(self, metadata: bytes, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
+    def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
 
         Args:
@@ -91,7 +91,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
     Made by `Client.group`.
     """
 
-    def join(self, metadata: bytes = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> "JoinedMember":
+    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> "JoinedMember":
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -190,7 +190,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
         """
         return Watch(self._client, self._inner.changes())
 
-    def on_join(self, listener: Listener) -> Callable[[], None]:
+    def on_join(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that joins from now on.
 
         Processes that join wait until the listener has returned.
@@ -207,7 +207,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
         """
         return self._client.run(lambda: self._inner.on_join(listener), ended)
 
-    def on_leave(self, listener: Listener) -> Callable[[], None]:
+    def on_leave(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that leaves or whose session ends.
 
         Args:

@@ -5,7 +5,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 
 from collections.abc import Sequence
 
-from coord_core.client.arguments import Order, Seconds
+from coord_core.client.arguments import Order, Seconds, Whole
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -113,7 +113,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
     unlock = release
 
-    def break_(self, token: int, reason: str, *, wait: bool = False) -> LockBroken:
+    def break_(self, token: Whole, reason: str, *, wait: bool = False) -> LockBroken:
         """Take the lock away from its holder, for operators.
 
         The holder learns of it with its next keep-alive: `is_held_locally` is False from then
@@ -140,7 +140,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         """
         return self._client.run(lambda: self._inner.break_(token, reason, wait=wait))
 
-    def is_held(self, token: int) -> bool:
+    def is_held(self, token: Whole) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.
 
         Raises:
@@ -164,7 +164,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         """
         return self._client.run(self._inner.holder)
 
-    def waiters(self, limit: int = 100) -> Sequence[LockParty]:
+    def waiters(self, limit: Whole = 100) -> Sequence[LockParty]:
         """Return who waits for the lock, the next holder first.
 
         Args:

@@ -3,7 +3,7 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from coord_core.client.arguments import Seconds
+from coord_core.client.arguments import Seconds, Whole
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
 from coord_core.client.resources.read_write import AsyncReadWriteHandle, AsyncReadWriteLock
@@ -32,7 +32,7 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
         """Return a handle for one writer: `with lock.write() as grant:`."""
         return ReadWriteHandle(self._client, self._inner.write())
 
-    def state(self, holders: int = 100, waiters: int = 100) -> ReadWriteState:
+    def state(self, holders: Whole = 100, waiters: Whole = 100) -> ReadWriteState:
         """Return who reads or writes, and who waits.
 
         Args:

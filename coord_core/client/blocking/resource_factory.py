@@ -3,10 +3,9 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from fractions import Fraction
-from typing import Any
+from typing import Any, SupportsFloat
 
-from coord_core.client.arguments import Order, Seconds
+from coord_core.client.arguments import Order, ResourcePath, Seconds, Whole
 from coord_core.client.blocking.barrier import Barrier
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.bus import DistributedMessageBus
@@ -31,7 +30,7 @@ class ResourceFactory(Bridge):
 
     def lock(
         self,
-        path: str,
+        path: ResourcePath,
         *,
         label: str | None = None,
         reentrant: bool = False,
@@ -85,10 +84,10 @@ class ResourceFactory(Bridge):
 
     def semaphore(
         self,
-        path: str,
-        limit: int,
+        path: ResourcePath,
+        limit: Whole,
         *,
-        permits: int = 1,
+        permits: Whole = 1,
         label: str | None = None,
         after_parked: bool = False,
         adjust: bool = False,
@@ -124,7 +123,7 @@ class ResourceFactory(Bridge):
             ),
         )
 
-    def read_write_lock(self, path: str, *, label: str | None = None) -> ReadWriteLock:
+    def read_write_lock(self, path: ResourcePath, *, label: str | None = None) -> ReadWriteLock:
         """Return the read-write lock at `path`.
 
             with client.read_write_lock("/catalogue").read():
@@ -141,7 +140,7 @@ class ResourceFactory(Bridge):
         """
         return ReadWriteLock(self, self._inner.read_write_lock(path, label=label))
 
-    def rate_limiter(self, path: str, rate: float | Fraction, burst: int | None = None) -> RateLimiter:
+    def rate_limiter(self, path: ResourcePath, rate: SupportsFloat, burst: Whole | None = None) -> RateLimiter:
         """Return a handle of the rate limiter at `path`.
 
             decision = client.rate_limiter("/api/geocoder", rate=5).try_acquire()
@@ -160,7 +159,7 @@ class ResourceFactory(Bridge):
         """
         return RateLimiter(self, self._inner.rate_limiter(path, rate, burst))
 
-    def value(self, path: str) -> DistributedValue:
+    def value(self, path: ResourcePath) -> DistributedValue:
         """Return a handle of the value at `path`.
 
             client.value("/settings/mode").set(b"read-only")
@@ -175,7 +174,7 @@ class ResourceFactory(Bridge):
         """
         return DistributedValue(self, self._inner.value(path))
 
-    def counter(self, path: str) -> AtomicCounter:
+    def counter(self, path: ResourcePath) -> AtomicCounter:
         """Return a handle of the counter at `path`.
 
             invoice = client.counter("/invoices/last").add()
@@ -190,7 +189,7 @@ class ResourceFactory(Bridge):
         """
         return AtomicCounter(self, self._inner.counter(path))
 
-    def latch(self, path: str, count: int) -> CountDownLatch:
+    def latch(self, path: ResourcePath, count: Whole) -> CountDownLatch:
         """Return a handle of the latch at `path`, which opens after `count` counts.
 
             client.latch("/import/files", count=3).count_down()
@@ -204,7 +203,7 @@ class ResourceFactory(Bridge):
         """
         return CountDownLatch(self, self._inner.latch(path, count))
 
-    def barrier(self, path: str, parties: int, *, label: str | None = None) -> Barrier:
+    def barrier(self, path: ResourcePath, parties: Whole, *, label: str | None = None) -> Barrier:
         """Return a handle of the barrier at `path`, where `parties` callers wait for each other.
 
             meeting = client.barrier("/load-test/start", parties=3).wait(timeout=60)
@@ -220,7 +219,7 @@ class ResourceFactory(Bridge):
         """
         return Barrier(self, self._inner.barrier(path, parties, label=label))
 
-    def election(self, path: str, *, label: str | None = None, takeover: str = "fence") -> DistributedLeaderElection:
+    def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> DistributedLeaderElection:
         """Return a handle of the leader election at `path`.
 
             with client.election("/scheduler").lead() as leadership:
@@ -239,7 +238,7 @@ class ResourceFactory(Bridge):
         """
         return DistributedLeaderElection(self, self._inner.election(path, label=label, takeover=takeover))
 
-    def group(self, path: str, *, label: str | None = None) -> DistributedMembershipGroup:
+    def group(self, path: ResourcePath, *, label: str | None = None) -> DistributedMembershipGroup:
         """Return a handle of the membership group at `path`.
 
             member = client.group("/workers").join(b"queue=mail")
@@ -255,7 +254,7 @@ class ResourceFactory(Bridge):
         """
         return DistributedMembershipGroup(self, self._inner.group(path, label=label))
 
-    def bus(self, path: str, *, label: str | None = None) -> DistributedMessageBus:
+    def bus(self, path: ResourcePath, *, label: str | None = None) -> DistributedMessageBus:
         """Return a handle of the message bus at `path`.
 
             reply = client.bus("/services").producer("greet").send("hello", timeout=5)
@@ -272,7 +271,7 @@ class ResourceFactory(Bridge):
         """
         return DistributedMessageBus(self, self._inner.bus(path, label=label))
 
-    def topic(self, path: str, *, label: str | None = None) -> DistributedTopic:
+    def topic(self, path: ResourcePath, *, label: str | None = None) -> DistributedTopic:
         """Return a handle of the topic at `path`.
 
             client.topic("/orders").publish(b"new order", key="4711")
@@ -288,7 +287,7 @@ class ResourceFactory(Bridge):
         """
         return DistributedTopic(self, self._inner.topic(path, label=label))
 
-    def parking(self, path: str, *, label: str | None = None) -> ParkingLot:
+    def parking(self, path: ResourcePath, *, label: str | None = None) -> ParkingLot:
         """Return a handle of the parking lot at `path`.
 
             lot = client.parking("/mail/lot")
@@ -305,7 +304,7 @@ class ResourceFactory(Bridge):
         """
         return ParkingLot(self, self._inner.parking(path, label=label))
 
-    def topics(self, prefix: str = "/", limit: int = 1000) -> list[TopicListed]:
+    def topics(self, prefix: str = "/", limit: Whole = 1000) -> list[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
 
         Args:
@@ -317,7 +316,7 @@ class ResourceFactory(Bridge):
         """
         return self.run(lambda: self._inner.topics(prefix, limit))
 
-    def create(self, path: str, kind: type[R], **options: Any) -> R:
+    def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.
 
             topic = client.create("/orders", coord_core.DistributedTopic)
@@ -341,7 +340,7 @@ class ResourceFactory(Bridge):
             handle.create()
         return handle
 
-    def get(self, path: str, kind: type[R], **options: Any) -> R:
+    def get(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource that exists, given its class.
 
             client.value("/settings/mode").set(b"read-only")

@@ -5,7 +5,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 
 from collections.abc import Callable, Iterable, Mapping
 
-from coord_core.client.arguments import Seconds
+from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.subscription import Subscription
 from coord_core.client.resources.consumer_group import Claim
@@ -62,8 +62,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def create(
         self,
         *,
-        max_bytes: int = RETENTION_BYTES_DEFAULT,
-        max_records: int | None = None,
+        max_bytes: Whole = RETENTION_BYTES_DEFAULT,
+        max_records: Whole | None = None,
         max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
     ) -> bool:
         """Create the topic; return False if it exists already, which does not change it.
@@ -80,8 +80,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def configure(
         self,
         *,
-        max_bytes: int = RETENTION_BYTES_DEFAULT,
-        max_records: int | None = None,
+        max_bytes: Whole = RETENTION_BYTES_DEFAULT,
+        max_records: Whole | None = None,
         max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
     ) -> None:
         """Change all limits of the topic. Those that are not given are set to their defaults.
@@ -108,14 +108,14 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
 
     def publish(
         self,
-        message: bytes,
-        headers: Mapping[str, str | bytes] | None = None,
-        key: str | bytes | None = None,
+        message: Data,
+        headers: Mapping[str, str | Data] | None = None,
+        key: str | Data | None = None,
         timeout: Seconds = ANNOUNCE_TIMEOUT_S,
         *,
-        once: str | None = None,
+        once: ResourcePath | None = None,
         once_ttl: Seconds | None = None,
-        fence: tuple[str, int] | None = None,
+        fence: tuple[ResourcePath, Whole] | None = None,
     ) -> Published:
         """Append a message; return its offset when a majority of nodes has stored it.
 
@@ -167,7 +167,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
         """
         return self._client.run(lambda: self._inner.publish_all(messages))
 
-    def read(self, from_: From = "earliest", limit: int = 1000) -> list[TopicMessage]:
+    def read(self, from_: From = "earliest", limit: Whole = 1000) -> list[TopicMessage]:
         """Return messages that are in the topic now.
 
             for message in client.topic("/orders").read("earliest", limit=10):
@@ -209,7 +209,9 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
     def __iter__(self) -> Subscription[TopicMessage]:
         return self.subscribe()
 
-    def on_message(self, listener: Listener, from_: From = "latest", *, group: str | None = None) -> Callable[[], None]:
+    def on_message(
+        self, listener: Listener[TopicMessage], from_: From = "latest", *, group: str | None = None
+    ) -> Callable[[], None]:
         """Call `listener(message)` for messages, one after the other.
 
             def bill(order):
@@ -236,7 +238,7 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
             lambda end: lambda: self._client.run(end),
         )
 
-    def commit(self, group: str, offset: int | TopicMessage) -> int:
+    def commit(self, group: str, offset: Whole | TopicMessage) -> int:
         """Record that a group has processed all messages before `offset`; return its offset.
 
         The offset only moves forward; use `seek` to go back.

@@ -3,7 +3,7 @@
 Written by `scripts/blocking.py`: change the async classes instead.
 """
 
-from coord_core.client.arguments import Seconds
+from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.value import AsyncDistributedValue, Versioned
@@ -36,7 +36,7 @@ class DistributedValue(Blocking[AsyncDistributedValue]):
         """
         return self._client.run(self._inner.get)
 
-    def set(self, value: bytes, ttl: Seconds | None = None) -> int:
+    def set(self, value: Data, ttl: Seconds | None = None) -> int:
         """Write the value, whatever its version; return the new version.
 
         Args:
@@ -47,7 +47,7 @@ class DistributedValue(Blocking[AsyncDistributedValue]):
         return self._client.run(lambda: self._inner.set(value, ttl))
 
     def compare_and_set(
-        self, expected_version: int, value: bytes, ttl: Seconds | None = None, *, unless_held: str | None = None
+        self, expected_version: Whole, value: Data, ttl: Seconds | None = None, *, unless_held: ResourcePath | None = None
     ) -> int | None:
         """Write the value only if its current version is `expected_version`.
 
@@ -63,7 +63,7 @@ class DistributedValue(Blocking[AsyncDistributedValue]):
         """
         return self._client.run(lambda: self._inner.compare_and_set(expected_version, value, ttl, unless_held=unless_held))
 
-    def delete(self, expected: int | None = None) -> bool:
+    def delete(self, expected: Whole | None = None) -> bool:
         """Delete the value, and return whether this call did so: of several clients, only one gets True.
 
         Args:

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, function, patience, switch, text, whole
+from coord_core.client.arguments import Seconds, Whole, function, patience, switch, text, whole
 from coord_core.client.bus.endpoint import BusEndpoint
 from coord_core.client.bus.inbox import Inbox
 from coord_core.client.bus.link import NotTaken, StationLink
@@ -296,7 +296,7 @@ class AsyncDistributedMessageBus:
         address: str,
         handler: Callable[[Any], Any],
         *,
-        concurrency: int | None = None,
+        concurrency: Whole | None = None,
         timeout: Seconds = ANNOUNCE_TIMEOUT_S,
     ) -> AsyncBusConsumer:
         """Call `handler(message)` for messages to `address`; what it returns is the reply.

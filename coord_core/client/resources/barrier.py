@@ -6,7 +6,7 @@ Every call of `wait` is one party, also through the same handle.
 from typing import TYPE_CHECKING, NamedTuple
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, length, whole
+from coord_core.client.arguments import Seconds, Whole, length, whole
 from coord_core.client.resources.catalog import made_by
 from coord_core.protocol.barriers import PARTIES_MAX, BarrierInfo, BarrierPassed, BarrierState, BarrierWait
 from coord_core.protocol.base import Owner
@@ -50,7 +50,7 @@ class AsyncBarrier:
 
     parties: int
 
-    def __init__(self, client: "Core", path: str, parties: int, owner: Owner) -> None:
+    def __init__(self, client: "Core", path: str, parties: Whole, owner: Owner) -> None:
         self.path = path
         self.parties = whole("parties", parties, 1, PARTIES_MAX)
         self._client = client
@@ -88,7 +88,7 @@ class AsyncBarrier:
         result = await self._client.driver().run(operation, self._full_path)
         return Meeting(result.generation, result.place) if isinstance(result, BarrierPassed) else None
 
-    async def state(self, waiters: int = 100) -> BarrierState:
+    async def state(self, waiters: Whole = 100) -> BarrierState:
         """Return the clients that wait at the barrier.
 
         Args:

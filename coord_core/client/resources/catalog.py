@@ -7,6 +7,7 @@ right type, and returns a handle; it creates nothing but topics. `get` requires 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from coord_core.client.arguments import ResourcePath
 from coord_core.errors import InvalidRequest, NotFound, WrongType
 from coord_core.protocol.queries import PathInfo, PathState
 
@@ -37,7 +38,7 @@ def factory_of(kind: type) -> str:
     return _names(kind)[0]
 
 
-async def check(client: "Core", path: str, kind: type, *, must_exist: bool) -> None:
+async def check(client: "Core", path: ResourcePath, kind: type, *, must_exist: bool) -> None:
     """Raise `WrongType` if the path belongs to another type, and `NotFound` if it must be in use and is not."""
     _, expected = _names(kind)
     state: PathState = await client.driver().ask(PathInfo(client.full_path(path)))

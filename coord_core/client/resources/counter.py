@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
+from coord_core.client.arguments import Whole
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.protocol.counters import Counted, CounterAdd, CounterChanged, CounterGet, CounterSet, CounterState
@@ -56,15 +57,15 @@ class AsyncAtomicCounter:
         state: CounterState = await self._client.driver().ask(CounterGet(self._full_path))
         return state.value
 
-    async def add(self, delta: int = 1) -> int:
+    async def add(self, delta: Whole = 1) -> int:
         """Add `delta`, which may be negative; return the new number."""
         return (await self._change(CounterAdd(self._full_path, arguments.number("delta", delta)))).value
 
-    async def set(self, value: int) -> int:
+    async def set(self, value: Whole) -> int:
         """Set the number; return the one that it replaces."""
         return (await self._change(CounterSet(self._full_path, arguments.number("value", value)))).before
 
-    async def compare_and_set(self, expected: int, value: int) -> bool:
+    async def compare_and_set(self, expected: Whole, value: Whole) -> bool:
         """Set the number to `value` only if it is `expected`; return whether it was."""
         former = arguments.number("expected", expected)
         operation = CounterSet(self._full_path, arguments.number("value", value), former)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from coord_core.client.arguments import (
     Seconds,
+    Whole,
     coroutine_function,
     function,
     is_coroutine_function,
@@ -179,7 +180,7 @@ class AsyncDistributedLeaderElection:
         async with self.lead():
             return await work(*args, **kwargs)
 
-    async def on_election(self, listener: Listener, on_lost: Listener | None = None) -> None:
+    async def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.
 
             election = client.election("/scheduler")
@@ -239,7 +240,7 @@ class AsyncDistributedLeaderElection:
 
     # --- looking -----------------------------------------------------------------------------------------------------------------
 
-    async def is_leader(self, epoch: int) -> bool:
+    async def is_leader(self, epoch: Whole) -> bool:
         """Return whether anyone leads in epoch `epoch`, as the cluster knows it now.
 
         Raises:
@@ -258,7 +259,7 @@ class AsyncDistributedLeaderElection:
         """
         return (await self._state(0)).leader
 
-    async def candidates(self, limit: int = 100) -> Sequence[Candidate]:
+    async def candidates(self, limit: Whole = 100) -> Sequence[Candidate]:
         """Return who waits to lead, the next leader first.
 
         Args:
@@ -285,7 +286,7 @@ class AsyncDistributedLeaderElection:
         """
         return AsyncWatch(self._client, KIND, self._full_path, LeaderView())
 
-    async def transfer(self, candidate: int = 0, *, epoch: int | None = None, force: bool = False) -> None:
+    async def transfer(self, candidate: Whole = 0, *, epoch: Whole | None = None, force: bool = False) -> None:
         """Make a waiting candidate the leader; the old leader goes to the end of the queue.
 
         The cluster asks the old leader to stop. It elects the new one when the work of the old
@@ -344,7 +345,7 @@ class AsyncDistributedLeaderElection:
 
     # --- on_election -------------------------------------------------------------------------------------------------------------
 
-    async def _run(self, first: AsyncCandidacy, listener: Listener, on_lost: Listener | None) -> None:
+    async def _run(self, first: AsyncCandidacy, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> None:
         candidacy: AsyncCandidacy | None = first
         while True:
             try:
@@ -362,7 +363,7 @@ class AsyncDistributedLeaderElection:
                     return
                 _log.warning("the candidacy in %s has ended; entering again: %s", self.path, error.message)
 
-    async def _lead(self, candidacy: AsyncCandidacy, listener: Listener, on_lost: Listener | None) -> bool:
+    async def _lead(self, candidacy: AsyncCandidacy, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> bool:
         """Handle one term of leadership, from the election to its end.
 
         Returns False if the listener raised, and the candidate has resigned. Raises `LostError` if the candidacy is over.

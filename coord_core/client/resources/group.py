@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from coord_core.client.arguments import Seconds, announce_ms, data, function, text, whole
+from coord_core.client.arguments import Data, Seconds, announce_ms, data, function, text, whole
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.feed import Feed, end
@@ -135,7 +135,7 @@ class AsyncJoinedMember:
             self._callee.stop()
         await end(self._client.driver(), GroupLeave(self._full_path, self.member))
 
-    async def update(self, metadata: bytes, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
+    async def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
 
         Args:
@@ -183,7 +183,7 @@ class AsyncDistributedMembershipGroup:
         self._full_path = client.url.namespace + path
         self._owner = owner
         self._callbacks: dict[str, Callable[..., Any]] = {}
-        self._listeners: dict[object, tuple[str, Listener]] = {}
+        self._listeners: dict[object, tuple[str, Listener[GroupMember]]] = {}
         self._watch: AsyncWatch[GroupChange] | None = None
         self._dispatching: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
@@ -192,7 +192,7 @@ class AsyncDistributedMembershipGroup:
         return f"<{type(self).__name__} {self.path}>"
 
     @undone_by("leave")
-    async def join(self, metadata: bytes = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> AsyncJoinedMember:
+    async def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> AsyncJoinedMember:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -304,7 +304,7 @@ class AsyncDistributedMembershipGroup:
         """
         return AsyncWatch(self._client, KIND, self._full_path, GroupView())
 
-    async def on_join(self, listener: Listener) -> Callable[[], None]:
+    async def on_join(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that joins from now on.
 
         Processes that join wait until the listener has returned.
@@ -321,7 +321,7 @@ class AsyncDistributedMembershipGroup:
         """
         return await self._listen("joined", listener)
 
-    async def on_leave(self, listener: Listener) -> Callable[[], None]:
+    async def on_leave(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that leaves or whose session ends.
 
         Args:
@@ -347,7 +347,7 @@ class AsyncDistributedMembershipGroup:
             raise InvalidRequest(message, field="member")
         return found[0]
 
-    async def _listen(self, what: str, listener: Listener) -> Callable[[], None]:
+    async def _listen(self, what: str, listener: Listener[GroupMember]) -> Callable[[], None]:
         key, entry = object(), (what, function("listener", listener))
         async with self._starting:
             if self._dispatching is None or self._dispatching.done():

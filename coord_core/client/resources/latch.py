@@ -8,7 +8,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, whole
+from coord_core.client.arguments import Seconds, Whole, whole
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.counter import AsyncAtomicCounter
 from coord_core.errors import SessionClosed
@@ -38,7 +38,7 @@ class AsyncCountDownLatch:
 
     count: int
 
-    def __init__(self, client: "Core", path: str, count: int) -> None:
+    def __init__(self, client: "Core", path: str, count: Whole) -> None:
         self.path = path
         self.count = whole("count", count, 1, COUNTER_MAX)
         self._counter = AsyncAtomicCounter(client, path)

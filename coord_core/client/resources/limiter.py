@@ -2,11 +2,10 @@
 
 import asyncio
 import math
-from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, SupportsFloat
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, fraction, shown, whole
+from coord_core.client.arguments import Seconds, Whole, fraction, shown, whole
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.session.session import CallId
 from coord_core.errors import InvalidRequest
@@ -70,7 +69,7 @@ class AsyncRateLimiter:
 
     burst: int
 
-    def __init__(self, client: "Core", path: str, rate: float | Fraction, burst: int | None) -> None:
+    def __init__(self, client: "Core", path: str, rate: SupportsFloat, burst: Whole | None) -> None:
         self.path = path
         self._client = client
         self._full_path = client.url.namespace + path
@@ -81,7 +80,7 @@ class AsyncRateLimiter:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} {self._permits} a {self._per_ms} ms, burst {self.burst}>"
 
-    async def try_acquire(self, permits: int = 1) -> Decision:
+    async def try_acquire(self, permits: Whole = 1) -> Decision:
         """Take permits if they are there and nobody waits for them. Permits are not given back.
 
         Args:
@@ -100,7 +99,7 @@ class AsyncRateLimiter:
         result = await self._ask(permits, 0)
         return Decision(False, result.wait_ms / 1000) if isinstance(result, RateRefused) else Decision(True, 0)
 
-    async def acquire(self, permits: int = 1, timeout: Seconds | None = None) -> bool:
+    async def acquire(self, permits: Whole = 1, timeout: Seconds | None = None) -> bool:
         """Take permits, waiting for them in order of arrival.
 
         If the time passes or the task is cancelled, the call leaves the queue. If the permits
@@ -137,7 +136,7 @@ class AsyncRateLimiter:
         state: LimiterState = await self._client.driver().ask(LimiterInfo(self._full_path))
         return state
 
-    async def _ask(self, permits: int, wait_ms: int | None) -> object:
+    async def _ask(self, permits: Whole, wait_ms: int | None) -> object:
         driver = self._client.driver()
         amount = whole("permits", permits, 1)
         if amount > self.burst:
@@ -156,7 +155,7 @@ class AsyncRateLimiter:
             self._waiting.discard(call)
 
 
-def _rate(rate: float | Fraction, burst: int | None) -> tuple[int, int, int]:
+def _rate(rate: SupportsFloat, burst: Whole | None) -> tuple[int, int, int]:
     """Return permits, milliseconds and burst.  Raises `InvalidRequest`."""
     per_s = fraction(rate)
     if per_s <= 0:

@@ -10,15 +10,17 @@ import contextlib
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from coord_core.client.arguments import is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
 
 _log = logging.getLogger("coord.client")
 
-#: A function or coroutine function.
-Listener: TypeAlias = Callable[..., Any]
+T = TypeVar("T")
+
+#: A function or coroutine function with one argument.
+Listener: TypeAlias = Callable[[T], object]
 
 _inside: ContextVar[bool] = ContextVar("coord_inside_listener", default=False)
 
@@ -28,14 +30,14 @@ def is_inside() -> bool:
     return _inside.get()
 
 
-async def call_listener(thread: CallbackThread, listener: Listener, *arguments: object) -> bool:
+async def call_listener(thread: CallbackThread, listener: Callable[..., Any], *arguments: object) -> bool:
     """Wait for the end of the listener; return False if it raised."""
     if is_coroutine_function(listener):
         return await _await(listener, *arguments)
     return await _run(thread, listener, *arguments)
 
 
-async def _await(listener: Listener, *arguments: object) -> bool:
+async def _await(listener: Callable[..., Any], *arguments: object) -> bool:
     token = _inside.set(True)
     try:
         await listener(*arguments)
@@ -47,7 +49,7 @@ async def _await(listener: Listener, *arguments: object) -> bool:
         _inside.reset(token)
 
 
-async def _run(thread: CallbackThread, listener: Listener, *arguments: object) -> bool:
+async def _run(thread: CallbackThread, listener: Callable[..., Any], *arguments: object) -> bool:
     loop = asyncio.get_running_loop()
     done = asyncio.Event()
     has_returned = False

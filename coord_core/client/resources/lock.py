@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Order, Seconds, length, listed, sort_key, switch, text, whole
+from coord_core.client.arguments import Order, Seconds, Whole, length, listed, sort_key, switch, text, whole
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error
@@ -237,7 +237,7 @@ class AsyncDistributedLock(AsyncLockHandle):
 
     unlock = release
 
-    async def break_(self, token: int, reason: str, *, wait: bool = False) -> LockBroken:
+    async def break_(self, token: Whole, reason: str, *, wait: bool = False) -> LockBroken:
         """Take the lock away from its holder, for operators.
 
         The holder learns of it with its next keep-alive: `is_held_locally` is False from then
@@ -278,7 +278,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             await asyncio.sleep(_POLL_INTERVAL_S)
         return broken
 
-    async def is_held(self, token: int) -> bool:
+    async def is_held(self, token: Whole) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.
 
         Raises:
@@ -303,7 +303,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         """
         return (await self._client.lock_state(self.path, 0)).holder
 
-    async def waiters(self, limit: int = 100) -> Sequence[LockParty]:
+    async def waiters(self, limit: Whole = 100) -> Sequence[LockParty]:
         """Return who waits for the lock, the next holder first.
 
         Args:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, length, switch, text, whole
+from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole, length, switch, text, whole
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim, Position, Sharing, note_claim, release_of
@@ -203,12 +203,12 @@ class AsyncParkingLot:
         self,
         key: str,
         id: str,
-        message: bytes,
+        message: Data,
         *,
-        lock: str,
-        permits: int = 1,
+        lock: ResourcePath,
+        permits: Whole = 1,
         timeout: Seconds | None = None,
-        max_waiting: int = WAITING_MAX,
+        max_waiting: Whole = WAITING_MAX,
         grace: Seconds = GRACE_MS_DEFAULT / 1000,
         replace: bool = False,
     ) -> Parked | None:
@@ -280,7 +280,7 @@ class AsyncParkingLot:
         result: CalledNextResult = await self._do(CallNext(self._full_path, arguments.piece_key(key)))
         return CalledNext(result.missing, result.called)
 
-    async def waiting(self, key: str, limit: int = 100) -> Sequence[WaitingPiece]:
+    async def waiting(self, key: str, limit: Whole = 100) -> Sequence[WaitingPiece]:
         """Return the work of a key that waits, the next piece first.
 
         Args:
@@ -297,7 +297,7 @@ class AsyncParkingLot:
             for each in listing.pieces
         )
 
-    async def info(self, limit: int = 100, after: str = "") -> ParkingStatus | None:
+    async def info(self, limit: Whole = 100, after: str = "") -> ParkingStatus | None:
         """Return the state of the lot; None if it is empty and has no consumer.
 
         Args:
@@ -338,7 +338,7 @@ class AsyncParkingLot:
         self._client.consumers.add(consumer)
         return consumer
 
-    async def commit(self, offset: int) -> int:
+    async def commit(self, offset: Whole) -> int:
         """Record that all pieces before `offset` were processed; return the lot's offset.
 
         Args:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, length, switch
+from coord_core.client.arguments import Seconds, Whole, length, switch
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants
@@ -59,7 +59,7 @@ class AsyncReadWriteLock:
         """Return a handle for one writer: `async with lock.write() as grant:`."""
         return AsyncReadWriteHandle(self._client, self.path, self._owner, writes=True)
 
-    async def state(self, holders: int = 100, waiters: int = 100) -> ReadWriteState:
+    async def state(self, holders: Whole = 100, waiters: Whole = 100) -> ReadWriteState:
         """Return who reads or writes, and who waits.
 
         Args:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Order, Seconds, length, listed, sort_key, switch, whole
+from coord_core.client.arguments import Order, Seconds, Whole, length, listed, sort_key, switch, whole
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
@@ -52,8 +52,8 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         self,
         client: "Core",
         path: str,
-        limit: int,
-        permits: int,
+        limit: Whole,
+        permits: Whole,
         owner: Owner,
         *,
         after_parked: bool = False,
@@ -74,7 +74,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         timeout: Seconds | None = None,
         *,
         blocking: bool = True,
-        permits: int | None = None,
+        permits: Whole | None = None,
         job: Job | None = None,
         order: Order | None = None,
     ) -> AsyncGrant | None:
@@ -127,7 +127,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         done = None if done_for is None else self._done_value(done_for)
         await self._release(SemaphoreRelease, done=done, wait=switch("wait", wait))
 
-    async def set_limit(self, limit: int | None) -> None:
+    async def set_limit(self, limit: Whole | None) -> None:
         """Set the number of permits for all clients, until it is set again.
 
         Holders keep their permits if there are more than the new limit; nobody gets any until
@@ -145,7 +145,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         operation = SemaphoreSetLimit(self._full_path, None if limit is None else whole("limit", limit))
         await self._client.driver().call(operation, self)[1]
 
-    async def state(self, holders: int = 100, waiters: int = 100) -> SemaphoreState:
+    async def state(self, holders: Whole = 100, waiters: Whole = 100) -> SemaphoreState:
         """Return the limit that applies, and who holds and waits for permits.
 
         Args:
@@ -157,7 +157,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         """
         return await self._state(SemaphoreInfo(self._full_path, length("holders", holders), length("waiters", waiters)))
 
-    async def holders(self, limit: int = 100) -> Sequence[SemaphoreParty]:
+    async def holders(self, limit: Whole = 100) -> Sequence[SemaphoreParty]:
         """Return who holds permits, in the order in which they were granted.
 
         Args:
@@ -170,7 +170,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         state = await self.state(most, 0)
         return listed("holders()", state.holders, state.holders_total, most)
 
-    async def waiters(self, limit: int = 100) -> Sequence[SemaphoreParty]:
+    async def waiters(self, limit: Whole = 100) -> Sequence[SemaphoreParty]:
         """Return who waits for permits, the next holder first.
 
         Args:
@@ -183,7 +183,7 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
         state = await self.state(0, most)
         return listed("waiters()", state.waiters, state.waiters_total, most)
 
-    async def is_held(self, token: int) -> bool:
+    async def is_held(self, token: Whole) -> bool:
         """Return whether anyone holds permits under `token`, as the cluster knows it now.
 
         Raises:

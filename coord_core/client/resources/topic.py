@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, function, length, patience, shown, switch, text, whole
+from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole, function, length, patience, shown, switch, text, whole
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim as Claim
@@ -123,8 +123,8 @@ class AsyncDistributedTopic:
     async def create(
         self,
         *,
-        max_bytes: int = RETENTION_BYTES_DEFAULT,
-        max_records: int | None = None,
+        max_bytes: Whole = RETENTION_BYTES_DEFAULT,
+        max_records: Whole | None = None,
         max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
     ) -> bool:
         """Create the topic; return False if it exists already, which does not change it.
@@ -142,8 +142,8 @@ class AsyncDistributedTopic:
     async def configure(
         self,
         *,
-        max_bytes: int = RETENTION_BYTES_DEFAULT,
-        max_records: int | None = None,
+        max_bytes: Whole = RETENTION_BYTES_DEFAULT,
+        max_records: Whole | None = None,
         max_age: Seconds | None = RETENTION_AGE_MS_DEFAULT / 1000,
     ) -> None:
         """Change all limits of the topic. Those that are not given are set to their defaults.
@@ -176,14 +176,14 @@ class AsyncDistributedTopic:
 
     async def publish(
         self,
-        message: bytes,
-        headers: Mapping[str, str | bytes] | None = None,
-        key: str | bytes | None = None,
+        message: Data,
+        headers: Mapping[str, str | Data] | None = None,
+        key: str | Data | None = None,
         timeout: Seconds = ANNOUNCE_TIMEOUT_S,
         *,
-        once: str | None = None,
+        once: ResourcePath | None = None,
         once_ttl: Seconds | None = None,
-        fence: tuple[str, int] | None = None,
+        fence: tuple[ResourcePath, Whole] | None = None,
     ) -> Published:
         """Append a message; return its offset when a majority of nodes has stored it.
 
@@ -246,7 +246,7 @@ class AsyncDistributedTopic:
         result: PublishedResult = await self._do(TopicAppend(self._full_path, content))
         return Published(result.offset, result.revision, ())
 
-    async def read(self, from_: From = "earliest", limit: int = 1_000) -> list[TopicMessage]:
+    async def read(self, from_: From = "earliest", limit: Whole = 1_000) -> list[TopicMessage]:
         """Return messages that are in the topic now.
 
             for message in await client.topic("/orders").read("earliest", limit=10):
@@ -303,7 +303,7 @@ class AsyncDistributedTopic:
         return self.subscribe()
 
     async def on_message(
-        self, listener: Listener, from_: From = "latest", *, group: str | None = None
+        self, listener: Listener[TopicMessage], from_: From = "latest", *, group: str | None = None
     ) -> Callable[[], Coroutine[Any, Any, None]]:
         """Call `listener(message)` for messages, one after the other.
 
@@ -339,7 +339,7 @@ class AsyncDistributedTopic:
         consumer.listening = asyncio.get_running_loop().create_task(self._listen(consumer, listener))
         return consumer.aclose
 
-    async def _listen(self, consumer: Consumer[TopicMessage], listener: Listener) -> None:
+    async def _listen(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage]) -> None:
         try:
             async for message in consumer:
                 await call_listener(self._client.callbacks, listener, message)
@@ -360,7 +360,7 @@ class AsyncDistributedTopic:
 
     # --- consumer groups ---------------------------------------------------------------------------------------------------------
 
-    async def commit(self, group: str, offset: int | TopicMessage) -> int:
+    async def commit(self, group: str, offset: Whole | TopicMessage) -> int:
         """Record that a group has processed all messages before `offset`; return its offset.
 
         The offset only moves forward; use `seek` to go back.
@@ -457,7 +457,7 @@ class AsyncDistributedTopic:
         fetched: TopicFetched = await self._client.driver().ask(query)
         return fetched
 
-    def _fence(self, fence: tuple[str, int] | None) -> Fence | None:
+    def _fence(self, fence: tuple[ResourcePath, Whole] | None) -> Fence | None:
         if fence is None:
             return None
         path, token = arguments.numbered("fence", fence)
@@ -517,6 +517,6 @@ class _Source:
         return state.topic, state.end
 
 
-def _retention(max_bytes: int, max_records: int | None, max_age: Seconds | None) -> Retention:
+def _retention(max_bytes: Whole, max_records: Whole | None, max_age: Seconds | None) -> Retention:
     records = None if max_records is None else whole("max_records", max_records, 1, RETENTION_RECORDS_MAX)
     return Retention(whole("max_bytes", max_bytes, 1, RETENTION_BYTES_MAX), records, arguments.age_ms(max_age))

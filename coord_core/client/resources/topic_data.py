@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum
 from typing import NamedTuple, TypeAlias
 
-from coord_core.client.arguments import shown, whole
+from coord_core.client.arguments import Data, Whole, shown, whole
 from coord_core.errors import InvalidRequest
 from coord_core.protocol.base import Owner
 from coord_core.protocol.streams import Unacknowledged
@@ -15,7 +15,7 @@ from coord_core.protocol.topics import EARLIEST, LATEST, Retention, TopicFetched
 from coord_core.types import LogIndex
 
 #: Where to begin: "earliest", "latest", an offset, how long ago, or when.
-From: TypeAlias = str | int | timedelta | datetime
+From: TypeAlias = str | Whole | timedelta | datetime
 
 
 class Consistency(Enum):
@@ -55,9 +55,9 @@ class OutgoingMessage(NamedTuple):
         key: What the message is about, such as an order's number.
     """
 
-    payload: bytes
-    headers: Mapping[str, str | bytes] | None = None
-    key: str | bytes | None = None
+    payload: Data
+    headers: Mapping[str, str | Data] | None = None
+    key: str | Data | None = None
 
 
 @dataclass(frozen=True, slots=True)

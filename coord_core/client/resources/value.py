@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, whole
+from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole, whole
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.errors import UnsupportedVersion
@@ -72,7 +72,7 @@ class AsyncDistributedValue:
         state: ValueState = await self._client.driver().ask(ValueGet(self._full_path), self)
         return Versioned(state.version, state.value) if state.version else None
 
-    async def set(self, value: bytes, ttl: Seconds | None = None) -> int:
+    async def set(self, value: Data, ttl: Seconds | None = None) -> int:
         """Write the value, whatever its version; return the new version.
 
         Args:
@@ -85,7 +85,7 @@ class AsyncDistributedValue:
         return result.version
 
     async def compare_and_set(
-        self, expected_version: int, value: bytes, ttl: Seconds | None = None, *, unless_held: str | None = None
+        self, expected_version: Whole, value: Data, ttl: Seconds | None = None, *, unless_held: ResourcePath | None = None
     ) -> int | None:
         """Write the value only if its current version is `expected_version`.
 
@@ -105,7 +105,7 @@ class AsyncDistributedValue:
         result: ValueWritten | ValueConflict = await self._client.driver().run(write, self._full_path, self)
         return result.version if isinstance(result, ValueWritten) else None
 
-    async def delete(self, expected: int | None = None) -> bool:
+    async def delete(self, expected: Whole | None = None) -> bool:
         """Delete the value, and return whether this call did so: of several clients, only one gets True.
 
         Args:

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable
 from types import MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from celery import Celery, Task, current_app, shared_task
 
@@ -12,6 +12,10 @@ from coord_celery.tasks.declaration import check_names, reject_unknown
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.tasks.parameters import Parameters
 from coord_celery.tasks.task import LimitedTask, SingletonTask
+from coord_core.client.arguments import Seconds
+
+if TYPE_CHECKING:
+    from coord_celery.tasks.typed import Bind, Decorator
 
 
 def singleton_task(
@@ -25,13 +29,14 @@ def singleton_task(
     until: str = "finish",
     rerun_if_dirty: bool = False,
     max_waiting: int | None = None,
-    wait_timeout: float | None = None,
-    queued_ttl: float = 86400,
-    cooldown: float = 0,
+    wait_timeout: Seconds | None = None,
+    queued_ttl: Seconds = 86400,
+    cooldown: Seconds = 0,
     on_lost: str = "abort",
     on_unavailable: tuple[str, str] = ("raise", "retry"),
+    bind: "Bind" = False,  # type: ignore[assignment]
     **celery_task_options: Any,
-) -> Callable[[Callable[..., Any]], Any]:
+) -> "Decorator[Bind]":
     """Declare a task that is queued or running only once at a time for each key.
 
         @singleton_task(app, bind=True, unique_on=("user_id",))
@@ -61,7 +66,7 @@ def singleton_task(
         on_lost=on_lost,
         on_unavailable=on_unavailable,
     )
-    return _declare(app, SingletonTask, {"singleton": options}, celery_task_options)
+    return _declare(app, SingletonTask, {"singleton": options}, {"bind": bind, **celery_task_options})
 
 
 def limited_task(
@@ -74,11 +79,12 @@ def limited_task(
     unique_on: tuple[str, ...] | list[str] | str | None = (),
     on_full: str = "wait",
     max_waiting: int | None = None,
-    wait_timeout: float | None = None,
+    wait_timeout: Seconds | None = None,
     on_lost: str = "abort",
     on_unavailable: tuple[str, str] = ("raise", "retry"),
+    bind: "Bind" = False,  # type: ignore[assignment]
     **celery_task_options: Any,
-) -> Callable[[Callable[..., Any]], Any]:
+) -> "Decorator[Bind]":
     """Declare a task that runs at most `limit` times at once, or starts at most as often as `rate_limit` allows, on all workers
     together.
 
@@ -106,7 +112,7 @@ def limited_task(
         on_lost=on_lost,
         on_unavailable=on_unavailable,
     )
-    return _declare(app, LimitedTask, {"limited": options}, celery_task_options)
+    return _declare(app, LimitedTask, {"limited": options}, {"bind": bind, **celery_task_options})
 
 
 def _check_app(app: Any, name: str) -> None:
@@ -116,7 +122,7 @@ def _check_app(app: Any, name: str) -> None:
 
 def _declare(
     app: Celery | None, kind: type, declared: dict[str, GuardOptions], celery_task_options: dict[str, Any]
-) -> Callable[[Callable[..., Any]], Any]:
+) -> "Decorator[Any]":
     """Return the decorator: `app.task` with a base class that combines ours and the user's."""
     base = _with_guard(kind, celery_task_options.pop("base", None))
     (options,) = declared.values()
@@ -136,7 +142,7 @@ def _declare(
         make = shared_task if app is None else app.task
         return make(base=base, **declared, **celery_task_options)(function)
 
-    return declare
+    return cast("Decorator[Any]", declare)
 
 
 def _with_guard(kind: type, base: type | None) -> type:

@@ -46,6 +46,9 @@ _PERIODS_S = {"m": 60, "h": 3600}
 #: How much longer one run may take than another from the cluster's permission to its start, in seconds.
 _DELAY_S = 0.05
 
+#: Given as any duration, such as a `timedelta`, and kept in seconds.
+_Duration: TypeAlias = float | Any
+
 
 @dataclass(frozen=True, kw_only=True)
 class GuardOptions:
@@ -59,7 +62,7 @@ class GuardOptions:
     #: How many tasks may wait for one key; more are skipped.  None: any number.
     max_waiting: int | None = None
     #: Seconds after which a waiting task fails with SingletonConflict.  None: it waits for as long as it takes.
-    wait_timeout: float | None = None
+    wait_timeout: _Duration | None = None
     #: When the worker cannot renew its session.  "abort": kill the pool process before the lock expires.  "raise": raise LockLost
     #: in the task.  "ignore": let the task go on.  The pools threads and solo always do that, and gevent and eventlet with "abort".
     on_lost: str = "abort"
@@ -184,11 +187,11 @@ class SingletonOptions(GuardOptions):
     #: "finish": no two run at once.  "start": the lock is released before the body runs; use it with `cooldown`.
     until: str = "finish"
     #: Seconds after the end of a run in which no other starts; with until="start", after its start.  At most a day.
-    cooldown: float = 0
+    cooldown: _Duration = 0
     #: A call during a run is sent and runs afterwards; further calls until then are duplicates of that one.
     rerun_if_dirty: bool = False
     #: Seconds after its ETA, or after now, for which a queued task blocks its key if no worker ever sees it.
-    queued_ttl: float = 86400
+    queued_ttl: _Duration = 86400
 
     @property
     def conflict(self) -> str:
