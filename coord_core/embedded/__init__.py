@@ -11,6 +11,7 @@ others connect to its socket. If it ends, the first process to find the lock fre
 survive as they survive a change of the leader. docs/adr/0015-embedded.md has the reasons.
 
 - `directory`: the files in the directory, and which process runs the node.
+- `clock_file`: lets time pass while no process runs the node.
 - `node_host`: the thread of a process that runs the node, or waits until it can.
 - `host_process`: the same in a process of its own, for programs that gevent or eventlet has patched.
 

@@ -1,7 +1,7 @@
 """The directory of an embedded node: its files, and which process runs the node.
 
 The files can be read by their owner only: `node/` (the data, as of any node), `token` (the secret, made once), `serving`
-(locked by the process that runs the node, with its pid), `address` (where it listens).
+(locked by the process that runs the node, with its pid), `address` (where it listens), `clock` (see `clock_file`).
 
 The address is valid only while a process holds the lock. After a crash another program may listen there, and must not get the
 token.
@@ -36,6 +36,11 @@ class EmbeddedDirectory:
     def node(self) -> Path:
         """The data directory of the node itself."""
         return self.path / _NODE
+
+    @property
+    def clock(self) -> Path:
+        """The file with the node's time and leases."""
+        return self.path / "clock"
 
     # --- the process that runs the node ------------------------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from coord_core.client.runtime.greenlets import RLock, patched_by
 from coord_core.client.token import Token
 from coord_core.client.url import split_address
 from coord_core.config import RaftTimes, ServerConfig, StorageConfig
+from coord_core.embedded.clock_file import ClockFile, Clocks
 from coord_core.embedded.directory import EmbeddedDirectory
 from coord_core.embedded.host_process import HostProcess
 from coord_core.errors import CoordError, Unavailable
@@ -113,17 +114,18 @@ class NodeHost:
 
     def _serve_locked(self, lock: int) -> None:
         try:
-            with asyncio.Runner(loop_factory=new_loop) as runner:
-                runner.run(self._serve())
+            clock = ClockFile(self.directory.clock, Clocks())
+            with contextlib.closing(clock), asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(self._serve(clock))
         finally:
             os.close(lock)
 
-    async def _serve(self) -> None:
+    async def _serve(self, clock: ClockFile) -> None:
         with self._state_lock:
             self._loop, self._stop_requested = asyncio.get_running_loop(), asyncio.Event()
             if self._stopping.is_set():
                 self._stop_requested.set()
-        self._server = server = Server(_config(self.directory))
+        self._server = server = Server(_config(self.directory), timekeeper=clock)
         try:
             await server.start()
             await server.wait_formed()
@@ -179,11 +181,13 @@ _hosts_lock = RLock()
 _hosts: dict[str, NodeHost | HostProcess] = {}
 #: In a forked child, the hosts of its parent. Kept for ever, so that no destructor runs.
 _hosts_of_parent: list[NodeHost | HostProcess] = []
-_warned: set[str] = set()
 
 
 class EmbeddedResolver:
     """Finds the address of the embedded node for one client."""
+
+    #: The node moves to another process whenever one ends, and reads its log there.
+    normal_outage_ms = 10_000
 
     def __init__(self, node_host: NodeHost | HostProcess) -> None:
         self._node_host = node_host
@@ -232,10 +236,6 @@ def join(path: str) -> EmbeddedResolver:
             node_host = _hosts[key] = HostProcess(directory) if patched_by() else NodeHost(directory)
             node_host.start()
         node_host.clients += 1
-        is_first = key not in _warned
-        _warned.add(key)
-    if is_first:
-        log.warning("the embedded node in %s is one process on one disk, not a cluster: it is not highly available", path)
     return EmbeddedResolver(node_host)
 
 

@@ -67,6 +67,9 @@ VERSION_ATTEMPTS_PERMITS = 2
 #: From this version on, the next leader waits until the former one has stopped.
 VERSION_LEAVING = 3
 
+#: No release without `replica.timeline` can run on a state of this version.
+VERSION_TIMELINE = 4
+
 #: From this version on, the state has what operators take away from sessions.
 VERSION_REVOCATIONS = 4
 

@@ -8,7 +8,7 @@ an election timeout.  The lease of a session that this leader has not seen yet c
 sees a session when a client asks about it or renews it, and at the latest within the next turns, LEASES_A_TURN in each.
 
 Cluster time is the timestamp of the last applied entry plus the leader's monotonic time since it became ready.  Without a leader,
-cluster time stops, so sessions outlive a failover.
+cluster time stops, so sessions outlive a failover.  A node with a `timeline` takes cluster time and the ends of leases from there.
 """
 
 from collections.abc import Sequence
@@ -30,6 +30,7 @@ from coord_core.replica.fetches import Fetches
 from coord_core.replica.leases import Leases
 from coord_core.replica.reads import ExpiryCheck, Question, Reads, Renewal, WaitingRead
 from coord_core.replica.revocations import RevocationTracker
+from coord_core.replica.timeline import Timeline
 from coord_core.replica.work import Work
 from coord_core.types import SessionId, Term
 
@@ -58,18 +59,22 @@ class LeaderState:
         "_revocations",
         "_since_ms",
         "_tick_under_way",
+        "_timeline",
         "_unseen",
         "_work",
         "raises_version",
         "term",
     )
 
-    def __init__(self, term: Term, machine: Machine, reads: Reads, work: Work, now_ms: int, lease_ms: int) -> None:
+    def __init__(
+        self, term: Term, machine: Machine, reads: Reads, work: Work, now_ms: int, lease_ms: int, timeline: Timeline | None = None
+    ) -> None:
         self.term = term
         self._work = work
         self._machine = machine
         self._reads = reads
-        self._base_ms = machine.time_ms
+        self._timeline = timeline
+        self._base_ms = machine.time_ms if timeline is None else timeline.time_ms
         self._since_ms = now_ms
         self._leases: Leases[SessionId] = Leases()
         # Detached sessions that no process has: their deadlines in cluster time.
@@ -196,7 +201,12 @@ class LeaderState:
             return KeptAlive(seq, 0, tuple(unknown))
         if self._leases.renew(session, lease_ms) is None:
             return Reply(seq, failures.session_expired(session))
+        self._note_renewal(view)
         return KeptAlive(seq, view.lease_ms, tuple(unknown))
+
+    def _note_renewal(self, view: SessionView) -> None:
+        if self._timeline is not None:
+            self._timeline.renew(view)
 
     def _refusal(self, view: SessionView, renewal: Renewal) -> Failed | None:
         """Return why the sender of a keep-alive has lost the session."""
@@ -263,6 +273,7 @@ class LeaderState:
         if view is not None and not self.is_ending(session):
             self._forget_lease(session)
             self._begin(view, lease_ms)
+            self._note_renewal(view)
 
     def is_ending(self, session: SessionId) -> bool:
         """Whether an expiry in the log will end the session.
@@ -283,10 +294,14 @@ class LeaderState:
         if view is not None:
             # A session that was handed off has no lease, but the work that it protects gets the same time to stop.
             self._revocations.update(session, self._leases.deadline_ms(session) or lease_ms + view.ttl_ms)
+            if not view.is_leased:
+                self._note_renewal(view)
 
     def closed(self, session: SessionId) -> None:
         self._forget_lease(session)
         self._revocations.update(session, 0)
+        if self._timeline is not None:
+            self._timeline.end(session)
 
     def _forget_lease(self, session: SessionId) -> None:
         self._dismissed.discard(session)
@@ -299,8 +314,13 @@ class LeaderState:
         """Return a session, or None if it has ended.  Start its lease if it is older than this leadership."""
         view = self._machine.session(session)
         if self._unseen and view is not None and session not in self._leases and session not in self._holds:
-            self._begin(view, self._began_ms)
+            self._begin(view, self._began_ms - self._used_ms(view))
         return view
+
+    def _used_ms(self, view: SessionView) -> int:
+        """Return how much of a session's TTL is known to have passed before this leadership."""
+        end_ms = None if self._timeline is None else self._timeline.lease_ends.get(view.session)
+        return 0 if end_ms is None else max(0, self._base_ms + view.ttl_ms - end_ms)
 
     def _begin(self, view: SessionView, lease_ms: int) -> None:
         self._revocations.update(view.session, lease_ms + view.ttl_ms)

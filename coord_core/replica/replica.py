@@ -14,6 +14,7 @@ What the driver (the server's loop, or the simulator) must do:
 5. Between turns, call `work` while it says that there is more, but for no longer than a turn may take.
 6. If a write fails or a turn raises, stop.  Do not use the replica again.
 7. Call `disk_space_changed` when the free space on the disk has changed.
+8. If the replica has a `timeline`, store it after each turn that has changed it, before the effects.
 
 A turn takes the control commands, then the others, and proposes them.  It takes what consensus returns, applies committed
 entries, and serves confirmed reads.
@@ -65,7 +66,7 @@ from coord_core.raft.state import RaftRole
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.disk_admission import DiskAdmission
 from coord_core.replica.effects import Effects, ReplicaStatus, with_records
-from coord_core.replica.entry_format import HAS_NONCE, decode_entry
+from coord_core.replica.entry_format import HAS_NONCE, decode_entry, timestamp_prefix
 from coord_core.replica.facts import LeaderReady, RoleChanged, SessionsEnded, Stalled, VersionRaised
 from coord_core.replica.fetches import Fetches, RecordRead
 from coord_core.replica.healing import Healing
@@ -94,11 +95,13 @@ from coord_core.replica.snapshot_transfer import (
 from coord_core.replica.snapshots import Installed, MakeMachine, Snapshots
 from coord_core.replica.standby_state import WarmStart
 from coord_core.replica.state_hash_check import COMPARE_EVERY, StateHashCheck
+from coord_core.replica.timeline import Timeline
 from coord_core.replica.work import Work
 from coord_core.storage.api import Restored
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.storage.snapshots import Chunk
 from coord_core.types import LogIndex, NodeId, Term, TopicNumber
+from coord_core.wire.codec import encode_command
 
 #: Answers sent in one turn; each is a write to a socket.  A leader that is deposed may have to redirect tens of thousands of
 #: clients.
@@ -135,9 +138,14 @@ class Replica:
         now_ms: int,
         make_machine: MakeMachine = Machine,
         warm: WarmStart | None = None,
+        timeline: Timeline | None = None,
     ) -> None:
-        """`warm`: the state of a standby that has taken over.  Then `restored` must be `warm.restored`."""
+        """`warm`: the state of a standby that has taken over.  Then `restored` must be `warm.restored`.
+
+        `timeline`: only for a node that never has another one beside it.
+        """
         self._config = config
+        self._timeline = timeline
         #: The parts that the next turn must serve.
         self._work = work = Work()
         stored = restored.snapshot
@@ -464,6 +472,8 @@ class Replica:
             effects.facts.append(Stalled(gap_ms))
             self._membership.stalled()
         lease_ms = self._lease_clock.advance(now_ms)
+        if self._timeline is not None:
+            self._timeline.advance(now_ms)
         if self._answers:
             effects.replies.extend(self._answers)
             self._answers.clear()
@@ -865,10 +875,20 @@ class Replica:
                     effects.replies.append((waiting[0], Reply(waiting[1], late)))
 
     def _become_ready(self, entry: Entry, now_ms: int, lease_ms: int, effects: Effects) -> None:
-        if self._leader_state is None:
-            self._leader_state = LeaderState(entry.term, self.machine, self._reads, self._work, now_ms, lease_ms)
+        if self._leader_state is None and self._has_caught_up():
+            self._leader_state = LeaderState(entry.term, self.machine, self._reads, self._work, now_ms, lease_ms, self._timeline)
             self._serve_all()
             effects.facts.append(LeaderReady(entry.term, entry.index, self.machine.session_count()))
+
+    def _has_caught_up(self) -> bool:
+        """Propose what has become due while this node did not run.  Return whether it need not wait for that."""
+        due = [] if self._timeline is None else self._timeline.catch_up(self.machine)
+        if not due or self._admission.refuses_control:
+            return True
+        # When the empty entry is applied, this is called again.
+        self._raft.propose([*(timestamp_prefix(time_ms) + encode_command(command) for time_ms, command in due), b""])
+        self._serve_all()
+        return False
 
     def _note_state(self, index: LogIndex) -> None:
         """Note the hash of the state, at an index at which all nodes do so."""

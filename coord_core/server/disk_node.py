@@ -218,6 +218,7 @@ class DiskNode:
             audit=parts.audit,
             failed=parts.fail,
             has_moved=self._moved_from(restored) is not None,
+            timekeeper=parts.timekeeper,
         )
         self.member_node.admission.take_over(self._new.take_waiting())
         if restored.lost is not None:

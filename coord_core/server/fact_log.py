@@ -51,8 +51,9 @@ _OfCluster: TypeAlias = RoleChanged | LeaderReady | SessionsEnded | Stalled | St
 
 
 class FactLog:
-    def __init__(self, name: str, stats: LoopStats, audit: Callable[[Audited], None]) -> None:
+    def __init__(self, name: str, stats: LoopStats, audit: Callable[[Audited], None], *, is_embedded: bool = False) -> None:
         self._name = name
+        self._is_embedded = is_embedded
         self._stats = stats
         self._audit = audit
         self._pauses = LogLimiter()
@@ -73,6 +74,8 @@ class FactLog:
         if isinstance(fact, Stalled) and not self._pauses.should_log(fact.gap_ms.bit_length()):
             return
         level, text = _line(fact, status)
+        if self._is_embedded and isinstance(fact, Stalled | DiskSpeedChanged):
+            level = logging.INFO  # It shares the interpreter and the disk with its program, so this is normal.
         log.log(level, "node %s %s (term %d, index %d)", self._name, text, status.term, status.applied_index)
 
     def _count(self, fact: Fact) -> None:

@@ -19,6 +19,7 @@ from coord_core.server.audit import Audit
 from coord_core.server.connections import AcceptedConnection, AcceptedConnections, ConnectionHandler
 from coord_core.server.credentials import Credentials
 from coord_core.server.listeners import Listeners
+from coord_core.server.loop import Timekeeper
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.member_node import MemberNode
 from coord_core.server.progress import Progress
@@ -39,6 +40,8 @@ class NodeParts:
     formed: asyncio.Event
     #: Stops the node because of an error.
     fail: Callable[[BaseException], None]
+    #: Of an embedded node.
+    timekeeper: Timekeeper | None = None
 
     def stop_if_failed(self, task: "asyncio.Task[None]") -> None:
         """Stop the node if a task of it has ended with an error."""

@@ -42,6 +42,7 @@ from coord_core.protocol.messages import (
 )
 from coord_core.protocol.unions import Answer, Query
 from coord_core.replica import Effects, PeerMessage, Replica, ReplicaStatus
+from coord_core.replica.timeline import Timeline
 from coord_core.server import gc_tuning
 from coord_core.server.audit import Audited
 from coord_core.server.fact_log import FactLog
@@ -120,6 +121,18 @@ class EffectHandler(Protocol):
         """Write a fact into the audit log."""
 
 
+class Timekeeper(Protocol):
+    """Lets time pass for an embedded node while it does not run."""
+
+    timeline: Timeline
+
+    def now_ms(self) -> int:
+        """Return the time for turns.  It never falls, and counts the time while the machine was suspended."""
+
+    def store(self) -> None:
+        """Store the timeline if it has changed."""
+
+
 def now_ms() -> int:
     """Return the time for leases and turns.  It never falls, and does not count the time while the machine was suspended."""
     return time.monotonic_ns() // 1_000_000
@@ -139,10 +152,13 @@ class NodeLoop:
         stats: LoopStats,
         failed: Callable[[BaseException], None],
         complete: Callable[[ReplicaStatus], ReplicaStatus] | None = None,
+        timekeeper: Timekeeper | None = None,
     ) -> None:
         """`complete` adds to the status what the log does not know."""
         self._replica = replica
         self._complete = complete
+        self._timekeeper = timekeeper
+        self._now_ms = now_ms if timekeeper is None else timekeeper.now_ms
         self._storage = storage
         self._effect_handler = effect_handler
         self._failed = failed
@@ -151,7 +167,7 @@ class NodeLoop:
         self._timed = LogIndex(0)
         self._timed_since = 0.0
         self._way_giver = WayGiver()
-        self._facts = FactLog(name, stats, effect_handler.audit)
+        self._facts = FactLog(name, stats, effect_handler.audit, is_embedded=timekeeper is not None)
         self._loop = asyncio.get_running_loop()
         self._tick_s = tick_ms / 1000
         # A turn is scheduled.  It processes everything that arrives before it runs.
@@ -191,7 +207,7 @@ class NodeLoop:
 
     def query(self, query: Query) -> Answer:
         """Answer from the state that this node has applied, which may be old.  For monitoring only, never for clients."""
-        return self._replica.look(query, now_ms())
+        return self._replica.look(query, self._now_ms())
 
     def census(self) -> tuple[Mapping[str, int], Mapping[str, int]]:
         """Return, by kind of resource, how many names are in use and how many requests wait.  Empty while the state is being
@@ -286,12 +302,12 @@ class NodeLoop:
         if self._stopped:
             return
         try:
-            self._execute(self._replica.turn(now_ms()))
+            self._execute(self._replica.turn(self._now_ms()))
             if self._replica.must_apply:
                 if self._replica.log_ends is None:
                     self._way_giver.give_way()
                 # The disk and the other nodes are busy now: apply entries before other events are read.
-                self._execute(self._replica.turn(now_ms()))
+                self._execute(self._replica.turn(self._now_ms()))
             self._measure_commit()
             if self._replica.has_slices:
                 self._work()
@@ -305,6 +321,8 @@ class NodeLoop:
     def _execute(self, effects: Effects) -> None:
         """Execute the effects: first other nodes, then clients, then the disk.  The module's docstring has the reasons."""
         replica, storage = self._replica, self._storage
+        if self._timekeeper is not None:
+            self._timekeeper.store()
         if effects.members is not None:
             self._effect_handler.members_changed(effects.members, effects.members_index)
         for caller, error in effects.turned_away:

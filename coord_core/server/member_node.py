@@ -34,7 +34,7 @@ from coord_core.server.clients import ClientConnection, Clients, apply_changed_t
 from coord_core.server.connections import AcceptedConnection
 from coord_core.server.credentials import Credentials
 from coord_core.server.handshake import check_peer
-from coord_core.server.loop import NodeLoop, now_ms
+from coord_core.server.loop import NodeLoop, Timekeeper, now_ms
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.monitoring.report import Activity, Inventory, TopicReport, collect, collect_topics
 from coord_core.server.monitoring.view import PageView
@@ -69,6 +69,7 @@ class MemberNode:
         warm: WarmStart | None = None,
         lease_ms_max: int = 0,
         has_moved: bool = False,
+        timekeeper: Timekeeper | None = None,
     ) -> None:
         """`own`: this node as a member.  `complete`: as in `NodeLoop`.  `warm`, `lease_ms_max`: as in `Replica`.
 
@@ -86,7 +87,10 @@ class MemberNode:
         self._version = release()
         # The seed decides when this node starts an election, and the random numbers of its terms.  The simulator has its own seed.
         seed = random.Random(secrets.randbits(64))
-        replica = Replica(_replica_config(config, own, lease_ms_max), restored, rng=seed, now_ms=now_ms(), warm=warm)
+        began_ms, timeline = (now_ms(), None) if timekeeper is None else (timekeeper.now_ms(), timekeeper.timeline)
+        replica = Replica(
+            _replica_config(config, own, lease_ms_max), restored, rng=seed, now_ms=began_ms, warm=warm, timeline=timeline
+        )
         self._loop = NodeLoop(
             name=own.name,
             replica=replica,
@@ -96,6 +100,7 @@ class MemberNode:
             stats=stats,
             failed=failed,
             complete=complete,
+            timekeeper=timekeeper,
         )
         self._clients = Clients(config.limits, self._loop, self._status_for_clients)
         self._samples = Samples(stats)

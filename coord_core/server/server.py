@@ -28,6 +28,7 @@ from coord_core.server.engine_node import EngineNode
 from coord_core.server.handshake import admit
 from coord_core.server.lifecycle import Lifecycle, NodeParts
 from coord_core.server.listeners import Listeners
+from coord_core.server.loop import Timekeeper
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.member_node import MemberNode
 from coord_core.server.monitoring.report import Inventory, Report, TopicReport
@@ -57,6 +58,7 @@ class Server:
         open_storage: Callable[[Path], Storage] | None = None,
         open_engine: Callable[[str], SharedStorage] | None = None,
         listen_first_s: float = 0.0,
+        timekeeper: Timekeeper | None = None,
     ) -> None:
         """`open_storage`: None opens SQLite, with the free space that the configuration asks for.
 
@@ -64,9 +66,12 @@ class Server:
 
         `listen_first_s`: how long a node listens before it forms a cluster of its own.  If a member of an existing cluster
         connects to it in this time, the node was a member before, and forms no cluster.
+
+        `timekeeper`: only for a node with a disk that no other node joins.
         """
         self.config = config
         self._listen_first_s = listen_first_s
+        self._timekeeper = timekeeper
         self.limits = config.limits
         self._open_storage = open_storage
         self._open_engine = open_engine or _open_database
@@ -135,6 +140,7 @@ class Server:
             self._stats,
             self._formed,
             self.fail,
+            self._timekeeper,
         )
         if self.config.has_engine:
             return EngineNode(parts, self._open_engine)

@@ -1,7 +1,6 @@
 """One process with an embedded node: the two clients, its files, its beginning and its end."""
 
 import asyncio
-import logging
 import os
 import socket
 import stat
@@ -112,7 +111,7 @@ def test_everything_is_for_its_owner_alone(client: coord_core.Client, directory:
     """Whoever may read the token may do everything."""
     client.wait_connected(PATIENCE_S)
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
-    for name in ("token", "serving", "address"):
+    for name in ("token", "serving", "address", "clock"):
         assert stat.S_IMODE((directory / name).stat().st_mode) == 0o600, name
     assert (directory / "address").read_text().startswith("127.0.0.1:")
 
@@ -123,16 +122,6 @@ def test_stranger_without_the_token_is_refused(client: coord_core.Client, direct
     address = (directory / "address").read_text().strip()
     with coord_core.connect(f"coord://{address}") as other, pytest.raises(coord_core.AuthenticationFailed):
         other.wait_connected(PATIENCE_S)
-
-
-def test_it_says_once_that_it_is_not_highly_available(url: str, caplog: pytest.LogCaptureFixture):
-    with caplog.at_level(logging.WARNING, "coord.embedded"):
-        for _ in range(2):
-            with coord_core.connect(url) as client:
-                client.wait_connected(PATIENCE_S)
-    said = [record.getMessage() for record in caplog.records if record.name == "coord.embedded"]
-    assert len(said) == 1
-    assert "not highly available" in said[0]
 
 
 def test_node_and_cluster_are_administered_alike(client: coord_core.Client, url: str):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.running import until
+from tests.cli.running import coord, until
 from tests.embedded.users import User, users, who_serves
 
 #: Of a process that is killed.  The others live on, however long they wait for a turn on a busy machine.
@@ -127,3 +127,29 @@ def test_stopped_process_keeps_the_directory(url: str, directory: Path):
         assert who_serves(directory) == first.pid
         os.kill(first.pid, signal.SIGCONT)
         until(lambda: second.do("client.value('/v').get().value") == "b'one'", what="the node answers again")
+
+
+@pytest.mark.more
+def test_runs_of_a_moment_get_the_lock_of_a_killed_process_and_print_nothing(directory: Path, capfd: pytest.CaptureFixture[str]):
+    url = f"coord+embedded://{directory}?ttl={TTL_S}s"
+    with users() as found:
+        found.append(first := User(url))
+        assert first.do("client.lock('/a').acquire() is None") == "False"
+    line = ["--url", url, "lock", "--no-wait", "/a", "--", "true"]
+    ran = until(lambda: (run := coord(*line)).returncode == 0 and run, what="a run")
+    assert (ran.stdout, ran.stderr, capfd.readouterr().err) == ("", "", "")
+
+
+@pytest.mark.more
+def test_takeover_and_pause_print_nothing(url: str, capfd: pytest.CaptureFixture[str]):
+    """Cron would mail it.  A C call that keeps the interpreter pauses the node."""
+    with users() as found:
+        found.append(first := User(url))
+        assert first.do("client.value('/v').set(b'one') > 0") == "True"
+        found.append(second := User(url))
+        assert second.do("client.lock('/a').acquire() is None") == "False"
+        first.kill()
+        assert second.do("client.value('/v').get().value") == "b'one'"
+        assert second.do("import ctypes; ctypes.PyDLL(None).usleep(300_000); client.value('/v').set(b'two') > 0") == "True"
+        assert second.end() == 0
+    assert capfd.readouterr().err == ""

@@ -20,6 +20,9 @@ _log = logging.getLogger("coord.client")
 class AddressResolver(Protocol):
     """Finds the nodes for one client, from its first connection to `leave`."""
 
+    #: A shorter time without a connection is not worth a warning.
+    normal_outage_ms: int
+
     def tokens(self) -> tuple[Token, ...]:
         """Return the tokens to show to a node: the first one, and if it is refused, the next."""
         ...
@@ -39,6 +42,8 @@ class AddressResolver(Protocol):
 
 class Addresses:
     """The nodes of a cluster, by host and port."""
+
+    normal_outage_ms = 0
 
     def __init__(self, url: ClientUrl) -> None:
         self._file = TokenFile(url.token_file) if url.token_file else None

@@ -108,7 +108,7 @@ class Connector:
         # The token of the present connection, and those that its node has refused.
         self._shown = session.config.token
         self._refused: list[Token] = []
-        self.outage_log = OutageLog()
+        self.outage_log = OutageLog(resolver.normal_outage_ms)
         self._url_check = UrlCheck(session.config, resolver.tokens, tls)
 
     def own_host(self) -> str | None:
@@ -233,16 +233,23 @@ class Connector:
 class OutageLog:
     """Logs why a client has no connection: each kind of reason once in an outage, because the client tries again and again."""
 
-    def __init__(self) -> None:
+    def __init__(self, normal_ms: int = 0) -> None:
+        """`normal_ms`: for how long an outage lasts before a missing connection is logged as a warning."""
+        self._normal_ms = normal_ms
+        self._began_ms: int | None = None
         # The kinds of reasons that were logged in this outage.
         self._logged: set[str] = set()
 
     def end(self) -> None:
         """The client is connected."""
         self._logged.clear()
+        self._began_ms = None
 
     def no_connection(self, address: str, reason: str) -> None:
-        level = logging.WARNING if self._is_first("connection") else logging.DEBUG
+        if self._began_ms is None:
+            self._began_ms = clock_ms()
+        is_long = clock_ms() - self._began_ms >= self._normal_ms
+        level = logging.WARNING if is_long and self._is_first("connection") else logging.DEBUG
         _log.log(level, "no connection to node %s: %s; trying again", shown_address(address), reason)
 
     def token_refused(self, reason: str, session: int) -> None:
@@ -264,7 +271,8 @@ class OutageLog:
         if not reason:
             self._logged.discard("stopped")
         elif self._is_first("stopped"):
-            _log.warning("the cluster does not serve clients: %s", reason)
+            # An embedded node says this while it reads its log, and logs its own faults.
+            _log.log(logging.INFO if self._normal_ms else logging.WARNING, "the cluster does not serve clients: %s", reason)
 
     def _is_first(self, kind: str) -> bool:
         is_first = kind not in self._logged

@@ -1,0 +1,100 @@
+"""Stores the `Timeline` of an embedded node in the file `clock`, and finds out how much time has passed since.
+
+Until the machine restarts, that is measured by the clock that counts from the boot, which nobody can set.  After a reboot, on
+another machine, or in a container with its own clock, the wall clock is all there is.  Only the difference to the last run counts,
+so a wrong wall clock has an effect once.  docs/adr/0015-embedded.md says why this is safe.
+
+The file is overwritten in place, with a checksum.  If it is missing or damaged, no time has passed, and sessions get a full TTL.
+"""
+
+import contextlib
+import os
+import time
+import zlib
+from pathlib import Path
+
+import msgspec
+
+from coord_core.client.runtime.clocks import clock_ns
+from coord_core.replica.timeline import Timeline
+from coord_core.types import SessionId
+
+
+class Clocks:
+    """The clocks of this machine."""
+
+    def boot(self) -> str:
+        """Return a text that is the same wherever `boot_ms` shows the same; empty if the system has none."""
+        boot = ""
+        with contextlib.suppress(OSError):
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
+            boot += Path("/proc/self/timens_offsets").read_text("ascii")  # see time_namespaces(7)
+        return " ".join(boot.split())
+
+    def boot_ms(self) -> int:
+        """Return the time since the boot, including the time for which the machine slept."""
+        return clock_ns() // 1_000_000
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+
+class _Stored(msgspec.Struct, frozen=True):
+    """A timeline, and what the clocks showed at its `time_ms`."""
+
+    boot: str
+    boot_ms: int
+    wall_ms: int
+    time_ms: int
+    lease_ends: dict[SessionId, int]
+
+
+class ClockFile:
+    """Implements `Timekeeper`.  Only for the process that runs the node."""
+
+    def __init__(self, path: Path, clocks: Clocks) -> None:
+        """Raises `OSError`."""
+        self._clocks, self._boot = clocks, clocks.boot()
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        # In this order here and in the other in `store`: a pause between two readings must not add time.
+        wall_ms, now_ms = clocks.wall_ms(), clocks.boot_ms()
+        stored = _decode(path.read_bytes())
+        if stored is None:
+            self.timeline = Timeline(now_ms)
+            return
+        is_same_boot = bool(self._boot) and stored.boot == self._boot and stored.boot_ms <= now_ms
+        passed_ms = now_ms - stored.boot_ms if is_same_boot else max(0, wall_ms - stored.wall_ms)
+        self.timeline = Timeline(now_ms, stored.time_ms, stored.lease_ends, passed_ms)
+
+    def now_ms(self) -> int:
+        return self._clocks.boot_ms()
+
+    def store(self) -> None:
+        """Write the timeline if it has changed.  Raises `OSError` if the former one can be neither replaced nor removed."""
+        timeline = self.timeline
+        if not timeline.has_changed:
+            return
+        timeline.advance(self.now_ms())
+        stored = _Stored(self._boot, timeline.now_ms, self._clocks.wall_ms(), timeline.time_ms, timeline.lease_ends)
+        content = msgspec.json.encode(stored)
+        line = b"%08x %s\n" % (zlib.crc32(content), content)
+        try:
+            os.pwrite(self._fd, line, 0)
+        except OSError:
+            # The disk is full.  The former content must not stay, because its leases end too early.
+            os.ftruncate(self._fd, 0)
+        if timeline.must_sync:
+            os.fsync(self._fd)
+        timeline.has_changed = timeline.must_sync = False
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def _decode(data: bytes) -> _Stored | None:
+    """The first line counts.  After it, there can be the rest of a longer one."""
+    checksum, _, content = data.partition(b"\n")[0].partition(b" ")
+    if checksum == b"%08x" % zlib.crc32(content):
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(content, type=_Stored)
+    return None

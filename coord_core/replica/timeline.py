@@ -1,0 +1,76 @@
+"""Cluster time and leases of a node that is alone, kept from one run to the next: `Timeline`.
+
+In a cluster, time stops while there is no leader, and a new leader gives every session a full TTL.  An embedded node may run for a
+moment each night, so nothing would ever expire there.  It has a timeline, which its driver stores, and advances by the time for
+which the node did not run.  Before the node becomes ready, it logs what has become due meanwhile.
+
+The rule: no client believes in a lease beyond its end in the stored timeline.  So the driver stores a changed timeline before it
+sends the answers of the turn, and never advances it by more than has passed for the clients (docs/adr/0015-embedded.md).
+"""
+
+from heapq import nsmallest
+
+from coord_core.machine import Machine, SessionView
+from coord_core.machine.versions import VERSION_TIMELINE
+from coord_core.protocol.commands import ExpireSession, Tick
+from coord_core.protocol.unions import Command
+from coord_core.types import SessionId
+
+#: Sessions that are expired with one write to the disk.
+EXPIRIES_A_WRITE = 1_000
+
+
+class Timeline:
+    """The cluster time now, and when the lease of each session ends."""
+
+    __slots__ = ("_stored_ms", "has_changed", "lease_ends", "must_sync", "now_ms", "time_ms")
+
+    def __init__(self, now_ms: int, time_ms: int = 0, lease_ends: dict[SessionId, int] | None = None, passed_ms: int = 0) -> None:
+        """`time_ms`, `lease_ends`: as they were stored, `passed_ms` before `now_ms`.  Without them, no time has passed."""
+        #: The driver's clock, and the cluster time at that reading.
+        self.now_ms, self.time_ms = now_ms, time_ms + passed_ms
+        #: In cluster time.
+        self.lease_ends = lease_ends or {}
+        #: The driver must store it, and then clears both.  `must_sync`: so that it survives a power failure.
+        self.has_changed = self.must_sync = False
+        self._stored_ms = time_ms
+
+    def advance(self, now_ms: int) -> None:
+        self.time_ms += now_ms - self.now_ms
+        self.now_ms = now_ms
+
+    def renew(self, view: SessionView) -> None:
+        """The lease of a session starts again now."""
+        self.lease_ends[view.session] = self.time_ms + view.ttl_ms
+        self.has_changed = True
+        # Its holder may be on another machine, as that of an HTTP lease is.  All other holders end with this machine.
+        self.must_sync = self.must_sync or view.detached is not None
+
+    def end(self, session: SessionId) -> None:
+        self.lease_ends.pop(session, None)
+        self.has_changed = True
+
+    def catch_up(self, machine: Machine) -> list[tuple[int, Command]]:
+        """Return the next commands for what has become due while the node did not run, with their timestamps.
+
+        Call it again when they are applied, until it returns none.  An expiry has the time at which the lease ended, so the delays
+        of the session's locks count from there.
+        """
+        if machine.version < VERSION_TIMELINE:
+            # An earlier release may have run since the timeline was stored, and have renewed leases.
+            self.time_ms, self._stored_ms, self.lease_ends = 0, 0, {}
+        self.time_ms = max(self.time_ms, machine.time_ms)
+        views = [view for view in map(machine.session, machine.session_ids()) if view is not None]
+        began_ms = max(self._stored_ms, machine.time_ms)
+        self.lease_ends = {view.session: self.lease_ends.get(view.session, began_ms + view.ttl_ms) for view in views}
+        self.has_changed = True
+        ends = ((self._end_ms(view), view.session, view.generation) for view in views)
+        due = nsmallest(EXPIRIES_A_WRITE, (end for end in ends if end[0] <= self.time_ms))
+        if due:
+            return [(end_ms, ExpireSession(session, generation)) for end_ms, session, generation in due]
+        deadline_ms = machine.next_deadline_ms()
+        return [(self.time_ms, Tick())] if deadline_ms is not None and deadline_ms <= self.time_ms else []
+
+    def _end_ms(self, view: SessionView) -> int:
+        held_until_ms = None if view.detached is None else view.detached.held_until_ms
+        return self.lease_ends[view.session] if held_until_ms is None else held_until_ms
