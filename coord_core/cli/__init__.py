@@ -4,6 +4,7 @@
 - `server`, `config`, `dev`, `status`, `lock`, ...: the commands.  `dev_nodes` has the nodes of `coord dev`.
 - `settings`, `output`, `lists`, `exits`: shared by the commands.  `durations`, `names`, `places`: types of arguments and options.
 - `leased_command`, `lease_times`, `child`, `guard`, `processes`: run a command under a lease, for `coord lock` and others.
+  `starting` starts it as it would start without coord, and `background` ends the processes that it leaves.
 
 To add a command, name it in `NOUNS` in `main`, and write a module and a function with this name.
 

@@ -6,21 +6,21 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from coord_core.cli.child import not_started
-from coord_core.cli.client import client_of, run
+from coord_core.cli.client import client_and_target, client_of, run
 from coord_core.cli.command_argument import WORDS, CommandRunner
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.leased_command import Signals, guard_of_many
 from coord_core.cli.lists import write_rows
 from coord_core.cli.names import GROUP
 from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.starting import command_environment, not_started, start_process
 from coord_core.health.explain import owner_text
 
 if TYPE_CHECKING:
@@ -104,14 +104,16 @@ def serve(
     """
     if shutil.which(command[0]) is None:
         raise not_started(command[0], errno.EACCES if os.path.exists(command[0]) else errno.ENOENT)
-    with guard_of_many() as guard:
-        return asyncio.run(_serve(settings, name, address, _Commands(command, guard.pid), concurrency, listen, insecure=insecure))
+    with guard_of_many(command[0]) as guard:
+        return asyncio.run(_serve(settings, name, address, command, guard.pid, concurrency, listen, insecure=insecure))
 
 
 async def _serve(
-    settings: Settings, path: str, address: str, commands: "_Commands", concurrency: int, listen: str, *, insecure: bool
+    settings: Settings, path: str, address: str, words: Sequence[str], group: int, concurrency: int, listen: str, *, insecure: bool
 ) -> int:
-    async with client_of(settings) as client:
+    client, target = client_and_target(settings)
+    commands = _Commands(words, group, command_environment(target.environment()))
+    async with client:
         with Signals().ending_this_task():
             await client.wait_connected(settings.timeout)
             async with client.bus(path, label=f"coord bus serve {address}") as served:
@@ -128,11 +130,12 @@ class _Commands:
 
     words: Sequence[str]
     group: int
+    environment: Mapping[str, str]
 
     async def answer(self, message: Any) -> str:
         text = message if isinstance(message, str) else json.dumps(message, default=_shown)
         pipe = asyncio.subprocess.PIPE
-        process = await asyncio.create_subprocess_exec(*self.words, stdin=pipe, stdout=pipe, stderr=pipe, process_group=self.group)
+        process = await start_process(self.words, self.environment, stdin=pipe, stdout=pipe, stderr=pipe, process_group=self.group)
         try:
             out, complaint = await process.communicate(text.encode())
         except asyncio.CancelledError:

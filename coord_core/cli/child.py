@@ -2,7 +2,7 @@
 
 It is forked while this process has only one thread and has loaded almost nothing.  Then it waits on a pipe for its environment,
 and calls exec when the lock is held.  If this process is killed, the kernel kills the command (PR_SET_PDEATHSIG) and the guard
-kills its group.  No shell is used.
+kills its group.
 
 Job control: the group starts in the background of its terminal.  When it uses the terminal (SIGTTIN, SIGTTOU) and this process is
 in the foreground, the group becomes the foreground group.  When the command is suspended there (Ctrl-Z), this process takes the
@@ -11,28 +11,16 @@ the command is killed.
 """
 
 import contextlib
-import errno
 import json
 import os
 import signal
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
-from coord_core.cli.exits import CommandFailed, Exit
-from coord_core.cli.processes import ForkedProcess, die_with_parent, signal_group
+from coord_core.cli.exits import Exit
+from coord_core.cli.processes import ForkedProcess, die_with_parent, forward, signal_group
+from coord_core.cli.starting import command_environment, command_line, not_started
 
-#: Signals that are passed on to the command's group.
-FORWARDED = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGTSTP,
-    signal.SIGCONT,
-    signal.SIGWINCH,
-)
 #: Signals that CPython ignores, and whose default the command expects.
 _RESTORED = (signal.SIGPIPE, signal.SIGXFSZ)
 
@@ -60,7 +48,7 @@ class Child:
         #: The terminal, once the command has had its foreground.
         self._terminal: int | None = None
         self._process = ForkedProcess(self.pid)
-        self._is_reaped = False
+        self._has_ended = False
 
     def start(self, environment: Mapping[str, str]) -> None:
         """Start the command, with `environment` added to that of this process.
@@ -74,7 +62,7 @@ class Child:
         with open(self._trouble, "rb") as trouble:
             number = trouble.read()
         if number:
-            self.reap()
+            self.end()
             raise not_started(self.words[0], int(number))
 
     def end(self) -> None:
@@ -83,15 +71,18 @@ class Child:
             self._is_waiting = False
             os.close(self._go)
             os.close(self._trouble)
-        elif not self._is_reaped:
+        if not self._has_ended:
+            self._has_ended = True
             signal_group(self.pid, signal.SIGKILL)
-        self.reap()
+            self._process.reap()
+            self._take_terminal_back()
 
     def send(self, signum: int) -> None:
-        """Send a signal to the group.  A command that is continued gets the terminal's foreground again, if it had it."""
+        """Pass a signal on.  A command that is continued gets the terminal's foreground again, if it had it."""
         if signum == signal.SIGCONT and self._terminal is not None:
             self._lend_terminal()
-        signal_group(self.pid, signum)
+        if not self._has_ended:
+            forward(signum, self.pid, self.pid if self._process.wait_status is None else None)
 
     def poll(self) -> bool:
         """Return whether the command has ended.  It is not reaped, so that its group's number is not reused before `reap`."""
@@ -100,15 +91,7 @@ class Child:
         return self._process.has_ended()
 
     def reap(self) -> int:
-        """Reap the ended command and return its wait status.  Processes that it left in its group are killed, because they have
-        no lease.
-        """
-        if not self._is_reaped:
-            self._process.wait_ended()
-            signal_group(self.pid, signal.SIGKILL)
-            self._process.reap()
-            self._is_reaped = True
-            self._take_terminal_back()
+        """Wait for the end of the command, and return its wait status.  The rest of its group runs until `end`."""
         return self._process.reap()
 
     # --- terminal ----------------------------------------------------------------------------------------------------------------
@@ -161,17 +144,9 @@ def _become(words: list[str], parent: int, go: int, trouble: int) -> NoReturn:
             os._exit(0)
         for signum in _RESTORED:
             signal.signal(signum, signal.SIG_DFL)
-        os.execvpe(words[0], words, {**os.environ, **json.loads(environment)})
+        words = command_line(words)
+        os.execvpe(words[0], words, command_environment(json.loads(environment)))
     except OSError as error:
         os.write(trouble, str(error.errno).encode())
     finally:
         os._exit(Exit.COMMAND_NOT_FOUND)
-
-
-def not_started(command: str, number: int) -> CommandFailed:
-    """Return the error for a command that could not be started with this errno."""
-    if number == errno.ENOENT:
-        return CommandFailed(
-            Exit.COMMAND_NOT_FOUND, f"{command}: command not found.  No shell is used; to use one, write: sh -c '...'"
-        )
-    return CommandFailed(Exit.CANNOT_EXECUTE, f"{command}: cannot be executed: {os.strerror(number)}")

@@ -18,15 +18,18 @@ from coord_core.cli.command_argument import WORDS, CommandRunner
 from coord_core.cli.dev_nodes import LocalCluster, url_of
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import console, table, write_json, write_plain
-from coord_core.cli.processes import die_with_parent
+from coord_core.cli.processes import FORWARDED, die_with_parent, not_ignored
 from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.cli.starting import command_environment, command_line, not_started
 
 #: Maximum time until there is a leader.  On a busy machine, starting the interpreters alone can take half a minute.
 START_SECONDS_MAX = 120.0
 _ASK_AGAIN_SECONDS = 0.03
 #: The schema or prefix of the data in a database.
 OWN_PLACE = "coord_dev"
-_AWAITED = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD}
+_AWAITED = {signal.SIGTERM, signal.SIGINT, *not_ignored([signal.SIGHUP]), signal.SIGCHLD}
+#: A terminal sends these to this process's whole group, which COMMAND is in.
+_OF_TERMINAL = {signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH}
 
 
 @click.command(
@@ -67,7 +70,7 @@ def dev(settings: Settings, nodes: int | None, data: Path | None, port: int | No
 
     With -o json, the output is one line: {"url": .., "nodes": [{"name": .., "pid": .., "listen": ..}, ..], "data": ..}
     """
-    signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
     signal.signal(signal.SIGCHLD, _ignore)  # macOS drops a signal that has no handler, and `sigwait` would not return
     directory = _directory(data)
     cluster = LocalCluster(directory, engine=with_own_place(engine), has_pages=settings.output == "table" and not command)
@@ -76,7 +79,7 @@ def dev(settings: Settings, nodes: int | None, data: Path | None, port: int | No
         cluster.start()
         _wait_for_leader(cluster)
         _announce(settings, cluster, runs_command=bool(command))
-        return _run_command(settings, cluster, command) if command else _run(settings, cluster)
+        return _run_command(cluster, command, blocked) if command else _run(settings, cluster)
     except _Stopped as stopped:
         return 0 if not command else 128 + stopped.signum
     finally:
@@ -199,26 +202,25 @@ def _report(cluster: LocalCluster) -> None:
         click.echo(f"coord: {node.how_it_ended()}.  To have all nodes again, restart `coord dev`", err=True)
 
 
-def _run_command(settings: Settings, cluster: LocalCluster, command: tuple[str, ...]) -> int:
-    """Run COMMAND and return its exit code.  It is in this process's group, so it gets Ctrl-C from the terminal."""
+def _run_command(cluster: LocalCluster, command: tuple[str, ...], blocked: set[int]) -> int:
+    """Run COMMAND and return its exit code.  `blocked`: the signals that were blocked when this process started."""
+    forwarded = set(FORWARDED) - _OF_TERMINAL
+    signal.pthread_sigmask(signal.SIG_BLOCK, forwarded)
     parent = os.getpid()
 
     def bind_to_parent() -> None:
         die_with_parent(parent, signal.SIGTERM)
-        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
+    environment = command_environment({"COORD_URL": url_of(cluster.plans)})
     try:
-        process = subprocess.Popen(command, env={**os.environ, "COORD_URL": url_of(cluster.plans)}, preexec_fn=bind_to_parent)
-    except FileNotFoundError:
-        raise CommandFailed(
-            Exit.COMMAND_NOT_FOUND, f"{command[0]}: command not found.  No shell is used; to use one, write: sh -c '...'"
-        ) from None
+        process = subprocess.Popen(command_line(command), env=environment, close_fds=False, preexec_fn=bind_to_parent)
     except OSError as error:
-        raise CommandFailed(Exit.CANNOT_EXECUTE, f"{command[0]}: cannot be executed: {error.strerror}") from None
+        raise not_started(command[0], error.errno or 0) from None
     while process.poll() is None:
         _report(cluster)
-        signum = signal.sigwait(_AWAITED)
-        if signum in (signal.SIGTERM, signal.SIGHUP):
+        signum = signal.sigwait(_AWAITED | forwarded)
+        if signum in forwarded:
             process.send_signal(signum)
     code: int = process.returncode
     return code if code >= 0 else 128 - code

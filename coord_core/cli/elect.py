@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from coord_core.cli.background import LINGER_SECONDS, linger_option
 from coord_core.cli.child import Child
 from coord_core.cli.client import client_and_target
 from coord_core.cli.command_argument import WORDS, CommandRunner
@@ -50,6 +51,7 @@ Examples:
 )
 @click.option("--wait", type=DURATION, help="Maximum time to wait to be elected; then exit with 75.  [default: no limit]")
 @kill_after_option
+@linger_option
 @click.option("--on-elected", type=HOOK, help="Command to run, without a shell, each time this process starts to lead.")
 @click.option("--on-lost", type=HOOK, help="Command to run, without a shell, each time this process no longer leads.")
 @click.option("--watch", is_flag=True, help="Do not take part.  Print the present leader, and then each new one.")
@@ -63,6 +65,7 @@ def elect(
     ttl: float | None,
     wait: float | None,
     kill_after: float | None,
+    linger: float,
     on_elected: str | None,
     on_lost: str | None,
     watch: bool,
@@ -70,7 +73,7 @@ def elect(
 ) -> int:
     """Take part in the election NAME, and run COMMAND while this process is the leader.
 
-    COMMAND runs without a shell, in its own process group.  Signals are passed on to this group.  The environment of COMMAND has
+    COMMAND runs without a shell, in its own process group.  Signals are passed on to it.  The environment of COMMAND has
     COORD_ELECTION_NAME, COORD_EPOCH and COORD_URL.  The exit code is that of COMMAND.
 
     If the lease cannot be renewed, or the leadership is transferred, the group gets SIGTERM and then SIGKILL, before another
@@ -98,7 +101,7 @@ def elect(
         return asyncio.run(_watch(options) if watch else _run_hooks(options, on_elected, on_lost))
     if on_elected or on_lost:
         raise click.UsageError("use either a COMMAND, or --on-elected and --on-lost")
-    options = ElectOptions(settings, name, label or os.path.basename(command[0]), ttl, wait, kill_after)
+    options = ElectOptions(settings, name, label or os.path.basename(command[0]), ttl, wait, kill_after, linger)
     with command_and_guard(settings, command) as (child, guard):
         return asyncio.run(_run(options, child, guard))
 
@@ -116,6 +119,8 @@ class ElectOptions:
     wait: float | None
     #: Seconds from SIGTERM to SIGKILL if the lease cannot be renewed; None: a part of the TTL.
     kill_after: float | None = None
+    #: Seconds for which background processes may outlive the command.
+    linger: float = LINGER_SECONDS
 
 
 # --- with a command --------------------------------------------------------------------------------------------------------------
@@ -141,8 +146,7 @@ async def _run(options: ElectOptions, child: Child, guard: CommandGuard) -> int:
         lease = CommandLease(
             client, leads, lost, guard, notes, options.kill_after, why_revoked=lambda: lost if candidacy.is_leaving else ""
         )
-        with signals.going_to(child.send):
-            code = await run_under_lease(lease, child, environment)
+        code = await run_under_lease(lease, child, environment, signals, options.linger)
         await _resign(options, candidacy)
     return code
 

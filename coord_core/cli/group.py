@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coord_core.cli.background import LINGER_SECONDS, linger_option
 from coord_core.cli.child import Child
 from coord_core.cli.client import client_and_target, client_of, run
 from coord_core.cli.command_argument import WORDS, CommandRunner
@@ -55,6 +56,7 @@ Examples:
     "--ttl", type=DURATION, help="If this process or its machine fails, end its membership after at most this time.  [default: 15s]"
 )
 @kill_after_option
+@linger_option
 @click.option(
     "--announce",
     type=DURATION,
@@ -71,6 +73,7 @@ def join(
     label: str | None,
     ttl: float | None,
     kill_after: float | None,
+    linger: float,
     announce: float,
     command: tuple[str, ...],
 ) -> int:
@@ -79,14 +82,14 @@ def join(
     Without COMMAND, this process is a member until it gets a signal.
 
     COMMAND starts when all present members know of the new one, or after --announce.  It runs without a shell, in its own process
-    group.  Signals are passed on to this group.  The environment of COMMAND has COORD_GROUP_NAME, COORD_MEMBER and COORD_URL.
+    group.  Signals are passed on to it.  The environment of COMMAND has COORD_GROUP_NAME, COORD_MEMBER and COORD_URL.
     The exit code is that of COMMAND.
 
     If the lease cannot be renewed, COMMAND gets SIGTERM and then SIGKILL, before the other members see this one leave.  The exit
     code is then 76, also without COMMAND.
     """
     joining = Joining(
-        settings, name, metadata.encode(errors="surrogateescape"), label or "coord group join", ttl, announce, kill_after
+        settings, name, metadata.encode(errors="surrogateescape"), label or "coord group join", ttl, announce, kill_after, linger
     )
     if not command:
         if kill_after is not None:
@@ -111,6 +114,8 @@ class Joining:
     announce: float
     #: Seconds from SIGTERM to SIGKILL if the lease cannot be renewed; None: a part of the TTL.
     kill_after: float | None = None
+    #: Seconds for which background processes may outlive the command.
+    linger: float = LINGER_SECONDS
 
 
 @group.command(epilog="Example:  coord group ls /workers -o json")
@@ -191,8 +196,7 @@ async def _join(joining: Joining, child: Child | None = None, guard: CommandGuar
         loss = f"the membership in {joining.path} could not be renewed in time"
         notes = OutageNotes(child.words[0], joining.settings.note)
         lease = CommandLease(client, member.is_member_locally, loss, guard, notes, joining.kill_after)
-        with signals.going_to(child.send):
-            return await run_under_lease(lease, child, environment)
+        return await run_under_lease(lease, child, environment, signals, joining.linger)
 
 
 async def _announced(joining: Joining, client: "AsyncClient") -> "AsyncJoinedMember":

@@ -38,7 +38,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from coord_core.cli.processes import ForkedProcess, close_inherited, signal_group
+from coord_core.cli.processes import FORWARDED, ForkedProcess, close_inherited, signal_group
 from coord_core.client.runtime.clocks import clock, moved_forward_ns, on_wall_clock_ns, read_together
 
 if TYPE_CHECKING:
@@ -54,17 +54,7 @@ LOOK_SECONDS: Final = 0.1
 
 _AGAIN = b"a"  # the deadline is earlier than before: check it now
 _STAND_DOWN = b"s"
-_IGNORED = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGTSTP,
-    signal.SIGTTIN,
-    signal.SIGTTOU,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-)
+_IGNORED = (*FORWARDED, signal.SIGTTIN, signal.SIGTTOU)
 
 
 class Act(enum.IntEnum):
@@ -167,6 +157,11 @@ class CommandGuard:
     def let_go(self) -> None:
         """Remove the deadline, because no command in the group needs the lease.  The group still ends with this process."""
         self._shared.deadline = math.inf
+
+    def leave_group(self) -> None:
+        """Move the guard out of its own group, so that this can become empty.  It still guards the group."""
+        with contextlib.suppress(OSError):  # it has killed the group, and itself
+            os.setpgid(self.pid, os.getpgrp())
 
     def is_alive(self) -> bool:
         return not self._process.has_ended()

@@ -5,12 +5,13 @@ Rule: for each start of `--on-elected`, `--on-lost` runs once, after it.
 """
 
 import asyncio
-import os
 import shlex
 
 import click
 
+from coord_core.cli.exits import CommandFailed
 from coord_core.cli.settings import Settings
+from coord_core.cli.starting import command_environment, start_process
 
 #: Maximum time that `--on-lost` waits for `--on-elected` to end.
 HOOK_SECONDS_MAX = 10.0
@@ -77,10 +78,10 @@ class Hooks:
 
     async def _execute(self, words: list[str], about: dict[str, str]) -> None:
         try:
-            process = await asyncio.create_subprocess_exec(*words, env={**os.environ, **about, **self._environment})
+            process = await start_process(words, command_environment(about | self._environment))
             code = await process.wait()
-        except OSError as error:
-            self._settings.note(f"coord: {words[0]}: {error.strerror or error}")
+        except CommandFailed as error:
+            self._settings.note(f"coord: {error.message}")
             return
         if code:
             self._settings.note(f"coord: {words[0]} ended with exit code {code}")

@@ -9,16 +9,18 @@ import contextlib
 import os
 import signal
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from coord_core.cli.child import FORWARDED, Child
+from coord_core.cli.background import LINGER_SECONDS, end_background
+from coord_core.cli.child import Child
 from coord_core.cli.client import client_and_target, run
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.guard import Act, CommandGuard
 from coord_core.cli.lease_times import EndTimes, OutageNotes
-from coord_core.cli.processes import exit_code_of, signal_group
+from coord_core.cli.processes import ENDING, FORWARDED, exit_code_of, not_ignored, signal_group
 from coord_core.cli.settings import Settings
 from coord_core.client.runtime.clocks import clock
 
@@ -28,8 +30,8 @@ if TYPE_CHECKING:
 #: How often the guard's deadline is extended during one TTL, within bounds.
 RENEWALS_A_TTL = 30
 
-#: These signals end this process while it waits for the lock.  Once the command runs, it gets all of `FORWARDED`.
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+#: How long `guard_of_many` waits after SIGTERM; and before it, if this process ends because of a signal or an error.
+STOP_SECONDS = 1.0
 
 
 def _end_session(settings: Settings, pid: int, session: int) -> None:
@@ -52,8 +54,10 @@ def command_and_guard(settings: Settings, words: Sequence[str]) -> Iterator[tupl
 
     Enter the context while this process has only one thread.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # inherited as ignored, children could not be waited for
     child = Child(words)
+    # This process must learn of the command's end, even if it has inherited SIGCHLD as ignored or blocked.
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD})
     guard = CommandGuard(child.pid, partial(_end_session, settings, os.getpid()))
     try:
         yield child, guard
@@ -63,7 +67,7 @@ def command_and_guard(settings: Settings, words: Sequence[str]) -> Iterator[tupl
 
 
 @contextlib.contextmanager
-def guard_of_many() -> Iterator[CommandGuard]:
+def guard_of_many(command: str) -> Iterator[CommandGuard]:
     """Fork a guard with its own process group.  Start commands in this group (`process_group=guard.pid`).
 
     The guard and the commands end with the context, and with this process.  Enter the context while this process has only one
@@ -71,23 +75,34 @@ def guard_of_many() -> Iterator[CommandGuard]:
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # inherited as ignored, children could not be waited for
     guard = CommandGuard()
+    linger = STOP_SECONDS
     try:
         yield guard
+        linger = LINGER_SECONDS
     finally:
-        signal_group(guard.pid, signal.SIGKILL)  # also ends processes that commands have left
-        guard.stand_down()
+        try:
+            guard.leave_group()
+            for pause in end_background(guard.pid, command, linger, STOP_SECONDS):
+                time.sleep(pause)
+        finally:
+            signal_group(guard.pid, signal.SIGKILL)
+            guard.stand_down()
 
 
 class Signals:
     """Routes signals: they end this process while it waits, then go to the command, and are ignored at the end.
 
     They are caught all the time, so that none ends this process after it has acquired the lock and before it has released it.
+    A signal that this process has inherited as ignored never ends it.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._receiver: Callable[[int], None] = _ignore
-        for signum in ENDING:
+        #: The latest signal that has asked the command to end.
+        self.ending: int | None = None
+        self._ending = not_ignored(ENDING)
+        for signum in self._ending:
             self._loop.add_signal_handler(signum, self._came, signum)
 
     @contextlib.contextmanager
@@ -112,17 +127,12 @@ class Signals:
             raise CommandFailed(128 + came[0])
 
     @contextlib.contextmanager
-    def going_to(self, receiver: "Callable[[int], None]") -> Iterator[None]:
-        """Within this context, `receiver` gets all signals of `FORWARDED`."""
-        others = [signum for signum in FORWARDED if signum not in ENDING]
-        for signum in others:
+    def going_to(self, receiver: "Callable[[int], None]", signals: Iterable[int] = FORWARDED) -> Iterator[None]:
+        """Within this context, `receiver` gets the signals.  A process that is started in it does not inherit them as ignored."""
+        for signum in signals:
             self._loop.add_signal_handler(signum, self._came, signum)
-        try:
-            with self._going_to(receiver):
-                yield
-        finally:
-            for signum in others:
-                self._loop.remove_signal_handler(signum)
+        with self._going_to(receiver):
+            yield
 
     @contextlib.contextmanager
     def _going_to(self, receiver: "Callable[[int], None]") -> Iterator[None]:
@@ -133,6 +143,8 @@ class Signals:
             self._receiver = _ignore
 
     def _came(self, signum: int) -> None:
+        if signum in self._ending:
+            self.ending = signum
         self._receiver(signum)
 
 
@@ -140,18 +152,27 @@ def _ignore(signum: int) -> None:
     pass
 
 
-async def run_under_lease(lease: "CommandLease", child: Child, environment: dict[str, str]) -> int:
-    """Run the command to its end and return its exit code.  Raises `CommandFailed` with 76 if the lease was lost."""
+async def run_under_lease(lease: "CommandLease", child: Child, environment: dict[str, str], signals: Signals, linger: float) -> int:
+    """Run the command and return its exit code when its whole group has ended.  Raises `CommandFailed`: 76 if the lease was lost.
+
+    `linger`: seconds for which the rest of the group may outlive the command.
+    """
     guard = lease.guard
     lease.move_deadline()
-    with _watched(child, guard) as ended:
+    with signals.going_to(child.send), _watched(child, guard) as ended:
         child.start(environment | guard.mark)
         while not ended.is_set():
             lease.move_deadline()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(lease.interval):
                     await ended.wait()
-    code = exit_code_of(child.reap())
+        code = exit_code_of(child.reap())
+        if signals.ending is not None:  # the whole group was asked to end
+            linger = min(linger, lease.kill_after)
+        for pause in end_background(child.pid, child.words[0], linger, lease.kill_after):
+            lease.move_deadline()
+            await asyncio.sleep(min(pause, lease.interval))
+        child.end()
     lease.check()
     return code
 
@@ -190,6 +211,7 @@ class CommandLease:
         self._notes = notes
         ttl = self._session.ttl
         self._times = EndTimes.of(ttl, kill_after)
+        self.kill_after = self._times.kill_after
         self.interval = min(0.5, max(0.02, ttl / RENEWALS_A_TTL))
 
     def move_deadline(self) -> None:
@@ -242,7 +264,7 @@ def _watched(child: Child, guard: CommandGuard) -> Iterator[asyncio.Event]:
 
     def look() -> None:
         if not guard.is_alive() and guard.act is Act.NOTHING:
-            child.send(signal.SIGKILL)  # it must not run without its guard
+            signal_group(child.pid, signal.SIGKILL)  # it must not run without its guard
         if child.poll():
             ended.set()
 

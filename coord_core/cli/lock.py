@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import click
 
+from coord_core.cli.background import LINGER_SECONDS, linger_option
 from coord_core.cli.child import Child
 from coord_core.cli.client import client_and_target
 from coord_core.cli.command_argument import WORDS, CommandRunner
@@ -76,6 +77,7 @@ Examples:
     "-N", "--permits", type=click.IntRange(1, 10_000), help="Allow this many holders at a time: a semaphore instead of a lock."
 )
 @kill_after_option
+@linger_option
 @click.option(
     "--order",
     metavar="NUMBER|DATE",
@@ -91,6 +93,7 @@ def lock(
     no_wait: bool,
     permits: int | None,
     kill_after: float | None,
+    linger: float,
     order: str | None,
     command: tuple[str, ...],
 ) -> int:
@@ -98,12 +101,12 @@ def lock(
 
     The lock is released when COMMAND ends, and the exit code is that of COMMAND.
 
-    COMMAND runs without a shell, in its own process group.  Signals are passed on to this group.  The environment of COMMAND has
+    COMMAND runs without a shell, in its own process group.  Signals are passed on to it.  The environment of COMMAND has
     COORD_LOCK_NAME, COORD_FENCING_TOKEN and COORD_URL.
 
     If the lease cannot be renewed, the group gets SIGTERM and then SIGKILL, before another process can get the lock.  The group
-    is also killed if this process itself is killed or stopped.  Processes that COMMAND leaves in its group are killed when
-    COMMAND ends.
+    is also killed if this process itself is killed or stopped.  If COMMAND leaves processes in its group, the lock is held until
+    they have ended; after --linger, they are terminated.
 
     This cannot stop processes that have left the group, requests that were already sent, or a machine that is paused as a whole.
     Let the systems that COMMAND writes to check the fencing token.
@@ -120,7 +123,7 @@ def lock(
     """
     if no_wait and wait is not None:
         raise click.UsageError("use either --wait or --no-wait, not both")
-    options = LockOptions(settings, name, ttl, 0.0 if no_wait else wait, permits, kill_after, order)
+    options = LockOptions(settings, name, ttl, 0.0 if no_wait else wait, permits, kill_after, order, linger)
     with command_and_guard(settings, command) as (child, guard):
         return asyncio.run(_run(options, child, guard))
 
@@ -141,6 +144,8 @@ class LockOptions:
     kill_after: float | None = None
     #: A number, a date or a time.
     order: str | None = None
+    #: Seconds for which background processes may outlive the command.
+    linger: float = LINGER_SECONDS
 
 
 async def _run(options: LockOptions, child: Child, guard: CommandGuard) -> int:
@@ -161,8 +166,7 @@ async def _run(options: LockOptions, child: Child, guard: CommandGuard) -> int:
 
         notes = OutageNotes(child.words[0], options.settings.note)
         lease = CommandLease(client, grant.is_held_locally, loss, guard, notes, options.kill_after, why_revoked=why_revoked)
-        with signals.going_to(child.send):
-            code = await run_under_lease(lease, child, environment)
+        code = await run_under_lease(lease, child, environment, signals, options.linger)
         await _release(options, handle)
     return code
 

@@ -7,8 +7,18 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Iterable
 
 from coord_core.client.runtime.descriptors import open_files
+
+#: Signals that ask a process to end.
+ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+#: These and the signals of a terminal are meant for a whole job.  Others, such as SIGUSR1, would kill the children of a script.
+_FOR_GROUP = (*ENDING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH)
+#: Signals that cannot be caught, or that the kernel sends because of what this process itself does.
+_OWN = "KILL STOP CHLD PIPE XFSZ TTIN TTOU SEGV BUS FPE ILL TRAP SYS"
+#: Signals that are passed on to a command.
+FORWARDED = tuple(sorted(signal.valid_signals() - {signal.Signals[f"SIG{name}"] for name in _OWN.split()}))
 
 _PR_SET_PDEATHSIG = 1
 #: How often a process looks for its parent if the kernel does not tell.
@@ -51,13 +61,6 @@ class ForkedProcess:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             self.wait_status = status if pid else None
         return self.wait_status is not None
-
-    def wait_ended(self) -> None:
-        """Return when it has ended."""
-        if self.wait_status is None and hasattr(os, "waitid"):
-            os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-        else:
-            self.reap()
 
     def reap(self) -> int:
         """Wait until it has ended, and return its wait status."""
@@ -112,6 +115,20 @@ def signal_group(group: int, signum: int) -> bool:
     except PermissionError:  # the remaining processes have changed their user
         return False
     return True
+
+
+def forward(signum: int, group: int, pid: int | None) -> None:
+    """Pass a signal on to a command, or to its whole group.  `pid`: None if the command does not run."""
+    if signum in _FOR_GROUP:
+        signal_group(group, signum)
+    elif pid is not None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signum)
+
+
+def not_ignored(signals: Iterable[int]) -> list[int]:
+    """Return the signals that this process does not ignore: nohup ignores SIGHUP, and `&` in a script SIGINT and SIGQUIT."""
+    return [signum for signum in signals if signal.getsignal(signum) is not signal.SIG_IGN]
 
 
 def exit_code_of(wait_status: int) -> int:

@@ -37,7 +37,16 @@ class Settings:
     def note(self, line: str) -> None:
         """Print a line for people on stderr; nothing with --quiet."""
         if not self.quiet:
-            print(escaped(line), file=sys.stderr, flush=True)
+            print_to_stderr(line)
+
+
+def print_to_stderr(line: str) -> None:
+    """Print a line if stderr still works.  A closed pipe or terminal must not end a command that runs."""
+    try:
+        print(escaped(line), file=sys.stderr, flush=True)
+    except OSError:
+        with open(os.devnull, "wb") as null:  # otherwise Python's last flush fails, and changes the exit code
+            os.dup2(null.fileno(), sys.stderr.fileno())
 
 
 def settings_of(ctx: click.Context) -> Settings:

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from coord_core.cli.child import not_started
 from coord_core.cli.client import client_and_target
 from coord_core.cli.command_argument import WORDS, CommandRunner
 from coord_core.cli.durations import DURATION, show_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.guard import CommandGuard
 from coord_core.cli.lease_times import OutageNotes
-from coord_core.cli.leased_command import ENDING, CommandLease, Signals, guard_of_many
+from coord_core.cli.leased_command import CommandLease, Signals, guard_of_many
 from coord_core.cli.names import TOPIC, TOPIC_POSITION, TOPIC_POSITION_HELP
-from coord_core.cli.processes import signal_group
+from coord_core.cli.processes import ENDING, FORWARDED, forward, not_ignored
 from coord_core.cli.settings import Settings, pass_settings
+from coord_core.cli.starting import command_environment, start_process
 from coord_core.errors import LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def subscribe(
     """
     begin = from_ if from_ is not None else "latest" if group is None else "earliest"
     options = SubscribeOptions(settings, name, group, begin, retries, backoff, on_error == "skip", limit, command)
-    with guard_of_many() as guard:
+    with guard_of_many(command[0]) as guard:
         return asyncio.run(_run(options, guard))
 
 
@@ -130,7 +130,7 @@ async def _run(options: SubscribeOptions, guard: CommandGuard) -> int:
             options.from_, group=options.group
         )
         worker = _Worker(options, guard, client, consumer, target.environment())
-        with Signals().going_to(worker.receive):
+        with Signals().going_to(worker.receive, not_ignored(FORWARDED)):
             async with consumer:
                 await worker.work()
     return Exit.OK
@@ -152,12 +152,14 @@ class _Worker:
         self._client = client
         self._consumer = consumer
         self._environment = environment
+        self._process: asyncio.subprocess.Process | None = None
         #: The signal that asked this process to end.
         self._asked: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     def receive(self, signum: int) -> None:
         """Pass a signal on to the command, if one runs, and end after it if the signal asks for that."""
-        signal_group(self._guard.pid, signum)
+        process = self._process
+        forward(signum, self._guard.pid, None if process is None or process.returncode is not None else process.pid)
         if signum == signal.SIGTSTP:
             os.kill(os.getpid(), signal.SIGSTOP)  # the shell takes over until `fg` or `bg`
         elif signum in ENDING and not self._asked.done():
@@ -211,15 +213,16 @@ class _Worker:
         lost.
         """
         words, guard = self._options.words, self._guard
-        environment = {**_without_messages(os.environ), **self._environment, **environment_of(self._options.path, message)}
+        environment = {
+            **_without_messages(command_environment({})),
+            **self._environment,
+            **environment_of(self._options.path, message),
+        }
         with TemporaryFile() as payload:  # not a pipe: a command may leave it unread, or a child may keep it open
             payload.write(message.payload)
             payload.seek(0)
-            try:
-                process = await asyncio.create_subprocess_exec(*words, stdin=payload, env=environment, process_group=guard.pid)
-            except OSError as error:
-                raise not_started(words[0], error.errno or 0) from None
-        running = asyncio.ensure_future(process.wait())
+            self._process = await start_process(words, environment, stdin=payload, process_group=guard.pid)
+        running = asyncio.ensure_future(self._process.wait())
         if self._options.group is not None:
             await self._guarded(running)
         code = await running

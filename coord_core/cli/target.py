@@ -4,8 +4,10 @@ The token is secret.  It is passed to the client, but never printed, and a child
 it in its environment.
 """
 
+import contextlib
 import os
 from dataclasses import dataclass, replace
+from typing import Any
 from urllib.parse import quote
 
 import click
@@ -14,9 +16,12 @@ from coord_core.cli.settings import Settings
 from coord_core.client.token import read_tokens
 from coord_core.client.url import ClientUrl, parse_url
 from coord_core.config.stamps import ONCE, stamp_of
+from coord_core.errors import InvalidUrl
 
 #: The default address of `coord server`.
 DEFAULT_URL = "coord://127.0.0.1:7400"
+#: The options of a URL that name files.
+_FILES = ("token_file", "ca", "cert", "key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +29,10 @@ class Target:
     """A parsed URL with the options applied."""
 
     url: ClientUrl
+    #: Of --token-file, if a child process can read it, too.
     token_file: str | None
+    #: Without the options.
+    given: ClientUrl
 
     @property
     def text(self) -> str:
@@ -34,12 +42,20 @@ class Target:
     def environment(self) -> dict[str, str]:
         """Return the environment variables with which a child process reaches the same cluster.
 
-        They contain the token only if COORD_URL of this process already did.  A token from --url is left out.
+        They name the token's file.  They contain a token only if COORD_URL of this process already did: one from --url or from a
+        pipe is left out.  --ttl and --timeout are for this process only.
         """
-        inherited = os.environ.get("COORD_URL", "")
-        keeps_token = bool(inherited) and parse_url(inherited).token == self.url.token
-        url = self.url if keeps_token else replace(self.url, token="")
-        found = {"COORD_URL": format_url(url if self.token_file is None else replace(url, token_file=""))}
+        url = replace(self.url, token="", ttl_ms=self.given.ttl_ms, timeout_ms=self.given.timeout_ms)
+        inherited_text, inherited = os.environ.get("COORD_URL", ""), ClientUrl(())
+        with contextlib.suppress(InvalidUrl):  # --url has replaced it
+            inherited = parse_url(inherited_text)
+        is_same_cluster = (set(inherited.addresses), inherited.tls) == (set(url.addresses), url.tls)
+        if not url.token_file and (is_same_cluster or (inherited.token and inherited.token == self.url.token)):
+            url = replace(url, token=inherited.token, token_file=inherited.token_file)
+        # The child may change its directory.
+        files: dict[str, Any] = {name: os.path.abspath(file) for name in _FILES if (file := getattr(url, name))}
+        url = replace(url, **files)
+        found = {"COORD_URL": inherited_text if url == inherited else format_url(url)}
         if self.token_file is not None:
             found["COORD_TOKEN_FILE"] = os.path.abspath(self.token_file)
         return found
@@ -62,7 +78,7 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
         click.UsageError: options that do not go together.
         AuthenticationFailed: the token's file cannot be read.
     """
-    url = parse_url(settings.url or DEFAULT_URL)
+    url = given = parse_url(settings.url or DEFAULT_URL)
     if (settings.cacert or settings.cert or settings.key) and not url.tls:
         raise click.UsageError("--cacert, --cert and --key need TLS: use a URL that begins with coords://")
     url = replace(
@@ -76,14 +92,15 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
         url = replace(url, namespace="/" + settings.namespace.strip("/") if settings.namespace.strip("/") else "")
     if ttl is not None:
         url = replace(url, ttl_ms=round(ttl * 1000))
+    is_pipe = settings.token_file is not None and stamp_of(settings.token_file) == ONCE
     if settings.token_file is not None:
         first = read_tokens(settings.token_file)[0]
-        if url.embedded or stamp_of(settings.token_file) == ONCE:
+        if url.embedded or is_pipe:
             url = replace(url, token=first.text, token_file="")
         else:  # the client reads it again when it has changed
             url = replace(url, token="", token_file=os.path.abspath(settings.token_file))
     # Parsed once more, so that values from options are checked like those in a URL.
-    return Target(parse_url(format_url(url)), settings.token_file)
+    return Target(parse_url(format_url(url)), None if is_pipe else settings.token_file, given)
 
 
 def format_url(url: ClientUrl) -> str:
@@ -92,7 +109,7 @@ def format_url(url: ClientUrl) -> str:
     usual = ClientUrl(())
     times = {"ttl": (url.ttl_ms, usual.ttl_ms), "timeout": (url.timeout_ms, usual.timeout_ms)}
     options = {name: f"{ms}ms" for name, (ms, usual_ms) in times.items() if ms != usual_ms}
-    options |= {name: _quoted(value) for name in ("token_file", "ca", "cert", "key") if (value := getattr(url, name))}
+    options |= {name: _quoted(value) for name in _FILES if (value := getattr(url, name))}
     if url.embedded:
         options |= {"namespace": _quoted(url.namespace)} if url.namespace else {}
     query = "?" + "&".join(f"{name}={value}" for name, value in options.items()) if options else ""

@@ -76,13 +76,14 @@ def test_abandoned_command_never_runs(tmp_path: Path) -> None:
 
 
 def test_whatever_the_command_leaves_in_its_group_dies_with_it() -> None:
-    """The lock is given back when the command ends, so nothing of it may go on."""
+    """The lock is given back after `end`, so nothing of the command may go on."""
     read, write = os.pipe()
     os.set_inheritable(write, True)
     with guarded(["sh", "-c", "sleep 60 & exit 0"]) as (child, _guard):
         child.start({"A": "b"})
         os.close(write)
         assert child.reap() == 0
+        child.end()
         with open(read, "rb") as pipe:
             assert pipe.read() == b""  # end of file: the last process that had the pipe has gone
 

@@ -12,7 +12,7 @@ import pytest
 
 from coord_core.cli import processes
 from coord_core.cli.processes import ForkedProcess
-from tests.cli.running import COORD
+from tests.cli.running import COORD, until
 
 LAPTOP = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "laptop")}
 
@@ -110,7 +110,7 @@ def test_child_stops_and_ends() -> None:
     assert signum == signal.SIGSTOP
     assert child.stopped_by() is None
     process.send_signal(signal.SIGCONT)
-    child.wait_ended()
+    until(child.has_ended)
     assert child.stopped_by() is None
     assert child.has_ended()
     assert os.waitstatus_to_exitcode(child.reap()) == os.waitstatus_to_exitcode(child.reap()) == 3

@@ -61,7 +61,9 @@ def test_token_from_a_pipe_is_read_once() -> None:
     reading, writing = os.pipe()
     os.write(writing, b"s3cret\n")
     os.close(writing)
-    assert target_of(Settings(url="coord://h", token_file=f"/dev/fd/{reading}")).url == parse_url("coord://s3cret@h")
+    target = target_of(Settings(url="coord://h", token_file=f"/dev/fd/{reading}"))
+    assert target.url == parse_url("coord://s3cret@h")
+    assert "COORD_TOKEN_FILE" not in target.environment()  # the pipe is empty now
     os.close(reading)
 
 
@@ -101,6 +103,28 @@ def test_token_reaches_a_command_only_where_its_environment_had_it(monkeypatch: 
     environment = target_of(Settings(url="coord://s3cret@h", token_file=str(tmp_path / "token"))).environment()
     assert "@" not in environment["COORD_URL"]
     assert environment["COORD_TOKEN_FILE"] == str(tmp_path / "token")
+
+
+@pytest.mark.parametrize(
+    ("inherited", "options", "passed"),
+    [
+        ("coord://h/app?ttl=1m", {"timeout": 3}, "coord://h/app?ttl=1m"),
+        ("coord://h?token_file={0}/token", {"token_file": "token"}, "coord://h?token_file={0}/token"),
+        ("", {"url": "coords://h", "token_file": "token", "cacert": "ca"}, "coords://h:7400?token_file={0}/token&ca={0}/ca"),
+        ("coord://h?token_file=token", {"namespace": "b"}, "coord://h:7400/b?token_file={0}/token"),
+        ("coord://job@h", {"url": "coord://other@h"}, "coord://job@h"),
+        ("coord://job@h", {"url": "coord://elsewhere"}, "coord://elsewhere:7400"),
+        ("no URL", {"url": "coord://h"}, "coord://h:7400"),
+    ],
+)
+def test_command_gets_a_url_that_works_in_any_directory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, inherited: str, options: dict[str, object], passed: str
+) -> None:
+    (tmp_path / "token").write_text("s3cret")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COORD_URL", inherited.format(tmp_path))
+    target = target_of(Settings(**{"url": inherited.format(tmp_path), **options}), ttl=5)
+    assert target.environment()["COORD_URL"] == passed.format(tmp_path)
 
 
 def test_who_named_no_cluster_is_told_which_one_was_asked() -> None:

@@ -1,0 +1,292 @@
+"""A command behaves under `coord` as it does alone, and as under flock(1), timeout(1) and nohup(1).
+
+Each case is run with these tools, too.  Where one of them differs, the table says so.
+"""
+
+import gzip
+import os
+import resource
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import coord_core
+from tests.cli.running import COORD, PATIENCE_S, Dev, is_running, until
+
+TOOLS = {"flock": ["flock", "flock.lock"], "timeout": ["timeout", "60"], "nohup": ["nohup"]}
+pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)) or sys.platform != "linux", reason="needs Linux and its tools")
+
+RUNNERS = {
+    "lock": ["lock", "/job", "--"],
+    "elect": ["elect", "/job", "--"],
+    "group": ["group", "join", "/job", "--"],
+    "subscribe": ["topic", "subscribe", "/job", "--from", "earliest", "--limit", "1", "--retries", "0", "--"],
+    "dev": ["dev", "--nodes", "1", "--"],
+}
+
+
+class Shell:
+    """Starts commands as cron does: in a directory, with few variables, without a terminal."""
+
+    def __init__(self, cluster: Dev, directory: Path) -> None:
+        self.url, self.directory = cluster.url, directory
+        self.environment = {"PATH": f"{directory}/first:{directory}/second:/usr/bin:/bin", "COORD_URL": cluster.url}
+
+    def before(self, runner: str) -> list[str]:
+        if runner == "subscribe":
+            with coord_core.connect(self.url) as client:
+                client.topic("/job").publish(b"")
+        return [*COORD, "-q", *RUNNERS[runner]] if runner in RUNNERS else TOOLS.get(runner, [])
+
+    @contextmanager
+    def started(self, *words: str, env: dict[str, str] | None = None, **more: Any) -> Iterator["subprocess.Popen[str]"]:
+        files: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **more}
+        environment = self.environment | (env or {})
+        with subprocess.Popen(words, cwd=self.directory, env=environment, text=True, errors="surrogateescape", **files) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+    def run(self, runner: str, *words: str, **more: Any) -> tuple[int, str, str]:
+        with self.started(*self.before(runner), *words, **more) as process:
+            out, said = process.communicate(timeout=PATIENCE_S)
+        return process.returncode if process.returncode >= 0 else 128 - process.returncode, out, said
+
+    def write(self, name: str, content: bytes, mode: int = 0o755) -> None:
+        file = self.directory / name
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(content)
+        file.chmod(mode)
+
+
+@pytest.fixture
+def shell(cluster: Dev, tmp_path: Path) -> Shell:
+    return Shell(cluster, tmp_path)
+
+
+# --- what the command inherits ---------------------------------------------------------------------------------------------------
+
+
+def ignoring(*signals: int) -> Callable[[], object]:
+    return lambda: [signal.signal(signum, signal.SIG_IGN) for signum in signals]
+
+
+def restricted() -> None:
+    os.umask(0o027)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (200, 300))
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signal.SIGUSR1, signal.SIGTERM})
+
+
+#: Name -> how the process is started, and the runners that differ from no runner.  timeout resets the signals that it catches,
+#: and nohup ignores SIGHUP.
+INHERITED: dict[str, tuple[dict[str, Any], set[str]]] = {
+    "nohup and &": ({"preexec_fn": ignoring(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)}, {"timeout"}),
+    "umask, limits, blocked signals": (
+        {"preexec_fn": restricted, "env": {"LC_CTYPE": "C", "a.b": "\udcff\n="}},
+        {"timeout", "nohup"},
+    ),
+    "SIGCHLD ignored": ({"preexec_fn": ignoring(signal.SIGCHLD)}, {"flock", "timeout", "nohup", "subscribe", "dev"}),
+    "locale that is not installed": ({"env": {"LANG": "xx_XX.UTF-8", "COORD_OTHER": "1"}}, {"nohup"}),
+}
+ADDED = ("URL", "GUARD", "LOCK_NAME", "FENCING_TOKEN", "ELECTION_NAME", "EPOCH", "GROUP_NAME", "MEMBER", "TOPIC", "OFFSET")
+
+
+def inherited(shell: Shell, runner: str, options: dict[str, Any]) -> list[str]:
+    shell.write("open", b"an open file\n")
+    with (shell.directory / "open").open() as file:
+        files = ("/proc/self/status", "/proc/self/limits", f"/dev/fd/{file.fileno()}", "/proc/self/environ")
+        code, out, said = shell.run(runner, "cat", *files, pass_fds=[file.fileno()], **options)
+    assert (code, said) == (0, "")
+    status, _, environment = out.partition("an open file\n")
+    lines = [line for line in status.splitlines() if line.startswith(("Umask", "SigBlk", "SigIgn", "Max "))]
+    return lines + sorted(each for each in environment.split("\0") if each.partition("=")[0].removeprefix("COORD_") not in ADDED)
+
+
+@pytest.mark.quick(2)
+@pytest.mark.parametrize(
+    ("runner", "case"),
+    [("lock", case) for case in INHERITED] + [(runner, case) for runner in list(RUNNERS)[1:] for case in list(INHERITED)[:2]],
+)
+def test_command_inherits_what_it_would_inherit_alone(shell: Shell, runner: str, case: str) -> None:
+    options, differing = INHERITED[case]
+    alone = inherited(shell, "alone", options)
+    assert inherited(shell, runner, options) == alone
+    for tool in TOOLS.keys() - differing:
+        assert inherited(shell, tool, options) == alone, tool
+
+
+def test_sigpipe_and_sigxfsz_have_their_default_even_if_they_were_ignored(shell: Shell) -> None:
+    """Unlike under flock: Python ignores both at its start, and does not tell what they were before."""
+    options = {"preexec_fn": ignoring(signal.SIGPIPE, signal.SIGXFSZ)}
+    assert inherited(shell, "lock", options) == inherited(shell, "alone", {}) != inherited(shell, "flock", options)
+
+
+@pytest.mark.more
+def test_closed_standard_files_are_dev_null_and_never_a_connection(shell: Shell) -> None:
+    found = shell.run("lock", "readlink", "/proc/self/fd/0", "/proc/self/fd/2", preexec_fn=lambda: (os.close(0), os.close(2)))
+    assert found == (0, "/dev/null\n/dev/null\n", "")
+
+
+@pytest.mark.more
+def test_hooks_and_commands_of_a_bus_start_like_other_commands(shell: Shell) -> None:
+    shell.write("plain", b'echo "${LC_CTYPE-unset} $COORD_URL"\n')
+    with shell.started(*COORD, "-q", "elect", "/job", "--on-elected", "./plain") as process:
+        assert process.stdout.readline() == f"unset {shell.url}\n"
+    with shell.started(*COORD, "bus", "serve", "/bus", "a", "--", "./plain") as process:
+        assert "takes messages" in process.stderr.readline()
+        assert shell.run("alone", *COORD, "bus", "send", "/bus", "a", "x")[1] == f"unset {shell.url}\n"
+
+
+# --- how it is found and started -------------------------------------------------------------------------------------------------
+
+FILES = {
+    "plain": (b'echo "plain $1"; exit 3\n', 0o755),
+    "first/twice": (b"echo first\n", 0o755),
+    "second/twice": (b"#!/bin/sh\necho second\n", 0o755),
+    "first/hidden": (b"echo first\n", 0o644),
+    "second/hidden": (b"echo second\n", 0o755),
+    "first/data": (b"echo data\n", 0o644),
+    "empty": (b"", 0o755),
+    "windows": (b"#!/bin/sh\r\nexit 0\r\n", 0o755),
+    "orphan": (b"#! /no/such/python -u\n", 0o755),
+    "foreign": (b"\x7fELF\0\0\0\0", 0o755),
+    "killed": (b"#!/bin/sh\nkill -USR2 $$\n", 0o755),
+}
+#: Command -> exit code, output, and a part of coord's message.  flock has other codes for a command that it cannot start.
+STARTS = {
+    "./plain 'a b'": (3, "plain a b\n", ""),
+    "./windows": (127, "", r"interpreter '/bin/sh\r' of its #! line was not found: the file has Windows line ends"),
+    "twice": (0, "first\n", ""),
+    "hidden": (0, "second\n", ""),
+    "./empty": (0, "", ""),
+    "./killed": (128 + signal.SIGUSR2, "", ""),
+    "./orphan": (127, "", "interpreter '/no/such/python'"),
+    "data": (126, "", "chmod +x"),
+    "./first": (126, "", "it is a directory"),
+    "plain": (127, "", "write ./plain"),
+    "./nothing": (127, "", "command not found"),
+    "./foreign": (126, "", "Exec format error"),
+}
+
+
+@pytest.mark.quick(2)
+@pytest.mark.parametrize(
+    ("runner", "command"),
+    [("lock", each) for each in STARTS] + [("subscribe", "./windows"), ("subscribe", "twice"), ("dev", "twice")],
+)
+def test_command_is_found_and_started_as_by_execvp(shell: Shell, runner: str, command: str) -> None:
+    for name, (content, mode) in FILES.items():
+        shell.write(name, content, mode)
+    code, out, message = STARTS[command]
+    found = shell.run(runner, *shlex.split(command))
+    assert found[:2] == (code, out)
+    assert message in found[2] if message else not found[2]
+    if command != "./foreign":  # execvp gives a binary to sh, too
+        for tool in TOOLS.keys() - ({"flock"} if message else set()):
+            assert shell.run(tool, *shlex.split(command))[:2] == (code, out), tool
+
+
+# --- signals ---------------------------------------------------------------------------------------------------------------------
+
+#: Prints each signal, and whether it has reached its child, too.  Both have them blocked.
+RECEIVER = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+asked, ask = os.pipe()
+if os.fork() == 0:
+    os.close(ask)
+    while wanted := os.read(asked, 1):
+        print(wanted[0], signal.sigtimedwait({wanted[0]}, 0) is not None, flush=True)
+else:
+    print("up", flush=True)
+    while True:
+        os.write(ask, bytes([signal.sigwait(signal.valid_signals())]))
+"""
+FOR_GROUP = ("HUP", "INT", "QUIT", "TERM", "WINCH", "TSTP", "CONT")
+FOR_COMMAND = ("USR1", "USR2", "ALRM", "ABRT", "VTALRM", "PROF", "XCPU", "IO", "PWR", "URG", "RTMIN", "RTMAX")
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("runner", ["lock", "elect", "group", "subscribe"])
+def test_every_signal_reaches_the_command_and_those_for_a_job_reach_its_children(shell: Shell, runner: str) -> None:
+    """flock passes on none: it dies, and the command goes on.  timeout passes on the first four, and ends the command at ALRM."""
+    with shell.started(*shell.before(runner), sys.executable, "-c", RECEIVER) as process:
+        assert process.stdout.readline() == "up\n"
+        for name in (*FOR_COMMAND, *FOR_GROUP):
+            signum = signal.Signals[f"SIG{name}"]
+            if (runner, name) != ("subscribe", "TSTP"):  # it stops itself
+                process.send_signal(signum)
+                assert process.stdout.readline() == f"{signum.value} {name in FOR_GROUP}\n", name
+
+
+@pytest.mark.more
+def test_ignored_signals_do_not_end_the_wait_for_the_lock(shell: Shell) -> None:
+    signals = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+    with coord_core.connect(shell.url) as client:
+        lock = client.lock("/job")
+        lock.acquire()
+        with shell.started(*shell.before("lock"), "echo", "ran", preexec_fn=ignoring(*signals)) as process:
+            until(lock.waiters)
+            for signum in signals:
+                process.send_signal(signum)
+            lock.release()
+            assert (*process.communicate(timeout=PATIENCE_S), process.returncode) == ("ran\n", "", 0)
+
+
+@pytest.mark.more
+def test_message_to_a_closed_pipe_changes_nothing(shell: Shell) -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    with shell.started(*COORD, "group", "join", "/job", "--", "echo", "ran", stderr=writing) as process:
+        os.close(writing)
+        assert (process.communicate(timeout=PATIENCE_S)[0], process.returncode) == ("ran\n", 0)
+
+
+# --- background processes --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.quick(2)
+@pytest.mark.parametrize("runner", ["lock", "flock", "elect", "group", "subscribe"])
+def test_filter_of_a_script_writes_all_its_output(shell: Shell, runner: str) -> None:
+    script = "exec > >(while kill -0 $$ 2>&-; do sleep 0.01; done; gzip > log.gz); seq 1000"
+    assert shell.run(runner, "bash", "-c", script) == (0, "", "")
+    assert gzip.decompress((shell.directory / "log.gz").read_bytes()).count(b"\n") == 1000
+
+
+def test_lock_is_held_until_background_processes_have_ended(shell: Shell) -> None:
+    script = "(while kill -0 $$ 2>&-; do sleep 0.01; done; echo alone; until [ -e go ]; do sleep 0.01; done) & exit 4"
+    words = [*COORD, "lock", "/job", "--linger", "1m", "--", "sh", "-c", script]
+    with coord_core.connect(shell.url) as client, shell.started(*words) as process:
+        assert process.stdout.readline() == "alone\n"
+        assert client.lock("/job").locked()
+        shell.write("go", b"")
+        assert (*process.communicate(timeout=PATIENCE_S), process.returncode) == ("", "", 4)
+
+
+@pytest.mark.more
+def test_process_that_lingers_is_terminated_then_killed_and_named_even_with_quiet(shell: Shell) -> None:
+    shell.write("stubborn", b"#!/bin/sh\ntrap 'echo asked' TERM; echo $$; : > up; while :; do sleep 0.05; done 2>&-\n")
+    script = "./stubborn & until [ -e up ]; do sleep 0.01; done"
+    code, out, said = shell.run(
+        "alone", *COORD, "-q", "lock", "/job", "--linger", "0", "--kill-after", "1s", "--", "sh", "-c", script
+    )
+    pid, asked = out.split()
+    assert (code, asked, is_running(int(pid))) == (0, "asked", False)
+    assert f"terminating stubborn (pid {pid})" in said
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("runner", ["lock", "flock"])
+def test_daemon_is_left_alone(shell: Shell, runner: str) -> None:
+    code, out, said = shell.run(runner, "sh", "-c", "setsid sleep 60 >&- 2>&- & echo $!")
+    assert (code, said, is_running(int(out))) == (0, "", True)
+    os.kill(int(out), signal.SIGKILL)
