@@ -8,6 +8,7 @@
     |   +-- NoHandlers          an address of a message bus has no consumer
     |   +-- DiskFull            too few nodes can write to their disks: an operator must act
     +-- OutcomeUnknown          it may or may not have been applied: check before you try again
+    +-- Skipped                 the body of a `with` statement does not run: its work is done, or its lock is held
     +-- RemoteError             a function called in another process raised an exception
     +-- LostError               what the caller held is gone: stop work that needs it
     |   +-- SessionExpired      the cluster has not heard from the session for its TTL
@@ -79,6 +80,7 @@ __all__ = [
     "RetryableError",
     "SessionClosed",
     "SessionExpired",
+    "Skipped",
     "StaleRequest",
     "StaleToken",
     "SubscriptionLost",
@@ -166,6 +168,10 @@ class OutcomeUnknown(CoordError):
 
     Read the current state before you try again. A release is sent until the cluster confirms it; do not repeat it.
     """
+
+
+class Skipped(CoordError):
+    """The body of `with lock.if_free()` or `with lock.once_per(...)` does not run. `details["reason"]` is "held" or "done"."""
 
 
 class RemoteError(CoordError):

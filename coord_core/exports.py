@@ -15,6 +15,7 @@ from coord_core.client.detached import Detached as Detached
 # Locks and limits
 from coord_core.client.blocking.lock import DistributedLock as DistributedLock
 from coord_core.client.blocking.lock_handle import Grant as Grant
+from coord_core.client.blocking.attempt import Attempt as Attempt
 from coord_core.client.resources.lock_handle import Job as Job
 from coord_core.client.blocking.semaphore import DistributedSemaphore as DistributedSemaphore
 from coord_core.client.blocking.read_write import ReadWriteLock as ReadWriteLock
@@ -68,6 +69,7 @@ from coord_core.client.blocking.latch import CountDownLatch as CountDownLatch
 # With asyncio
 from coord_core.client.client import connect_async as connect_async
 from coord_core.client.resources.counter import AsyncAtomicCounter as AsyncAtomicCounter
+from coord_core.client.resources.attempt import AsyncAttempt as AsyncAttempt
 from coord_core.client.resources.barrier import AsyncBarrier as AsyncBarrier
 from coord_core.client.bus.bus import AsyncBusConsumer as AsyncBusConsumer
 from coord_core.client.bus.bus import AsyncBusProducer as AsyncBusProducer

@@ -23,6 +23,7 @@ PACKAGE = "coord_core.client"
 
 #: The blocking forms that are written by hand, and their files.
 WRITTEN = {
+    "AsyncAttempt": ("Attempt", "attempt"),
     "AsyncGrant": ("Grant", "lock_handle"),
     "AsyncLockHandle": ("LockHandle", "lock_handle"),
     "AsyncWatch": ("Watch", "watch"),

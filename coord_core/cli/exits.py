@@ -23,6 +23,8 @@ class Exit(enum.IntEnum):
     DEGRADED = 8
     #: EX_DATAERR of sysexits.h: the node must not use its data directory any more; starting it again does not help.
     UNUSABLE_DATA = 65
+    #: EX_IOERR of sysexits.h: the command of `lock --once-per` has succeeded, but that may not be recorded.
+    NOT_RECORDED = 74
     #: EX_TEMPFAIL of sysexits.h: the lock is held by another process; try again later.
     NOT_ACQUIRED = 75
     #: The lease ended while the command ran.  The number is that of EX_PROTOCOL, which shells do not use.

@@ -7,8 +7,11 @@ and releases the lock when the command has ended.
 
 import asyncio
 import contextlib
+import logging
 import os
+import signal
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 import click
@@ -24,11 +27,11 @@ from coord_core.cli.lease_times import OutageNotes, check_kill_after, kill_after
 from coord_core.cli.leased_command import CommandLease, Signals, command_and_guard, run_under_lease
 from coord_core.cli.names import LOCK
 from coord_core.cli.settings import Settings, pass_settings
-from coord_core.errors import CoordError, LockLost, LostError, Unavailable
+from coord_core.errors import CoordError, LockLost, LostError, Skipped, Unavailable
 from coord_core.health.explain import owner_in_sentence
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from coord_core.client.client import AsyncClient
     from coord_core.client.resources.lock import AsyncDistributedLock
@@ -39,10 +42,12 @@ if TYPE_CHECKING:
 
     Handle: TypeAlias = AsyncDistributedLock | AsyncDistributedSemaphore
 
+_log = logging.getLogger("coord.cli")
+
 #: After this time, `coord lock` prints what it waits for.
 SILENT_WAIT_SECONDS = 1.0
 #: Maximum time to find the leader with --no-wait: a node that is switched off costs two seconds, an election less.  With --wait,
-#: which limits the whole call, finding the leader has at least FIND_SECONDS_MIN.  Without either there is no limit.
+#: which limits the whole call, finding the leader has at least FIND_SECONDS_MIN.  Without either, only --once-per has a limit.
 FIND_SECONDS_NO_WAIT = 5.0
 FIND_SECONDS_MIN = 2.5
 #: After this time without a leader, all nodes are asked for the reason; they have SURVEY_SECONDS_MAX to answer.
@@ -57,6 +62,7 @@ RELEASE_SECONDS_MAX = 3.0
     epilog="""\b
 Examples:
   coord lock /jobs/nightly -- ./backup.sh --full
+  coord lock /jobs/report --once-per 20h -- ./report
   coord lock /jobs/nightly --no-wait -- sh -c 'date; id'
   coord lock /jobs/nightly --wait 30s --ttl 5s -- ./import
   coord lock /jobs/thumbnails -N 3 -- ./thumbnails
@@ -73,6 +79,11 @@ Examples:
     "--wait", type=DURATION, help="Maximum time to wait for the cluster and the lock; then exit with 3 or 75.  [default: no limit]"
 )
 @click.option("--no-wait", is_flag=True, help="Do not wait: exit with 75 if the lock is held, with 3 if no node leads.")
+@click.option(
+    "--once-per",
+    type=DURATION,
+    help="Skip COMMAND, and exit with 0, if it has succeeded within this time on any machine.  For a nightly job, use 20h.",
+)
 @click.option(
     "-N", "--permits", type=click.IntRange(1, 10_000), help="Allow this many holders at a time: a semaphore instead of a lock."
 )
@@ -91,6 +102,7 @@ def lock(
     ttl: float | None,
     wait: float | None,
     no_wait: bool,
+    once_per: float | None,
     permits: int | None,
     kill_after: float | None,
     linger: float,
@@ -111,11 +123,16 @@ def lock(
     This cannot stop processes that have left the group, requests that were already sent, or a machine that is paused as a whole.
     Let the systems that COMMAND writes to check the fencing token.
 
+    With --once-per, start the same command on several machines.  One runs it.  The others wait, print nothing, and exit with 0;
+    if it fails or is killed, the next one runs it.  The period counts from the start of the `coord lock` that has succeeded.
+    `coord locks why NAME` shows the last run, and `coord locks forget NAME` allows another one.
+
     With -N, up to N commands run at a time.  Use the same N everywhere: the first command sets the limit.
 
     \b
     Exit codes:
       3         no node answers, or none leads
+      74        with --once-per: COMMAND has succeeded, but may run again
       75        the lock was not acquired
       76        the lease was lost or the lock was broken, and COMMAND was ended
       126, 127  COMMAND cannot be started
@@ -123,7 +140,11 @@ def lock(
     """
     if no_wait and wait is not None:
         raise click.UsageError("use either --wait or --no-wait, not both")
-    options = LockOptions(settings, name, ttl, 0.0 if no_wait else wait, permits, kill_after, order, linger)
+    if once_per == 0:
+        raise click.UsageError("--once-per must be longer than 0; to run COMMAND in any case, leave the option out")
+    if once_per is not None and (permits is not None or order is not None):
+        raise click.UsageError("--once-per cannot be combined with -N or --order")
+    options = LockOptions(settings, name, ttl, 0.0 if no_wait else wait, permits, kill_after, order, linger, once_per)
     with command_and_guard(settings, command) as (child, guard):
         return asyncio.run(_run(options, child, guard))
 
@@ -146,29 +167,79 @@ class LockOptions:
     order: str | None = None
     #: Seconds for which background processes may outlive the command.
     linger: float = LINGER_SECONDS
+    #: Seconds; None: the command runs each time.
+    once_per: float | None = None
 
 
 async def _run(options: LockOptions, child: Child, guard: CommandGuard) -> int:
     client, target = client_and_target(options.settings, ttl=options.ttl)
     check_kill_after(options.kill_after, target.url.ttl_ms / 1000)
+    label = os.path.basename(child.words[0])
     async with client:
-        handle = _handle(options, client, os.path.basename(child.words[0]))
         guard.follow(client.session)
         signals = Signals()
+        run_command = partial(_run_command, options, client, target.environment(), child, guard, signals)
+        if options.once_per is not None:
+            return await _run_once(options, options.once_per, client, label, signals, run_command)
+        handle = _handle(options, client, label)
         with signals.ending_this_task():
             grant = await _get(options, client, handle)
-        environment = {"COORD_LOCK_NAME": options.path, "COORD_FENCING_TOKEN": str(grant.token), **target.environment()}
-        loss = f"the lease of {options.path} could not be renewed in time"
-
-        def why_revoked() -> str:
-            broken = grant.broken()
-            return "" if broken is None else f'an operator has broken {options.path}, and gave the reason "{broken.reason}"'
-
-        notes = OutageNotes(child.words[0], options.settings.note)
-        lease = CommandLease(client, grant.is_held_locally, loss, guard, notes, options.kill_after, why_revoked=why_revoked)
-        code = await run_under_lease(lease, child, environment, signals, options.linger)
+        code = await run_command(grant)
         await _release(options, handle)
     return code
+
+
+async def _run_once(
+    options: LockOptions,
+    period: float,
+    client: "AsyncClient",
+    label: str,
+    signals: Signals,
+    run_command: "Callable[[AsyncGrant], Awaitable[int]]",
+) -> int:
+    """Run the command unless it is done.  It prints nothing if all is well, because cron mails any output."""
+    clock = asyncio.get_running_loop().time
+    began, code = clock(), None
+    try:
+        async with contextlib.AsyncExitStack() as stack:
+            with signals.ending_this_task():
+                await _find_leader(options, client)
+                wait = None if options.wait is None else max(0.0, options.wait - (clock() - began))
+                grant = await stack.enter_async_context(client.lock(options.path, label=label, timeout=wait).once_per(period))
+            if code := await run_command(grant):
+                raise CommandFailed(code)
+            if signals.ending is not None:  # it may have stopped half way
+                raise CommandFailed(code, f"{label} has ended after {signal.Signals(signals.ending).name}, so it may run again")
+    except Skipped as skipped:
+        _log.info("skipped: %s", skipped.message)
+    except TimeoutError as error:
+        raise CommandFailed(Exit.NOT_ACQUIRED, str(error)) from error
+    except CoordError as error:
+        if code is None:
+            raise
+        raise CommandFailed(Exit.NOT_RECORDED, f"{label} has succeeded, but may run again: {error.__cause__ or error}") from error
+    return Exit.OK
+
+
+async def _run_command(
+    options: LockOptions,
+    client: "AsyncClient",
+    environment: dict[str, str],
+    child: Child,
+    guard: CommandGuard,
+    signals: Signals,
+    grant: "AsyncGrant",
+) -> int:
+    environment = {"COORD_LOCK_NAME": options.path, "COORD_FENCING_TOKEN": str(grant.token), **environment}
+    loss = f"the lease of {options.path} could not be renewed in time"
+
+    def why_revoked() -> str:
+        broken = grant.broken()
+        return "" if broken is None else f'an operator has broken {options.path}, and gave the reason "{broken.reason}"'
+
+    notes = OutageNotes(child.words[0], options.settings.note)
+    lease = CommandLease(client, grant.is_held_locally, loss, guard, notes, options.kill_after, why_revoked=why_revoked)
+    return await run_under_lease(lease, child, environment, signals, options.linger)
 
 
 def _handle(options: LockOptions, client: "AsyncClient", label: str) -> "Handle":
@@ -210,6 +281,8 @@ async def _acquire(options: LockOptions, client: "AsyncClient", handle: "Handle"
 async def _find_leader(options: LockOptions, client: "AsyncClient") -> None:
     """Open the session.  Raises `CommandFailed` with 3 if no node leads within the time to wait."""
     seconds = None if options.wait is None else max(options.wait, FIND_SECONDS_MIN) if options.wait else FIND_SECONDS_NO_WAIT
+    if seconds is None and options.once_per is not None:  # cron reports nothing before the command has ended
+        seconds = options.settings.timeout
     survey = asyncio.create_task(_survey(options, client))
     explaining = asyncio.create_task(_explain_missing_leader(options, survey, seconds))
     try:
@@ -245,8 +318,8 @@ async def _survey(options: LockOptions, client: "AsyncClient") -> str:
 
 
 async def _explain_missing_leader(options: LockOptions, survey: "asyncio.Task[str]", seconds: float | None) -> None:
-    if seconds is not None and seconds <= FIND_SECONDS_NO_WAIT:
-        return  # the error message says it in a moment
+    if options.once_per is not None or (seconds is not None and seconds <= FIND_SECONDS_NO_WAIT):
+        return  # the error message says it, if it lasts
     await asyncio.sleep(SILENT_WAIT_SECONDS)
     if why := await asyncio.shield(survey):
         limit = "" if options.wait is not None else "; the command starts when it can get the lock, and --wait limits the waiting"

@@ -14,11 +14,12 @@ from coord_core.cli.lists import RowPrinter, command_to_continue, limit_option, 
 from coord_core.cli.names import LOCK
 from coord_core.cli.output import write_json, write_line
 from coord_core.cli.settings import Settings, output_option, pass_settings
-from coord_core.errors import NotHolder
+from coord_core.errors import NotHolder, RequestError
 from coord_core.health.explain import explain, explain_last_holder, is_free, kind_of, owner_in_sentence, owner_text
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
+    from coord_core.client.resources.value import AsyncDistributedValue
     from coord_core.health.explain import AnyLockState, AnyParty
     from coord_core.protocol.locks import LastHolder, ListCursor, ListedLock, LockBroken, LockClosure
 
@@ -126,18 +127,40 @@ def why(settings: Settings, name: str) -> None:
 
     The sentence names the holder, since when it holds the lock, how long its lease still lasts, and how many wait.  If the lock
     is closed, it says why and until when.  A second line names the previous holder of a lock, if the cluster still knows it.
+    Another one says if `coord lock --once-per` skips its command, and until when.
     """
     client = client_of(settings)
-    state, left_ms = run(client, _look(client, name, 1))
+
+    async def look() -> "tuple[tuple[AnyLockState, int | None], str | None]":
+        return await _look(client, name, 1), await _last_success(client, name)
+
+    (state, left_ms), done = run(client, look())
     sentence = explain(name, state, left_ms)
     if settings.output in ("json", "jsonl"):
-        write_json({**_shown(name, state), "lease_left_seconds": None if left_ms is None else left_ms / 1000, "why": sentence})
+        left = None if left_ms is None else left_ms / 1000
+        write_json({**_shown(name, state), "lease_left_seconds": left, "why": sentence, "done": done})
     else:
         write_line(sentence)
         if (last := getattr(state, "last", None)) is not None:
             write_line(explain_last_holder(last))
-        elif is_free(state):
+        elif is_free(state) and done is None:
             settings.note(_asked_where(client, name))
+        if done is not None:
+            write_line(f"Its work is done: {done}.  `coord locks forget {name}` allows another run.")
+
+
+@locks.command(epilog="Example:  coord locks forget /jobs/report")
+@click.argument("name", type=LOCK)
+@pass_settings
+def forget(settings: Settings, name: str) -> None:
+    """Forget that the work of the lock NAME is done.
+
+    The next `coord lock NAME --once-per` then runs its command, and starts a new period.  Exit code 5: it is not recorded as done.
+    """
+    client = client_of(settings)
+    if not run(client, _mark(client, name).delete()):
+        raise CommandFailed(Exit.NOT_FOUND, f"{name} is not recorded as done.  {_asked_where(client, name)}")
+    settings.note(f"the next run of {name} is not skipped")
 
 
 @locks.command("break", epilog='Example:  coord locks break /jobs/nightly --token 4711 --reason "h1 is off the network"')
@@ -184,6 +207,21 @@ async def _look(client: "AsyncClient", path: str, named: int) -> "tuple[AnyLockS
     from coord_core.client.any_lock import look_at_lock
 
     return await look_at_lock(client, path, named)
+
+
+def _mark(client: "AsyncClient", path: str) -> "AsyncDistributedValue":
+    from coord_core.client.resources.attempt import DONE_SUFFIX
+
+    return client.value(path + DONE_SUFFIX)
+
+
+async def _last_success(client: "AsyncClient", path: str) -> str | None:
+    """Return what the last run of `once_per` has recorded; None if the work is due."""
+    try:
+        mark = await _mark(client, path).get()
+    except RequestError:  # no such value can exist: the path is too long, or is in other use
+        return None
+    return None if mark is None else mark.value.decode(errors="replace")
 
 
 async def _break(client: "AsyncClient", path: str, token: int, reason: str, *, wait: bool) -> "LockBroken":

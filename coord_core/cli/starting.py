@@ -28,7 +28,9 @@ def command_environment(added: Mapping[str, str]) -> dict[str, str]:
     with contextlib.suppress(OSError):  # only Linux has this file
         original = Path("/proc/self/environ").read_bytes().split(b"\0")
         environment.pop("LC_CTYPE", None)
-        environment.update(os.fsdecode(each).split("=", 1) for each in original if each.startswith(b"LC_CTYPE="))
+        for variable in original:
+            if variable.startswith(b"LC_CTYPE="):
+                environment.setdefault("LC_CTYPE", os.fsdecode(variable.partition(b"=")[2]))
     return {**environment, **added}
 
 

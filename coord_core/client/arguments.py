@@ -336,6 +336,11 @@ def ttl_ms(ttl: Seconds | None, field: str = "ttl") -> int | None:
     return None if ttl is None else _ms(field, ttl, "above 0, or None", least_ms=_ABOVE_0)
 
 
+def period_ms(period: Seconds) -> int:
+    """Return the milliseconds in which work runs once. Raises `InvalidRequest`."""
+    return _ms("period", period, "above 0", least_ms=_ABOVE_0)
+
+
 def age_ms(age: Seconds | None) -> int | None:
     """Return the milliseconds for which a topic keeps messages; None stays: for ever. Raises `InvalidRequest`."""
     return None if age is None else _ms("max_age", age, "from 1, or None", least_ms=RETENTION_AGE_MS_MIN)

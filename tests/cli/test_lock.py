@@ -335,3 +335,23 @@ def test_guard_ends_no_session_of_another_process(cluster: Dev) -> None:
         assert client.session_lease_left_ms(session) is not None
         _end_session(Settings(url=cluster.url), os.getpid(), session)
         assert client.session_lease_left_ms(session) is None
+
+
+def test_operator_sees_the_last_run_and_allows_another(cluster: Dev) -> None:
+    def once() -> tuple[int, str, str]:
+        found = run_lock(cluster, "/once", "echo", "ran", more=("--once-per", "20h"))
+        return found.returncode, found.stdout, found.stderr
+
+    assert [once(), once()] == [(0, "ran\n", ""), (0, "", "")]
+    assert re.search(r"done: \S+ echo succeeded at .* until about", coord("--url", cluster.url, "locks", "why", "/once").stdout)
+    assert [coord("--url", cluster.url, "locks", "forget", "/once").returncode for _ in range(2)] == [Exit.OK, Exit.NOT_FOUND]
+    assert once() == (0, "ran\n", "")
+
+
+@pytest.mark.more
+def test_success_that_is_not_recorded_is_74(cluster: Dev) -> None:
+    """The command takes the path of the record for a counter."""
+    take = "import os, coord_core; coord_core.connect(os.environ['COORD_URL']).counter('/once/.once').set(1)"
+    found = run_lock(cluster, "/once", sys.executable, "-c", take, more=("--once-per", "20h"))
+    assert found.returncode == Exit.NOT_RECORDED
+    assert "has succeeded, but may run again" in found.stderr

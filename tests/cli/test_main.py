@@ -59,7 +59,7 @@ def test_option_of_coord_behind_the_command_is_told_its_place(capsys: pytest.Cap
         (["lokc", "/a"], "Did you mean `coord lock` or `coord locks`?"),
         (["locks", "sl"], "Did you mean `coord locks ls`?"),
         (["sessions", "list"], "Did you mean `coord sessions ls`?"),
-        (["locks", "delete"], "The commands are break, ls, show, why."),
+        (["locks", "delete"], "The commands are break, forget, ls, show, why."),
         (["locks", "ls", "--limt", "3"], "Did you mean '--limit'?"),
         (["lock", "/a"], "`coord lock NAME -- COMMAND`"),
         (["bus", "serve", "/a", "upper", "--"], "`coord bus serve NAME ADDRESS -- COMMAND`"),

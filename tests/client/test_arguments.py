@@ -187,6 +187,7 @@ ARGUMENTS: dict[str, tuple[Any, Kind]] = {
     "queued": (None, PAIR),
     "rate": (5, RATE),
     "reason": ("reason", TEXT),
+    "period": (60, SECONDS),
     "reentrant": (False, SWITCH),
     "reports_end": (False, SWITCH),
     "replace": (False, SWITCH),

@@ -5,6 +5,7 @@ Those for Airflow and FastAPI are run in `tests/coord_airflow`, whose environmen
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -12,11 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from coord_core.server.ports import reserve
 from tests.cli.running import Dev
+from tests.cli.test_nights import CRON_LINE, production_node
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "recipes.md").read_text()
 FILES = dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', TEXT, re.MULTILINE | re.DOTALL))
 pytestmark = pytest.mark.xdist_group("recipes")
+FORMS = pytest.mark.parametrize("form", ["python", "cron"])
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
@@ -44,32 +48,46 @@ def answers(*machines: "subprocess.Popen[str]") -> tuple[list[int], str]:
     return sorted(machine.returncode for machine in machines), said
 
 
-def test_nightly_job_runs_once_a_night(start: Start, tmp_path: Path):
-    (tmp_path / "nightly.py").write_text(FILES["nightly.py"])
-    codes, said = answers(*(start("python", "nightly.py", "2026-03-01") for _ in range(3)))
-    assert (codes, said) == ([0, 0, 0], "report of 2026-03-01\n")
-    assert answers(start("python", "nightly.py", "2026-03-02")) == ([0], "report of 2026-03-02\n")
+def nightly(form: str, directory: Path, work: str) -> list[str]:
+    """Return the command of the nightly job in one of its two forms.  `work`: a Python statement."""
+    (directory / "report.py").write_text(FILES["report.py"].replace('print("writing the report")', work))
+    (directory / "report").write_text(f"#!{sys.executable} -S\nimport os\n{work}\n")
+    (directory / "report").chmod(0o755)
+    return ["python", "report.py"] if form == "python" else ["sh", "-c", f"exec {CRON_LINE}"]
 
 
-def test_another_machine_repeats_a_nightly_job_that_has_failed(start: Start, tmp_path: Path):
-    fails_first = 'os.mkdir("failed") if os.path.exists("tried") else open("tried", "x").write(1)'
-    (tmp_path / "nightly.py").write_text(FILES["nightly.py"].replace('print("report of", night)', fails_first))
-    codes, said = answers(*(start("python", "nightly.py", "2026-03-01") for _ in range(3)))
-    assert codes == [0, 0, 1], said
-    assert (tmp_path / "failed").exists()
+@pytest.mark.quick(1)
+@FORMS
+def test_nightly_job_runs_once_and_is_repeated_if_it_fails(start: Start, tmp_path: Path, form: str):
+    command = nightly(form, tmp_path, 'print("done") if os.path.exists("tried") else (os.mkdir("tried"), 1 / 0)')
+    codes, said = answers(*(start(*command) for _ in range(3)))
+    assert (codes, said.splitlines().count("done"), said.count("ZeroDivisionError")) == ([0, 0, 1], 1, 1), said
 
 
-@pytest.mark.parametrize("code", [0, 7])
 @pytest.mark.more
-def test_cron_runs_a_job_on_one_machine_and_reports_its_exit_code(start: Start, tmp_path: Path, code: int):
-    (line,) = re.findall(r"^0 3 \* \* \* app (.*)$", TEXT, re.MULTILINE)
-    report = tmp_path / "report"
-    report.write_text(f"#!/bin/sh\necho reported\nexit {code}\n")
-    report.chmod(0o755)
-    assert "sleep 60" in line
-    codes, said = answers(*(start("sh", "-c", line.replace("sleep 60", "sleep 8")) for _ in range(2)))
-    assert (codes, said.count("reported")) == ([code, 75], 1), said
-    assert "/nightly is held by" in said
+@FORMS
+def test_nightly_job_that_is_shut_down_fails_and_is_repeated(start: Start, cluster: Dev, tmp_path: Path, form: str):
+    url = f"{cluster.url}/{tmp_path.name}?ttl=3s"
+    first = start("env", f"COORD_URL={url}", *nightly(form, tmp_path, 'print("up"); os.read(os.pipe()[0], 1)'))
+    assert first.stdout.readline() == "up\n"
+    first.terminate()
+    assert answers(first)[0] in ([-signal.SIGTERM], [128 + signal.SIGTERM])
+    assert answers(start(*nightly(form, tmp_path, 'print("done")'))) == ([0], "done\n")
+
+
+@pytest.mark.more
+@FORMS
+def test_nightly_job_reports_a_wrong_token_and_a_missing_cluster(start: Start, tmp_path: Path, form: str):
+    command = nightly(form, tmp_path, 'print("done")')
+    with production_node(tmp_path) as url, reserve("127.0.0.1") as nobody:
+        (tmp_path / "wrong").write_text("0123456789abcdef" * 3)
+        refused = start("env", f"COORD_URL={url.replace('secrets/token', 'wrong')}", *command)
+        alone = start("env", f"COORD_URL=coord://127.0.0.1:{nobody.getsockname()[1]}?timeout=1s", *command)
+        for process, code, word in ((refused, 4, "token"), (alone, 3, "127.0.0.1")):
+            codes, said = answers(process)
+            assert codes == [1 if form == "python" else code], said
+            assert word in said.splitlines()[-1]
+            assert "done" not in said.splitlines()
 
 
 @pytest.mark.more
@@ -98,7 +116,7 @@ def test_tests_without_a_cluster_pass(start: Start, tmp_path: Path):
 
 
 def test_every_recipe_is_tried():
-    tried = {"nightly.py", "start.sh", "jobs.py", "test_jobs.py"} | {
+    tried = {"report.py", "start.sh", "jobs.py", "test_jobs.py"} | {
         "web.py",
         "load_orders.py",
     }  # the last two: tests/coord_airflow

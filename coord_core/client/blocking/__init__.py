@@ -5,5 +5,5 @@ with a public class.  Written by hand:
 
 - `bridge`: `Bridge`, which runs the async client on a thread of its own (`threads`), and the base class of the resources.
 - `connecting`: `connect` and `attach`.  `lock_handle`: the base class of locks and semaphores.
-- `watch`, `subscription`, `leadership`: iterators and a context manager.
+- `watch`, `subscription`, `leadership`, `attempt`: iterators and context managers.
 """

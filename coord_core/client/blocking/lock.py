@@ -6,6 +6,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 from collections.abc import Sequence
 
 from coord_core.client.arguments import Order, Seconds, Whole
+from coord_core.client.blocking.attempt import Attempt
 from coord_core.client.blocking.lock_handle import Grant, LockHandle
 from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -86,6 +87,53 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     lock = acquire
 
     try_lock = try_acquire
+
+    def if_free(self) -> Attempt:
+        """Return a decorator and context manager that skips its work if the lock is not free.
+
+            from contextlib import suppress
+
+            with suppress(coord_core.Skipped):
+                with client.lock("/jobs/cleanup").if_free() as grant:
+                    print("cleaning up with token", grant.token)
+
+        It never waits. A decorated function returns None if it is skipped.
+
+        Raises:
+            Skipped: On entering: the lock is not free.
+            CoordError: On entering and on leaving: as for the lock itself.
+        """
+        return Attempt(self._client, self._inner.if_free())
+
+    def once_per(self, period: Seconds) -> Attempt:
+        """Return a decorator and context manager whose work succeeds once in each period.
+
+            @client.lock("/jobs/report").once_per(20 * 3600)
+            def write_report():
+                print("one machine writes the report")
+
+            write_report()
+            write_report()  # skipped: returns None
+
+        Work that ends without an exception is recorded as done. While another process runs it,
+        a call waits, and runs the work if that process fails. It waits until the end of the
+        period, or for the handle's `timeout`.
+
+        Args:
+            period: Seconds, from the start of the call that has succeeded. Make it shorter than
+                the time between two scheduled runs: 20 hours for a nightly job.
+
+        Raises:
+            Skipped: On entering: the work is done, or still runs when the wait ends. A decorated
+                function returns None instead.
+            TimeoutError: On entering: when the wait ends, the lock is closed, or still held from
+                an earlier period.
+            LockLost: On leaving: the lock was lost. The work may run again.
+            OutcomeUnknown: On leaving: the work may not be recorded as done, and may run again.
+            InvalidRequest: The period is not valid, or the handle is reentrant.
+            CoordError: On entering: as `acquire` does.
+        """
+        return Attempt(self._client, self._inner.once_per(period))
 
     def release(self, *, quarantine: Seconds = 0, done_for: Seconds | None = None, wait: bool = True) -> None:
         """Give the lock back; the next waiter gets it at once.

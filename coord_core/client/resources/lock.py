@@ -13,11 +13,12 @@ import msgspec
 from coord_core.client import arguments
 from coord_core.client.arguments import Order, Seconds, Whole, length, listed, sort_key, switch, text, whole
 from coord_core.client.forms import finishes
+from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
-from coord_core.errors import CoordError, LockLost, NotHolder, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, InvalidRequest, LockLost, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import (
     LockAcquire,
@@ -189,6 +190,58 @@ class AsyncDistributedLock(AsyncLockHandle):
 
     lock = acquire
     try_lock = try_acquire
+
+    def if_free(self) -> AsyncAttempt:
+        """Return a decorator and context manager that skips its work if the lock is not free.
+
+            from contextlib import suppress
+
+            with suppress(coord_core.Skipped):
+                async with client.lock("/jobs/cleanup").if_free() as grant:
+                    print("cleaning up with token", grant.token)
+
+        It never waits. A decorated function returns None if it is skipped.
+
+        Raises:
+            Skipped: On entering: the lock is not free.
+            CoordError: On entering and on leaving: as for the lock itself.
+        """
+        return AsyncAttempt(self, lambda: Run(self))
+
+    def once_per(self, period: Seconds) -> AsyncAttempt:
+        """Return a decorator and context manager whose work succeeds once in each period.
+
+            @client.lock("/jobs/report").once_per(20 * 3600)
+            async def write_report():
+                print("one machine writes the report")
+
+            await write_report()
+            await write_report()  # skipped: returns None
+
+        Work that ends without an exception is recorded as done. While another process runs it,
+        a call waits, and runs the work if that process fails. It waits until the end of the
+        period, or for the handle's `timeout`.
+
+        Args:
+            period: Seconds, from the start of the call that has succeeded. Make it shorter than
+                the time between two scheduled runs: 20 hours for a nightly job.
+
+        Raises:
+            Skipped: On entering: the work is done, or still runs when the wait ends. A decorated
+                function returns None instead.
+            TimeoutError: On entering: when the wait ends, the lock is closed, or still held from
+                an earlier period.
+            LockLost: On leaving: the lock was lost. The work may run again.
+            OutcomeUnknown: On leaving: the work may not be recorded as done, and may run again.
+            InvalidRequest: The period is not valid, or the handle is reentrant.
+            CoordError: On entering: as `acquire` does.
+        """
+        period_s = arguments.period_ms(period) / 1000
+        if self._reentrant:
+            raise InvalidRequest("once_per needs a handle that is not reentrant", field="reentrant")
+        self._client.full_path(self.path + DONE_SUFFIX)  # raises if the path leaves no room for it
+        wait_ms = arguments.acquire_wait_ms(self._timeout)
+        return AsyncAttempt(self, lambda: PeriodicRun(self, period_s, None if wait_ms is None else wait_ms / 1000))
 
     @finishes
     @callers.notes_caller

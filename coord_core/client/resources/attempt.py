@@ -1,0 +1,216 @@
+"""Work under a lock that may be skipped: `AsyncAttempt`, of `if_free` and `once_per`. `blocking.attempt` has the blocking form.
+
+A `with` statement cannot skip its body, so entering raises `Skipped`.  The body never runs without the lock.
+
+`once_per` is a `Job` whose mark is a value below the lock's path.  The mark's TTL is the rest of the period, so cluster time
+decides when the work is due again.  This process's clock only measures durations.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import wraps
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+
+from coord_core.client.arguments import coroutine_function, no_generator_function
+from coord_core.client.resources.lock_handle import AsyncGrant, Job
+from coord_core.client.resources.value import AsyncDistributedValue
+from coord_core.client.runtime.clocks import clock
+from coord_core.client.runtime.with_statement import Hold, always_released, entering
+from coord_core.errors import CoordError, InvalidRequest, LockLost, OutcomeUnknown, RetryableError, SessionExpired, Skipped
+from coord_core.text import show_duration
+
+if TYPE_CHECKING:
+    from coord_core.client.resources.lock import AsyncDistributedLock
+
+_log = logging.getLogger("coord.client")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Added to the path of a lock: the value that says that the work of the present period is done.  Stored, so it must not change.
+DONE_SUFFIX = "/.once"
+
+_POLL_INTERVAL_S_MIN = 0.02
+_POLL_INTERVAL_S_MAX = 1.0
+#: A process that waits for another one's run gives up if the cluster does not answer for this time.
+_OUTAGE_S_MAX = 300.0
+
+
+class Run:
+    """One use of an attempt (for both clients): takes the lock, or raises `Skipped`."""
+
+    def __init__(self, lock: "AsyncDistributedLock") -> None:
+        self._lock = lock
+
+    async def take(self) -> AsyncGrant:
+        grant = await self._lock.try_acquire()
+        if grant is None:
+            raise Skipped(f"{self._lock.path} is not free", reason="held")
+        return grant
+
+    async def succeed(self, grant: AsyncGrant) -> None:
+        """The work has ended without an exception, and the lock is not released yet."""
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """The work runs within this context."""
+        yield
+
+
+class PeriodicRun(Run):
+    """A run that is skipped if another one has succeeded within the period.
+
+    The period starts now, and not when the lock is granted: a retry that starts hours late must not suppress the next night's run.
+    """
+
+    def __init__(self, lock: "AsyncDistributedLock", period_s: float, timeout_s: float | None) -> None:
+        super().__init__(lock)
+        self._mark = AsyncDistributedValue(lock._client, lock.path + DONE_SUFFIX)
+        self._period_s = period_s
+        self._start = clock()
+        #: When to stop waiting for another holder.
+        self._deadline = self._start + (period_s if timeout_s is None else min(timeout_s, period_s))
+        self._is_free = True
+        #: Why the lock is not free, if that is not because of this period's run.
+        self._obstacle = ""
+
+    async def take(self) -> AsyncGrant:
+        """Waiters poll, because a job cannot wait in the lock's queue.  So only real runs appear as holders."""
+        grant = await self._try()
+        answered = clock()
+        while grant is None:
+            pause = min(_POLL_INTERVAL_S_MIN + (clock() - self._start) / 4, _POLL_INTERVAL_S_MAX)
+            await asyncio.sleep(min(pause, self._deadline - clock()))
+            if clock() >= self._deadline:
+                if self._obstacle:
+                    raise TimeoutError(f"{self._lock.path} {self._obstacle}")
+                raise Skipped(f"{self._lock.path} is held by another run", reason="held")
+            try:
+                grant = await self._try()
+                answered = clock()
+            except (RetryableError, OutcomeUnknown, SessionExpired, LockLost):  # the holder may lose its lock in this outage
+                if clock() >= min(answered + _OUTAGE_S_MAX, self._deadline - _POLL_INTERVAL_S_MAX):
+                    raise
+        return grant
+
+    async def _try(self) -> AsyncGrant | None:
+        """Return the grant, or None if the lock is not free.  Raises `Skipped` if the work is done."""
+        lock = self._lock
+        if self._is_free and (grant := await lock.try_acquire(job=Job(done=self._mark.path))) is not None:
+            return grant
+        if (mark := await self._mark.get()) is not None:
+            raise Skipped(f"{lock.path} is done: {mark.value.decode(errors='replace')}", reason="done")
+        state = await lock._client.lock_state(lock.path, 0)
+        self._is_free = state.holder is None and state.closed is None
+        self._obstacle = "" if state.closed is None else f"is closed ({state.closed.reason})"
+        if state.holder is not None:
+            held_s = state.holder.since_ms / 1000
+            end_of_its_period = clock() - held_s + self._period_s
+            if end_of_its_period > self._start:  # It leaves no mark after that time, and its work must not be repeated.
+                self._deadline = min(self._deadline, end_of_its_period)
+            else:
+                holder = state.holder.owner.describe()
+                self._obstacle = f"has been held by {holder} for {show_duration(held_s)}, which is longer than the period"
+        return None
+
+    async def succeed(self, grant: AsyncGrant) -> None:
+        """Write the mark.  `release(done_for=...)` cannot: it stores no text, and does not say if the cluster has no room."""
+        give_up = clock() + self._lock._client.session.ttl
+        while True:
+            try:
+                await grant.check()
+                if (left_s := self._start + self._period_s - clock()) > 0:
+                    await self._mark.set(self._description(left_s).encode(), ttl=left_s)
+            except LockLost:
+                raise
+            except CoordError as error:
+                if not isinstance(error, RetryableError | OutcomeUnknown) or clock() >= give_up:
+                    # Never a `RetryableError`: that would tell the caller that the work has not run.
+                    message = f"the work under {grant.path} has run, but may not be recorded as done, and may run again"
+                    raise OutcomeUnknown(f"{message}: {error.message}") from error
+                await asyncio.sleep(_POLL_INTERVAL_S_MAX)
+            else:
+                return
+
+    def _description(self, left_s: float) -> str:
+        """Return the content of the mark.  It is only for people."""
+        now = datetime.now(UTC)
+        ended, due = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now, now + timedelta(seconds=left_s)))
+        return f"{self._lock._owner.describe()} succeeded at {ended}; runs are skipped until about {due}"
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        try:
+            yield
+        except SystemExit as error:  # It may come from a handler of SIGTERM, in the middle of the work.
+            if not error.code:
+                _log.warning("the work under %s was ended by sys.exit(), so it is not recorded as done", self._lock.path)
+            raise
+
+
+class AsyncAttempt:
+    """Work under a lock that may be skipped: a decorator, and a context manager.
+
+        @client.lock("/jobs/cleanup").if_free()
+        async def clean_up():
+            print("no other process cleans up now")
+
+        await clean_up()  # returns None if it is skipped
+
+    Made by `AsyncDistributedLock.if_free` and `AsyncDistributedLock.once_per`. `async with`
+    yields the grant, or raises `Skipped` instead of running its body. To go on after the
+    statement, put it into `contextlib.suppress(coord_core.Skipped)`.
+    """
+
+    def __init__(self, lock: "AsyncDistributedLock", new_run: Callable[[], Run]) -> None:
+        self._lock = lock
+        self._new_run = new_run
+        # What was entered by a call of `__aenter__`, without a statement.
+        self._entered: list[AbstractAsyncContextManager[AsyncGrant]] = []
+
+    def __bool__(self) -> NoReturn:
+        raise InvalidRequest(
+            f"this does not take {self._lock.path}, so it cannot be a condition: use it in `with`, or as a decorator"
+        )
+
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]:
+        """Decorate a coroutine function.  A call that is skipped returns None."""
+        no_generator_function("function", function)
+        coroutine_function("function", function)
+
+        @wraps(function)
+        async def attempted(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            async with AsyncExitStack() as stack:
+                try:
+                    await stack.enter_async_context(self._running())
+                except Skipped:
+                    return None
+                return await function(*args, **kwargs)
+
+        return attempted
+
+    async def __aenter__(self) -> AsyncGrant:
+        hold, running = entering(self), self._running()
+        grant = await running.__aenter__()
+        if hold.exit is None:
+            self._entered.append(running)
+        hold.result = running
+        return grant
+
+    @always_released
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, hold: Hold
+    ) -> None:
+        await (hold.result or self._entered.pop()).__aexit__(kind, error, trace)
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[AsyncGrant]:
+        run = self._new_run()
+        async with await run.take() as grant:
+            with run.working():
+                yield grant
+            await run.succeed(grant)

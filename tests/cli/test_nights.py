@@ -1,0 +1,154 @@
+"""The crontab of the recipes, unchanged, for ten nights with failures and kills.
+
+All processes have shifted clocks: the test moves them on by hours, and each machine's wall clock has an error of its own.
+"""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+import coord_core
+from coord_core.cli.main import run
+from coord_core.server.ports import reserve
+from tests.cli.running import COORD, PATIENCE_S, until
+
+RECIPES = (Path(__file__).resolve().parents[2] / "docs" / "recipes.md").read_text()
+(CRON_LINE,) = re.findall(r"^0 3 \* \* \* app (.*)$", RECIPES, re.MULTILINE)
+(CRON_URL,) = re.findall(r"^COORD_URL=(.*)$", RECIPES, re.MULTILINE)
+
+SITECUSTOMIZE = """
+import mmap, os, time
+with open(os.path.join(os.path.dirname(__file__), "hours"), "rb") as file:
+    hours = mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ)
+
+def shift(name, error=0):
+    real, unit = getattr(time, name), 10**9 if name.endswith("_ns") else 1
+    setattr(time, name, lambda *clock: real(*clock) + (hours[0] * 3600 + error) * unit)
+
+for name in ("monotonic_ns", "clock_gettime", "clock_gettime_ns"):
+    shift(name)
+for name in ("time", "time_ns"):
+    shift(name, int(os.environ.get("CLOCK_ERROR", 0)))
+"""
+REPORT = """#!/bin/sh
+echo started
+read -r ending
+eval "$ending"
+echo "$NIGHT" >> reports
+"""
+#: How the first run of a night ends -> the exit code of its `coord lock`.
+ENDINGS = {
+    "true": 0,
+    "exit 7": 7,
+    "kill -KILL $$": 128 + signal.SIGKILL,
+    "kill -KILL $PPID; sleep 60": -signal.SIGKILL,
+    "trap 'exit 0' TERM; kill -TERM $PPID; while :; do sleep 0.05; done 2>&-": 0,  # a shutdown
+    "kill -KILL $COORD_GUARD $PPID $$": -signal.SIGKILL,  # the machine dies
+}
+NIGHTS = [*ENDINGS, "true", "exit 7", "kill -KILL $PPID; sleep 60", "true"]
+
+
+@contextmanager
+def production_node(directory: Path, environment: dict[str, str] | None = None) -> Iterator[str]:
+    """Start a node with TLS and a token.  Yield the URL of the crontab, with its address and files."""
+    secrets = directory / "secrets"
+    assert (
+        run(["tls", "init", "--dir", str(secrets)]) == run(["tls", "node", "--dir", str(secrets), "n1", "--host", "127.0.0.1"]) == 0
+    )
+    files = {"--token-file": "token", "--tls.cert": "n1.pem", "--tls.key": "n1.key", "--tls.ca": "ca.pem"}
+    with reserve("127.0.0.1") as port:
+        address = f"127.0.0.1:{port.getsockname()[1]}"
+        words = [*COORD, "-q", "server", "--name", "n1", "--init", "--data-dir", str(directory / "n1"), "--listen", address]
+        words += [f"{flag}={secrets / file}" for flag, file in files.items()]
+        with subprocess.Popen(words, env=environment) as node:
+            try:
+                url = CRON_URL.replace("h1,h2,h3", address).replace("/etc/app", str(secrets))
+                with coord_core.connect(url) as client:
+                    client.wait_connected(PATIENCE_S)
+                yield url
+            finally:
+                node.kill()
+
+
+class Cron:
+    def __init__(self, directory: Path, stack: ExitStack) -> None:
+        self._directory, self._stack = directory, stack
+        (directory / "sitecustomize.py").write_text(SITECUSTOMIZE)
+        (directory / "hours").write_bytes(b"\0")
+        (directory / "report").write_text(REPORT)
+        (directory / "report").chmod(0o755)
+        path = f"{directory}:{Path(sys.executable).parent}:/usr/bin:/bin"
+        self.environment = {"PATH": path, "PYTHONPATH": os.pathsep.join([str(directory), *sys.path])}
+
+    def move_to(self, night: int, hour: int = 0) -> None:
+        self.environment["NIGHT"] = str(night)
+        with (self._directory / "hours").open("r+b") as hours:
+            hours.write(bytes([24 * night + hour]))
+
+    def start(self, url: str, clock_error: int = 0, stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[str]":
+        environment = {**self.environment, "COORD_URL": url, "CLOCK_ERROR": str(clock_error)}
+        files = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        process = subprocess.Popen(["sh", "-c", f"exec {CRON_LINE}"], cwd=self._directory, env=environment, text=True, **files)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def start_first(self, url: str, clock_error: int = 0) -> "subprocess.Popen[str]":
+        """Return when the job runs.  It goes on until it reads how to end."""
+        first = self.start(url, clock_error, subprocess.PIPE)
+        assert first.stdout.readline() == "started\n"
+        return first
+
+    def reports(self) -> list[int]:
+        return [int(night) for night in (self._directory / "reports").read_text().split()]
+
+
+@pytest.fixture
+def cron(tmp_path: Path) -> Iterator[Cron]:
+    with ExitStack() as stack:
+        yield Cron(tmp_path, stack)
+
+
+def outcome(process: "subprocess.Popen[str]", ending: str | None = None) -> tuple[str, int]:
+    return process.communicate(ending, PATIENCE_S)[0], process.returncode
+
+
+@pytest.mark.more
+def test_three_machines_write_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
+    with production_node(tmp_path, cron.environment) as url:
+        for night, ending in enumerate(NIGHTS):
+            cron.move_to(night)
+            errors = [60 * ((night + machine) % 3 - 1) for machine in range(3)]
+            first = cron.start_first(url + "&ttl=4s" * ("GUARD" in ending), errors[0])
+            others = [cron.start(url, errors[1])]
+            if night % 2:  # otherwise the third machine comes when all is over
+                others.append(cron.start(url, errors[2]))
+            with coord_core.connect(url) as client:
+                pids = {other.pid for other in others}
+                until(lambda pids=pids: pids <= {row.owner.pid for row in client.list_sessions().rows if row.owner})
+            assert outcome(first, ending)[1] == ENDINGS[ending]
+            outcomes = [outcome(other) for other in others]
+            if not night % 2:
+                outcomes.append(outcome(cron.start(url, errors[2])))
+            assert sorted(outcomes) == [("", 0), ("" if ending == "true" else "started\n", 0)], (night, ending)
+    assert cron.reports() == list(range(10))
+
+
+@pytest.mark.more
+def test_one_machine_with_an_embedded_node_writes_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
+    """Cron starts the job again an hour later."""
+    url = f"coord+embedded://{tmp_path}/coord"
+    for night, ending in enumerate(NIGHTS):
+        cron.move_to(night)
+        said, code = outcome(cron.start_first(url), ending)
+        assert (code, bool(said)) == (ENDINGS[ending], "TERM" in ending), said
+        cron.move_to(night, hour=1)
+        assert outcome(cron.start(url)) == ("" if ending == "true" else "started\n", 0), (night, ending)
+    assert cron.reports() == list(range(10))

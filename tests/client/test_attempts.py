@@ -1,0 +1,240 @@
+"""`if_free` and `once_per`, with both clients.  The work never runs without the lock, and only a success is recorded."""
+
+import asyncio
+import random
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord_core
+from coord_core import InvalidRequest, LockLost, OutcomeUnknown, Skipped
+from coord_core.client.resources import attempt
+from coord_core.client.runtime.clocks import clock
+from coord_core.machine import values
+from coord_core.testing.pytest_plugin import CoordNode
+from tests.client.fake import PATIENCE_S
+from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
+
+HOUR = 3600
+
+
+def decorated(shell: Shell, decorator: Any, work: Callable[[], Any]) -> Any:
+    async def coroutine() -> Any:
+        return work()
+
+    return decorator(coroutine if isinstance(shell, AsyncShell) else work)
+
+
+def fail(*_: object) -> None:
+    raise ZeroDivisionError
+
+
+class Time:
+    """Moves the clock of attempts on, and tells when one of them has found the lock taken."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.ahead, self._looked = 0.0, threading.Event()
+        real_try = attempt.PeriodicRun._try
+
+        async def noted_try(run: attempt.PeriodicRun) -> Any:
+            grant = await real_try(run)
+            self._looked.set()
+            return grant
+
+        monkeypatch.setattr(attempt, "clock", lambda: clock() + self.ahead)
+        monkeypatch.setattr(attempt.PeriodicRun, "_try", noted_try)
+        monkeypatch.setattr(attempt, "_POLL_INTERVAL_S_MAX", 0.01)
+
+    async def looked(self) -> None:
+        assert await asyncio.to_thread(self._looked.wait, PATIENCE_S)
+
+
+@pytest.fixture
+def time(monkeypatch: pytest.MonkeyPatch) -> Time:
+    return Time(monkeypatch)
+
+
+async def test_work_is_skipped_while_the_lock_is_taken(shell: Shell, node: list[str]) -> None:
+    holder, lock = shell.connect(node).lock("/a"), shell.connect(node).lock("/a")
+    work = decorated(shell, lock.if_free(), lambda: "ran")
+    await shell.go(holder.acquire)
+    assert await shell.go(work) is None
+    with pytest.raises(Skipped) as skipped:
+        await shell.inside(lock.if_free(), fail)
+    assert skipped.value.details == {"reason": "held"}
+    await shell.go(holder.release)
+    assert [await shell.go(work), await shell.go(work)] == ["ran", "ran"]
+    held: list[bool] = []
+    await shell.inside(lock.if_free(), lambda grant: held.append(grant.is_held_locally()))
+    assert (held, await shell.go(lock.locked)) == ([True], False)
+
+
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", range(5))
+async def test_of_many_calls_exactly_one_succeeds_and_none_runs_after_it(shell: Shell, node: list[str], seed: int) -> None:
+    """Some share a handle and a decorated function."""
+    chance, runs = random.Random(seed), []
+    failures = chance.randrange(5)
+
+    def work() -> str:
+        runs.append(1)
+        return "ran" if len(runs) > failures else fail()
+
+    functions = [decorated(shell, shell.connect(node).lock("/a").once_per(HOUR), work) for _ in range(3)]
+    calls = asyncio.gather(*(shell.start(chance.choice(functions)) for _ in range(8)), return_exceptions=True)
+    results = await asyncio.wait_for(calls, PATIENCE_S)
+    assert (len(runs), results.count("ran"), results.count(None)) == (failures + 1, 1, 7 - failures), results
+
+
+async def test_work_is_due_again_after_the_period(shell: Shell, node: list[str]) -> None:
+    work = decorated(shell, shell.connect(node).lock("/a").once_per(0.3), lambda: "ran")
+    start = clock()
+    assert await shell.go(work) == "ran"
+    async with asyncio.timeout(PATIENCE_S):
+        while await shell.go(work) is None:
+            pass
+    assert clock() - start >= 0.29
+
+
+@pytest.mark.parametrize(("hours", "ttls"), [(5, [15]), (21, [])])
+async def test_period_counts_from_the_call(
+    shell: Shell, node: list[str], time: Time, monkeypatch: pytest.MonkeyPatch, hours: int, ttls: list[int]
+) -> None:
+    """It waits for two hours, and works for the rest."""
+    written, real_put = [], values.Values.put
+    monkeypatch.setattr(values.Values, "put", lambda self, it: written.append(round(it.ttl_ms / 3.6e6)) or real_put(self, it))
+    holder = shell.connect(node).lock("/a")
+    await shell.go(holder.acquire)
+    once = shell.connect(node).lock("/a").once_per(20 * HOUR)
+    waiting = shell.start(decorated(shell, once, lambda: setattr(time, "ahead", hours * HOUR)))
+    await time.looked()
+    time.ahead = 2 * HOUR
+    await shell.go(holder.release)
+    await asyncio.wait_for(waiting, PATIENCE_S)
+    assert written == ttls
+
+
+async def test_wait_for_the_run_of_this_period_ends_quietly_and_for_an_older_one_with_an_error(
+    shell: Shell, node: list[str], time: Time
+) -> None:
+    client = shell.connect(node)
+    await shell.go(shell.connect(node, label="slow").lock("/a").acquire)
+    waiting = shell.start(decorated(shell, client.lock("/a").once_per(HOUR), fail))
+    await time.looked()
+    time.ahead = HOUR
+    assert await asyncio.wait_for(waiting, PATIENCE_S) is None
+    assert await shell.go(decorated(shell, client.lock("/a", timeout=0).once_per(HOUR), fail)) is None
+    async with asyncio.timeout(PATIENCE_S):
+        while (await shell.go(client.lock("/a").holder)).since_ms < 2:
+            pass
+    with pytest.raises(TimeoutError, match=r"slow for .* longer than the period"):
+        await shell.inside(client.lock("/a").once_per(0.001), fail)
+
+
+async def test_lock_that_stays_closed_is_an_error(shell: Shell, node: list[str]) -> None:
+    lock = shell.connect(node).lock("/a", timeout=0)
+    await shell.go(lock.acquire)
+    await shell.go(lock.release, quarantine=HOUR)
+    with pytest.raises(TimeoutError, match="closed"):
+        await shell.inside(lock.once_per(HOUR), fail)
+
+
+@ASYNC_ONLY
+async def test_cancelled_work_is_not_recorded(shell: Shell, node: list[str]) -> None:
+    once, started = shell.connect(node).lock("/a").once_per(HOUR), asyncio.Event()
+
+    @once
+    async def work() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    running = shell.start(work)
+    await asyncio.wait_for(started.wait(), PATIENCE_S)
+    running.cancel()
+    assert await asyncio.wait_for(decorated(shell, once, lambda: "ran")(), PATIENCE_S) == "ran"
+
+
+def test_work_whose_lock_is_lost_is_not_recorded(coord: CoordNode) -> None:
+    once = coord.client.lock("/a").once_per(HOUR)
+    with pytest.raises(LockLost), once as grant:
+        coord.connect().lock("/a").break_(grant.token, "stuck")
+    assert once(lambda: "ran")() == "ran"
+
+
+def test_exit_is_no_success_and_says_so(coord: CoordNode, caplog: pytest.LogCaptureFixture) -> None:
+    once = coord.client.lock("/a").once_per(HOUR)
+    with pytest.raises(SystemExit), once:
+        raise SystemExit(0)
+    assert "not recorded as done" in caplog.text
+    assert once(lambda: "ran")() == "ran"
+
+
+async def test_success_that_cannot_be_recorded_is_an_error(shell: Shell, node: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(values, "VALUES_MAX", 0)
+    lock = shell.connect(node).lock("/a")
+    with pytest.raises(OutcomeUnknown, match="has run, but may not be recorded"):
+        await shell.inside(lock.once_per(HOUR), lambda _: None)
+    assert not await shell.go(lock.locked)
+
+
+async def test_record_without_an_answer_is_never_a_retryable_error(shell: Shell, node_with_disk: Any, time: Time) -> None:
+    addresses, disk = node_with_disk
+    client = shell.connect(addresses, "/test?timeout=500ms&ttl=1m")
+    await shell.go(client.wait_connected, PATIENCE_S)
+
+    def work(_: object) -> None:
+        disk.clear()
+        threading.Timer(0.2, setattr, (time, "ahead", 120)).start()
+
+    with pytest.raises(OutcomeUnknown, match="may run again"):
+        await shell.inside(client.lock("/a").once_per(HOUR), work)
+
+
+def test_decorator_hides_no_skip_of_the_function_itself(coord: CoordNode) -> None:
+    @coord.client.lock("/a").once_per(HOUR)
+    def work() -> None:
+        with coord.client.lock("/a").if_free():
+            fail()
+
+    for _ in range(2):
+        with pytest.raises(Skipped):
+            work()
+
+
+def test_lock_is_held_however_the_attempt_is_entered(coord: CoordNode) -> None:
+    lock = coord.client.lock("/a")
+    free = lock.if_free()
+    with ExitStack() as stack:
+        stack.enter_context(free)
+        assert lock.locked()
+    assert not lock.locked()
+    free.__enter__()
+    assert lock.locked()
+    free.__exit__(None, None, None)
+    assert not lock.locked()
+
+
+def test_easy_mistakes_are_refused_while_the_lock_is_free(coord: CoordNode) -> None:
+    async def coroutine() -> None: ...
+
+    def generator() -> Any:
+        yield
+
+    lock, other = coord.client.lock("/a"), coord_core.AsyncClient("coord://127.0.0.1:1").lock("/a")
+    mistakes = [
+        lambda: bool(lock.if_free()),
+        lambda: bool(other.once_per(HOUR)),
+        lambda: lock.once_per(fail),
+        lambda: lock.once_per(0),
+        lambda: lock.once_per(None),
+        lambda: lock.once_per(HOUR)(coroutine),
+        lambda: lock.if_free()(generator),
+        lambda: other.if_free()(fail),
+        lambda: coord.client.lock("/a", reentrant=True).once_per(HOUR),
+    ]
+    for mistake in mistakes:
+        with pytest.raises(InvalidRequest):
+            mistake()
