@@ -47,7 +47,7 @@ from coord_core.protocol.remote_calls import WorkAwait, WorkBegin, WorkCancel, W
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.streams import ANNOUNCE_WAIT_MS_MAX, Joined, Updated
 from coord_core.protocol.unions import Result
-from coord_core.types import AttachmentId, MemberId, RequestNumber, SubscriptionId
+from coord_core.types import AttachmentId, LogIndex, MemberId, RequestNumber, SubscriptionId
 
 _DONE = Done()
 
@@ -206,6 +206,8 @@ class Groups:
             return member
         if member is None:
             return _not_a_member(operation.path, operation.member)
+        if operation.up_to:
+            return _check_announce(operation.announce_ms) or self._announce(member, operation)
         group, grown = self._group_of(member), len(operation.metadata) - len(member.metadata)
         fault = _check_metadata(operation.metadata) or _check_announce(operation.announce_ms) or _check_bytes(group, grown)
         if fault is not None:
@@ -219,6 +221,13 @@ class Groups:
             return _DONE
         audience = self._streams.audience(name, attachment.session if operation.from_listener else None)
         return Updated(self._entry.index, wait_ms, audience, ())
+
+    def _announce(self, member: MemberState, operation: GroupUpdate) -> Updated:
+        name = _stream(member.path)
+        stream = self._streams.by_name.get(name)
+        revision = LogIndex(0 if stream is None else max(0, min(operation.up_to, stream.last)))
+        audience = self._streams.audience(name, member.attachment.session if operation.from_listener else None)
+        return Updated(revision, operation.announce_ms, tuple(number for number in audience if number < revision), ())
 
     # --- calls of members: see `remote_calls` ------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ What each brought:
         the lease in answers to a session's client can be shorter than its TTL (`sessions`)
         a lock or a leadership that is taken away is revoked, and only the holder or the leader ends that (`revocations`)
         a session remembers that an operator ends it, and a detached one ends with its attachment (`machine._close_session`)
+        a member can announce a change after it has made it (`groups`)
 """
 
 from coord_core.errors import ReleaseTooOld

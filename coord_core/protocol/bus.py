@@ -78,6 +78,9 @@ class Request(_Message, frozen=True, tag=3):
     address: str
     #: An array of one: the message.
     message: msgspec.Raw
+    #: What waits for the answer: see `nested_calls.Activity`.  Stations of earlier releases ignore both.
+    blocked: tuple[tuple[str, int], ...] = ()
+    handlers: tuple[int, ...] = ()
 
 
 class Withdraw(_Message, frozen=True, tag=4):
@@ -116,7 +119,8 @@ class Declined(_Message, frozen=True, tag=14):
     """No handler has seen the message, and none will.  The caller can try another consumer."""
 
     number: int
-    #: "absent" (no consumer with this address) or "busy" (too many messages wait for the consumer, or replies for the caller).
+    #: "absent" (no consumer with this address), "busy" (too many messages wait for the consumer, or replies for the caller) or
+    #: "deadlock" (all handlers of the consumer wait for this message).
     reason: str
 
 

@@ -68,6 +68,8 @@ class GroupUpdate(OperationStruct, frozen=True, tag=17):
     #: For how long the answer waits for the subscribers.  0: not at all.
     announce_ms: int = 0
     from_listener: bool = False
+    #: Change nothing, and announce the group's changes up to this revision.  So a member can take calls while its join waits.
+    up_to: int = 0
 
 
 class GroupRemove(OperationStruct, frozen=True, tag=18):

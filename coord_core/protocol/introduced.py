@@ -212,6 +212,7 @@ OpenDetached lease_ms_max
 EndRevocation session index
 LockBreak waits
 ElectionTransfer waits_for_caller
+GroupUpdate up_to
 """
 
 INTRODUCED: Mapping[int, str] = {

@@ -120,6 +120,10 @@ class Refused(_Message, frozen=True, tag=3):
 # --- client to server ------------------------------------------------------------------------------------------------------------
 
 
+#: The leader reads so many numbers of `Submit.within`.
+WITHIN_MAX = 64
+
+
 class Submit(_Message, frozen=True, tag=10):
     """A command for the log, already encoded: the server passes the bytes through."""
 
@@ -127,6 +131,9 @@ class Submit(_Message, frozen=True, tag=10):
     command: msgspec.Raw
     #: The caller does not wait for the answer, so the leader may write the command to the log together with the next one.
     can_wait: bool = False
+    #: The subscriptions and calls of members that cannot go on before the answer, so that the leader can find deadlocks.  Nodes of
+    #: earlier releases ignore it.
+    within: tuple[int, ...] = ()
 
 
 class SubmitCommand(Submit, frozen=True, tag=10):

@@ -43,7 +43,8 @@ class Unacknowledged(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A subscriber that has not acknowledged an announcement."""
 
     subscription: SubscriptionId
-    #: "deadline": it may still get the change.  "gone": its session has ended, or it has unsubscribed.
+    #: "deadline": it may still get the change.  "gone": its session has ended, or it has unsubscribed.  "deadlock": it
+    #: waits for the call that made the change, and gets the change afterwards.
     reason: str
     #: None: it had ended before this leader knew its owner.
     owner: Owner | None = None

@@ -9,6 +9,9 @@ Two calls must not wait for each other.  A listener that joins a group waits for
 for the listener.  So a call from a listener does not wait for members whose own joins wait for its session.  They learn of it when
 they have joined.
 
+Other cycles pass through listeners and callbacks that make calls.  Such a call says which subscriptions it blocks
+(`Submit.within`); a callback blocks what its caller does.  A wait that would close a cycle skips that subscriber, and names it.
+
 If n members join together, each waits for those before it, which makes n * n / 2 acknowledgements.  So a wait looks at one
 subscriber at a time: the last one that has not acknowledged, and then the one before.
 
@@ -17,6 +20,7 @@ LOOKS_A_TURN subscribers, and leaves the other waits to the next turn.
 """
 
 import heapq
+from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import count, islice
 
@@ -25,7 +29,7 @@ import msgspec
 from coord_core.machine import Machine
 from coord_core.machine.streams import Stream, Subscription
 from coord_core.protocol.base import Owner
-from coord_core.protocol.messages import Reply, ServerMessage
+from coord_core.protocol.messages import WITHIN_MAX, Reply, ServerMessage
 from coord_core.protocol.streams import AnnouncedStruct, Joined, Unacknowledged
 from coord_core.protocol.unions import Result
 from coord_core.raft.constants import NO_INDEX
@@ -67,13 +71,28 @@ class _Subscriber:
 
 
 class _Wait:
-    __slots__ = ("at", "excused", "from_listener", "is_over", "known", "left", "missing", "origin", "own", "result", "session")
+    __slots__ = (
+        "at",
+        "excused",
+        "from_listener",
+        "is_over",
+        "known",
+        "left",
+        "missing",
+        "origin",
+        "own",
+        "result",
+        "session",
+        "within",
+    )
 
     def __init__(self, origin: Origin, session: SessionId, result: AnnouncedStruct, *, from_listener: bool) -> None:
         self.origin = origin
         #: The caller's session, and whether one of its listeners made the call.
         self.session = session
         self.from_listener = from_listener
+        #: The subscriptions that cannot acknowledge anything before this wait ends.
+        self.within: tuple[int, ...] = ()
         self.result = result
         #: The subscription that the caller gets with the answer, if any.
         self.own = SubscriptionId(result.member) if isinstance(result, Joined) else None
@@ -109,6 +128,10 @@ class Announcements:
         # By stream: all subscribers since the table was built, in rising order.  Waits share these tables.
         self._of_stream: dict[Stream, dict[SubscriptionId, _Subscriber]] = {}
         self._replies: list[tuple[int, ServerMessage]] = []
+        # What requests block until they are applied, and calls of members afterwards, by their numbers.  Only the last WAITS_MAX.
+        self._within: OrderedDict[Origin | int, tuple[int, ...]] = OrderedDict()
+        # By subscription: the waits that block it.
+        self._blocking: dict[int, dict[int, _Wait]] = {}
 
     @property
     def is_active(self) -> bool:
@@ -121,6 +144,18 @@ class Announcements:
         return bool(self._due)
 
     # --- events ------------------------------------------------------------------------------------------------------------------
+
+    def requested(self, origin: Origin, within: Sequence[int]) -> None:
+        """A request has arrived that blocks these subscriptions and calls of members."""
+        blocked = {number: None for each in within[:WITHIN_MAX] for number in self._within.get(each, (each,))}
+        self._within[origin] = tuple(blocked)[:WITHIN_MAX]
+        if len(self._within) > WAITS_MAX:
+            self._within.popitem(last=False)
+
+    def called(self, origin: Origin, work: int) -> None:
+        """A request waits for the result of a member's call."""
+        if within := self._within.pop(origin, ()):
+            self._within[work] = within
 
     def announce(
         self,
@@ -136,8 +171,11 @@ class Announcements:
         wait = _Wait(origin, session, result, from_listener=from_listener)
         wait.known = self._known(result, machine)
         wait.is_over = len(self._waits) >= WAITS_MAX
+        wait.within = self._within.pop(origin, ())
         self._avoid_deadlock(wait)
         key = next(self._numbers)
+        for number in wait.within:
+            self._blocking.setdefault(number, {})[key] = wait
         self._waits[key] = self._due[key] = wait
         if from_listener:
             self._listening[key] = wait
@@ -183,7 +221,9 @@ class Announcements:
                 if wait.own < other.result.revision and _waiting_for(other, {wait.own}):
                     other.excused.add(wait.own)
                     self._due[key] = other
-        if wait.from_listener and self._own:
+        if wait.within:
+            wait.excused = self._own.intersection(wait.result.audience)
+        elif wait.from_listener and self._own:
             wait.excused = _waiting_for(wait, self._own)
 
     def acknowledged(self, acknowledged: Sequence[tuple[SubscriptionId, LogIndex]]) -> None:
@@ -241,6 +281,7 @@ class Announcements:
         """Find the next missing subscriber, or answer if there is none.  Return the number of subscribers that were checked."""
         if wait.at is not None:
             wait.at.waits.pop(key, None)
+            wait.at = None
         audience, revision, before = wait.result.audience, wait.result.revision, wait.left
         while wait.left:
             number = audience[wait.left - 1]
@@ -253,6 +294,8 @@ class Announcements:
                     wait.missing.append(Unacknowledged(number, "gone", subscriber.owner))
                 elif wait.is_over:
                     wait.missing.append(Unacknowledged(number, "deadline", subscriber.subscription.attachment.owner))
+                elif wait.within and self._closes_cycle(wait, number):
+                    wait.missing.append(Unacknowledged(number, "deadlock", subscriber.subscription.attachment.owner))
                 else:
                     subscriber.waits[key], wait.at = wait, subscriber
                     return 1 + before - wait.left
@@ -260,8 +303,26 @@ class Announcements:
         self._answer(key, wait)
         return 1 + before
 
+    def _closes_cycle(self, wait: _Wait, first: int) -> bool:
+        """Whether the subscription `first` is blocked by `wait`, directly or through other waits."""
+        found, seen = [first], {first}
+        for number in found:
+            if number in wait.within:
+                return True
+            for other in self._blocking.get(number, {}).values():
+                if other.at is not None and other.at.acknowledged < other.result.revision:
+                    awaited = other.result.audience[other.left - 1]
+                    if awaited not in seen:
+                        seen.add(awaited)
+                        found.append(awaited)
+        return False
+
     def _answer(self, key: int, wait: _Wait) -> None:
         del self._waits[key]
+        for number in wait.within:
+            del self._blocking[number][key]
+            if not self._blocking[number]:
+                del self._blocking[number]
         self._listening.pop(key, None)
         if wait.own is not None:
             self._own.discard(wait.own)

@@ -54,6 +54,7 @@ from coord_core.protocol.messages import (
     StateHashes,
     Submit,
 )
+from coord_core.protocol.remote_calls import WorkAwait, WorkSubmit
 from coord_core.protocol.results import DetachedOpened, Failed
 from coord_core.protocol.streams import AnnouncedStruct
 from coord_core.protocol.topics import TopicRecord
@@ -325,6 +326,8 @@ class Replica:
         """A client's request arrived.  A later turn has the answer in `Effects.replies`.  `rights`: of the connection."""
         origin = (connection, message.seq)
         if type(message) is Submit:
+            if message.within:
+                self._notifications.announcements.requested(origin, message.within)
             refused = self._proposals.submit(origin, message.command, rights, self.machine, is_ready=self._leader_state is not None)
             if refused is not None:
                 self._answers.append((connection, refused))
@@ -862,6 +865,10 @@ class Replica:
         elif result is None:
             if type(command) is Call:
                 self._pending.expect(command.attachment, command.request, origin)
+                if type(operation := command.operation) is WorkSubmit:
+                    self._notifications.announcements.called(origin, self.machine.index)
+                elif type(operation) is WorkAwait:
+                    self._notifications.announcements.called(origin, operation.work)
         elif type(result) in _ANNOUNCED and isinstance(result, AnnouncedStruct) and result.audience and type(command) is Call:
             self._notifications.announce(origin, command, result, self.machine, lease_ms)
         else:

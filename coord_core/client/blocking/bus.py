@@ -53,7 +53,8 @@ class BusProducer(Blocking[AsyncBusProducer]):
             RemoteError: The handler raised an exception; `details["type"]` names its class.
             TimeoutError: No reply in time. The message may have been handled.
             OutcomeUnknown: The connection broke. The message may have been handled.
-            InvalidRequest: The message cannot be sent: it is too large, or of another type.
+            InvalidRequest: The message cannot be sent: it is too large, or of another type. Or
+                all handlers of the address wait for this call, so none could take it.
         """
         return self._client.run(lambda: self._inner.send(message, timeout, idempotent=idempotent))
 
@@ -205,7 +206,7 @@ class DistributedMessageBus(Blocking[AsyncDistributedMessageBus]):
 
         From now on it takes no messages, and when the handlers have finished, it sends none
         either. Messages that wait here go to other consumers. Does nothing if the bus is closed
-        already.
+        already. In a handler, it returns at once, and the bus closes after the reply.
 
         Args:
             timeout: Seconds to wait for running handlers.

@@ -95,7 +95,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
-        asked for the next change.
+        asked for the next change. They can call this member meanwhile.
 
         Args:
             metadata: Bytes that the others can read, at most 4 KiB.
@@ -128,7 +128,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
 
         Register it before `join`: later functions cannot be called. Plain functions run one
         after the other on the client's callback thread; up to 16 coroutine functions run at a
-        time.
+        time. While they wait for other members, a call from a listener or callback starts anyway.
 
         Args:
             name: Name under which others call it. Default: the name of the function.

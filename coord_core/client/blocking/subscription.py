@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from coord_core.client.resources.consuming import Consumer
+from coord_core.client.runtime.nested_calls import note_iteration
 from coord_core.client.runtime.with_statement import Hold, always_released, entering
 from coord_core.errors import SessionClosed
 
@@ -38,6 +39,7 @@ class Subscription(Iterator[M], Generic[M]):
         self._inner = inner
 
     def __next__(self) -> M:
+        note_iteration()
         try:
             return self._client.run(self._inner.__anext__, self._take_back)
         except (StopAsyncIteration, SessionClosed):  # the latter where the thread ended first

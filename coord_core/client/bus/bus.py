@@ -19,6 +19,7 @@ from coord_core.client.bus.registry import BusRegistry
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S, AsyncDistributedMembershipGroup
+from coord_core.client.runtime.nested_calls import Blocked, Wait, waiting_handlers
 from coord_core.client.runtime.running import encode_arguments, result_of
 from coord_core.client.runtime.with_statement import INTERRUPTIONS
 from coord_core.errors import Busy, CoordError, InvalidRequest, NoHandlers, OutcomeUnknown, SessionClosed, Unavailable
@@ -98,7 +99,8 @@ class AsyncBusProducer:
             RemoteError: The handler raised an exception; `details["type"]` names its class.
             TimeoutError: No reply in time. The message may have been handled.
             OutcomeUnknown: The connection broke. The message may have been handled.
-            InvalidRequest: The message cannot be sent: it is too large, or of another type.
+            InvalidRequest: The message cannot be sent: it is too large, or of another type. Or
+                all handlers of the address wait for this call, so none could take it.
         """
         data, left = encode_arguments((message,), MESSAGE_BYTES_MAX, "message"), patience(timeout)
         may_repeat = switch("idempotent", idempotent)
@@ -106,16 +108,17 @@ class AsyncBusProducer:
         await self._registry.follow(deadline)
         try:
             async with asyncio.timeout_at(deadline):
-                return await self._send(data, idempotent=may_repeat)
+                with Wait(self._registry.driver()) as wait:
+                    return await self._send(data, wait.blocked, idempotent=may_repeat)
         except TimeoutError:
             message = f"no reply in time from {self.address!r} on {self.path}; a consumer may have handled the message"
             raise TimeoutError(message) from None
 
-    async def _send(self, data: bytes, *, idempotent: bool) -> Any:
+    async def _send(self, data: bytes, blocked: Blocked, *, idempotent: bool) -> Any:
         tried: dict[StationLink, NotTaken | OutcomeUnknown] = {}
         while (link := self._registry.directory.next(self.address, tried)) is not None:
             try:
-                return result_of(self.address, await link.request(self.address, data))
+                return result_of(self.address, await link.request(self.address, data, blocked))
             except NotTaken as refusal:
                 tried[link] = refusal
             except OutcomeUnknown as error:
@@ -135,6 +138,12 @@ class AsyncBusProducer:
             return Busy(
                 f"all consumers of {self.address!r} on {self.path} are overloaded; try again later, or start more of them",
                 limit="waiting",
+            )
+        if any(refusal.reason == "deadlock" for refusal in refusals):
+            return InvalidRequest(
+                f"deadlock: all handlers of {self.address!r} on {self.path} wait for this message, so none can take it; "
+                "raise the consumer's concurrency, or send to another address",
+                field="address",
             )
         unreachable = [refusal.why for refusal in refusals if refusal.reason == "unreachable"]
         if unreachable:
@@ -283,12 +292,12 @@ class AsyncDistributedMessageBus:
             await endpoint.listen()
             self._registry.on_over = self._over
             try:
-                missing = await self._registry.register(endpoint.station, wait_s)
+                await self._registry.register(endpoint.station, 0)
             except BaseException:
                 endpoint.shut()
                 raise
             self._endpoint = endpoint
-            return missing
+        return await self._registry.announce(wait_s)
 
     @undone_by("close")
     async def consumer(
@@ -355,14 +364,15 @@ class AsyncDistributedMessageBus:
 
         From now on it takes no messages, and when the handlers have finished, it sends none
         either. Messages that wait here go to other consumers. Does nothing if the bus is closed
-        already.
+        already. In a handler, it returns at once, and the bus closes after the reply.
 
         Args:
             timeout: Seconds to wait for running handlers.
         """
         left = patience(timeout)
+        is_in_handler = self._endpoint is not None and self._endpoint.runs_any(waiting_handlers())
         closing = self._begin_closing(left)
-        if closing is not None:
+        if closing is not None and not is_in_handler:
             try:
                 await asyncio.shield(closing)
             except asyncio.CancelledError:  # the rest happens in the background, without waiting for handlers
@@ -406,7 +416,7 @@ class AsyncDistributedMessageBus:
         if timeout is None:
             self._registry.register_soon()
         else:
-            await asyncio.gather(self._registry.register(endpoint.station, timeout), inbox.finish(timeout))
+            await asyncio.gather(self._registry.register(endpoint.station, timeout), inbox.finish(timeout, waiting_handlers()))
 
     def _over(self) -> None:
         """The client is closed or lost for good: other processes cannot find this one any more."""

@@ -7,6 +7,7 @@ which they came and affect no other.
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Collection
 from secrets import token_bytes
 
 import msgspec
@@ -105,9 +106,14 @@ class BusEndpoint:
         if not inboxes:
             job.decline("absent")
             return
-        if not any(inbox.offer(job) for inbox in inboxes):
-            job.decline("busy")
+        able = [inbox for inbox in inboxes if not inbox.waits_for(job)] if job.handlers else inboxes
+        if not any(inbox.offer(job) for inbox in able):
+            job.decline("busy" if able else "deadlock")
         inboxes.rotate(-1)
+
+    def runs_any(self, handlers: Collection[int]) -> bool:
+        """Whether one of these runs of handlers is here."""
+        return any(inbox.runs_any(handlers) for inboxes in self._inboxes.values() for inbox in inboxes)
 
     def remove(self, inbox: Inbox) -> None:
         """Take no more messages for a consumer. Messages that wait go to other consumers of its address, or are declined."""
@@ -160,10 +166,10 @@ def _note_refusal(who: str, error: CoordError) -> None:
 class _Job:
     """A request, until it is answered or withdrawn."""
 
-    __slots__ = ("_caller", "_number", "message")
+    __slots__ = ("_caller", "_number", "blocked", "handlers", "message")
 
     def __init__(self, caller: "_Caller", request: Request) -> None:
-        self.message = request.message
+        self.message, self.blocked, self.handlers = request.message, request.blocked, request.handlers
         self._caller = caller
         self._number = request.number
 

@@ -3,8 +3,10 @@ allows.
 """
 
 import asyncio
+import secrets
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from itertools import count
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -12,6 +14,7 @@ import msgspec
 from coord_core.client.arguments import is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.greenlets import Hub
+from coord_core.client.runtime.nested_calls import Activity, Blocked
 from coord_core.client.runtime.running import CANCELLED, Came, run
 from coord_core.protocol.bus import MESSAGE_BYTES_MAX
 
@@ -25,6 +28,10 @@ COROUTINES_AT_ONCE = 64
 class BusMessage(Protocol):
     """One message, and the caller that waits for its answer."""
 
+    #: See `Activity`.
+    blocked: Blocked
+    handlers: tuple[int, ...]
+
     @property
     def message(self) -> msgspec.Raw:
         """As an array of arguments."""
@@ -35,7 +42,7 @@ class BusMessage(Protocol):
     def answer(self, came: Came) -> None: ...
 
     def decline(self, reason: str) -> None:
-        """Tell the caller that no handler here has seen the message, and none will. `reason`: "absent" or "busy"."""
+        """Tell the caller that no handler here has seen the message, and none will. `reason`: see `Declined`."""
 
 
 class Inbox:
@@ -49,13 +56,15 @@ class Inbox:
         self._threads: list[CallbackThread] = []
         self._waiting: deque[BusMessage] = deque()
         self._waiting_bytes = 0
-        self._working: set[asyncio.Task[None]] = set()
+        # With the number of each one's run, which no other process uses.
+        self._working: dict[asyncio.Task[None], int] = {}
+        self._runs = count(1 + secrets.randbits(62))
         self.closed = False
 
     def offer(self, job: BusMessage) -> bool:
         """Take a message; False: there is no room."""
         if len(self._working) < self._concurrency:
-            self._working.add(asyncio.get_running_loop().create_task(self._work(job)))
+            self._working[asyncio.get_running_loop().create_task(self._work(job))] = 0
             return True
         size = _size(job)
         if len(self._waiting) >= WAITING_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -63,6 +72,13 @@ class Inbox:
         self._waiting.append(job)
         self._waiting_bytes += size
         return True
+
+    def waits_for(self, job: BusMessage) -> bool:
+        """Whether a message would never get its turn, because all handlers wait for its reply."""
+        return len(self._working) >= self._concurrency and all(each in job.handlers for each in self._working.values())
+
+    def runs_any(self, handlers: Collection[int]) -> bool:
+        return any(each in handlers for each in self._working.values())
 
     def close(self) -> Iterable[BusMessage]:
         """Start no more handlers; return the messages that waited. No message is offered after this."""
@@ -72,10 +88,10 @@ class Inbox:
         waiting, self._waiting = self._waiting, deque()
         return waiting
 
-    async def finish(self, timeout_s: float | None) -> None:
-        """Return when running handlers have finished, or after `timeout_s`."""
-        if self._working:
-            await asyncio.wait(self._working, timeout=timeout_s)
+    async def finish(self, timeout_s: float | None, but: Collection[int] = ()) -> None:
+        """Return when running handlers have finished, or after `timeout_s`.  `but`: those that wait for the caller."""
+        if tasks := [task for task, number in self._working.items() if number not in but]:
+            await asyncio.wait(tasks, timeout=timeout_s)
 
     async def _work(self, first: BusMessage) -> None:
         """Work on one message after the other, until none waits."""
@@ -86,7 +102,9 @@ class Inbox:
         try:
             while job is not None:
                 if job.begin():
-                    job.answer(await run(self.address, self._handler, job.message, submit, MESSAGE_BYTES_MAX))
+                    number = self._working[task] = next(self._runs)
+                    activity = Activity(job.blocked, (*job.handlers, number))
+                    job.answer(await run(self.address, self._handler, job.message, submit, MESSAGE_BYTES_MAX, activity))
                 job = self._take() if self._waiting else None
         except asyncio.CancelledError:
             assert job is not None
@@ -95,7 +113,7 @@ class Inbox:
             raise
         finally:
             # Here, not in a callback of the task: a message that is offered in between would never be handled.
-            self._working.discard(task)
+            self._working.pop(task, None)
             self._put_away(thread)
 
     def _put_away(self, thread: CallbackThread | None) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from coord_core.client.bus.connection import BusConnection, caller_proof, holds, new_nonce, station_proof
 from coord_core.client.bus.listen_address import check_certificate
 from coord_core.client.runtime.connection_errors import reason_of
+from coord_core.client.runtime.nested_calls import Blocked, waiting_handlers
 from coord_core.client.runtime.running import Came
 from coord_core.client.url import split_address
 from coord_core.errors import CoordError, OutcomeUnknown, ProtocolError
@@ -47,7 +48,7 @@ _Answer: TypeAlias = Reply | Raised | Declined
 
 
 class NotTaken(Exception):
-    """No handler has seen the message.  `reason`: "absent", "busy", or "unreachable"."""
+    """No handler has seen the message.  `reason`: "absent", "busy", "deadlock" or "unreachable"."""
 
     def __init__(self, reason: str, why: str = "") -> None:
         super().__init__(reason, why)
@@ -75,12 +76,12 @@ class StationLink:
         """Whether it could not be reached a moment ago."""
         return bool(self._rests_until) and asyncio.get_running_loop().time() < self._rests_until
 
-    async def request(self, address: str, message: bytes) -> Came:
+    async def request(self, address: str, message: bytes, blocked: Blocked = ()) -> Came:
         """Send a request and return its outcome. Raises `NotTaken`, `OutcomeUnknown`."""
         line = self._line
         if line is None or line.ended:
             line = await self._dialled()
-        return await line.ask(address, message)
+        return await line.ask(address, message, blocked)
 
     def abort(self, reason: str) -> None:
         """Close the connection. Requests under way have an unknown outcome."""
@@ -155,13 +156,13 @@ class _Line:
         #: Nothing can be asked any more.
         self.ended = False
 
-    async def ask(self, address: str, message: bytes) -> Came:
+    async def ask(self, address: str, message: bytes, blocked: Blocked) -> Came:
         await self.connection.writable.wait()
         if self.ended:
             raise NotTaken("unreachable", f"the connection to {self._station.endpoint} was lost")
         number = next(self._numbers)
         answer = self._asked[number] = asyncio.get_running_loop().create_future()
-        self.connection.say(Request(number, address, msgspec.Raw(message)))
+        self.connection.say(Request(number, address, msgspec.Raw(message), blocked, waiting_handlers()))
         try:
             said = await answer
         except asyncio.CancelledError:

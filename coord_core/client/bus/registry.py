@@ -5,6 +5,7 @@ but it answers messages that it has taken.
 """
 
 import asyncio
+import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Sequence
@@ -12,11 +13,22 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from coord_core.client.arguments import announce_ms
 from coord_core.client.bus.directory import Directory
 from coord_core.client.core import CLOSE_TIMEOUT_S
 from coord_core.client.resources.group import KIND, AsyncDistributedMembershipGroup, AsyncJoinedMember
 from coord_core.client.resources.watch import AsyncWatch
-from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, RetryableError, SessionClosed, Unavailable
+from coord_core.client.runtime.driver import Driver
+from coord_core.errors import (
+    CoordError,
+    LostError,
+    NotHolder,
+    OutcomeUnknown,
+    RetryableError,
+    SessionClosed,
+    Unavailable,
+    UnsupportedVersion,
+)
 from coord_core.protocol.bus import Station
 from coord_core.protocol.streams import Unacknowledged
 
@@ -31,6 +43,8 @@ _LIST_WAIT_S_MAX = 10.0
 _PAUSE_S = 0.2
 #: After the cluster has refused: the group is full, or no group any more.
 _LONG_PAUSE_S = 10.0
+#: A revision after all changes.
+_LATEST = 2**62
 
 
 class BusRegistry:
@@ -51,8 +65,8 @@ class BusRegistry:
         self._staying: asyncio.Task[None] | None = None
         # Set while it is unknown whether the registry has this process's current consumers.
         self._doubted = asyncio.Event()
-        # Only one task subscribes or registers at a time.
-        self._door = asyncio.Lock()
+        # Only one task registers at a time, and one subscribes.
+        self._door, self._subscribing = asyncio.Lock(), asyncio.Lock()
         self._closed = False
 
     # --- who takes what ----------------------------------------------------------------------------------------------------------
@@ -77,7 +91,7 @@ class BusRegistry:
         self._check_open()
 
     async def _subscribe(self) -> None:
-        async with self._door:
+        async with self._subscribing:
             if self._following is None or self._following.done():
                 path = self._client.full_path(self._group.path)
                 watch = self._watch = AsyncWatch(self._client, KIND, path, self.directory)
@@ -86,6 +100,9 @@ class BusRegistry:
                 following = _follow(watch, self._up_to_date, self.directory, self._client, self._group.path)
                 self._following = asyncio.get_running_loop().create_task(following)
                 weakref.finalize(self, self._client.driver().run_soon, self._following.cancel).atexit = False
+
+    def driver(self) -> Driver:
+        return self._client.driver()
 
     def _check_open(self) -> None:
         self._client.driver().check_loop()  # Raises if the client is closed, or belongs to another process or event loop.
@@ -109,13 +126,30 @@ class BusRegistry:
         async with self._door:
             change()
             try:
-                missing = await self._say(timeout)
+                await self._say(0)
             except BaseException:
                 self._doubted.set()
                 raise
             if self._staying is None:
                 self._staying = asyncio.get_running_loop().create_task(self._stay())
-        return missing
+        try:
+            return await self.announce(timeout)
+        except BaseException:
+            self._doubted.set()  # the caller takes its change back
+            raise
+
+    async def announce(self, timeout: float) -> Sequence[Unacknowledged]:
+        """Wait until the others have processed what is registered; return those that have not.
+
+        Other tasks can register meanwhile: a listener for which this waits may be one of them.
+        """
+        if not timeout:
+            return ()
+        if self._member is not None:
+            with contextlib.suppress(UnsupportedVersion, NotHolder, LostError):
+                return await self._member._update(b"", announce_ms(timeout), up_to=_LATEST)
+        async with self._door:  # The session was lost, or the machine's version is below 4.
+            return await self._say(timeout)
 
     def register_soon(self) -> None:
         """Register again what this process takes, without waiting for it."""

@@ -20,6 +20,7 @@ from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
 from coord_core.client.resources.topic_data import From, begin
+from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.runtime.with_statement import INTERRUPTIONS
 from coord_core.client.session.subscriptions import StateDelivered
 from coord_core.errors import (
@@ -201,6 +202,8 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._closed:
             raise StopAsyncIteration
         self._in_hand = self._fresh.popleft()
+        if self._feed is not None and self.listening is None:
+            self._feed.start_processing()
         return self._in_hand[1]
 
     async def _let_client_work(self) -> None:
@@ -218,7 +221,13 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Mark the last message as processed, without asking for the next one."""
         if self._in_hand is not None:
             self._done, self._in_hand = self._in_hand[0] + 1, None
+            if self._feed is not None:
+                self._feed.end_processing()
             self._acknowledge()
+
+    @property
+    def _blocked(self) -> Blocked:
+        return () if self._feed is None else self._feed.blocked
 
     def take_back(self, message: M) -> None:
         """The caller of `__anext__` has gone without this message: hand it out again (for the blocking client)."""

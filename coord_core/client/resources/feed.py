@@ -9,6 +9,7 @@ from collections import deque
 from typing import TypeAlias
 
 from coord_core.client.runtime.driver import Driver
+from coord_core.client.runtime.nested_calls import Blocked, reader
 from coord_core.client.session.subscriptions import Delivery, StateDelivered, SubscriptionEnded
 from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, SessionClosed
 from coord_core.protocol.elections import ElectionResign
@@ -29,7 +30,7 @@ class Feed:
 
     def __init__(self, driver: Driver, subscription: SubscriptionId, after: int = 0, *, owned: bool = False) -> None:
         self._driver = driver
-        self._subscription = subscription
+        self.subscription = subscription
         self._inbox = _Inbox(driver, subscription, owned=owned)
         driver.follow(subscription, LogIndex(after), self._inbox.deliver, only_own=not owned)
         if owned:
@@ -46,10 +47,23 @@ class Feed:
 
     def acknowledge(self, item: Item) -> None:
         """The item is processed: the cluster may send more, and operations that wait for it can complete."""
-        self._driver.acknowledge(self._subscription, item.revision)
+        self._driver.acknowledge(self.subscription, item.revision)
+
+    @property
+    def blocked(self) -> Blocked:
+        """What a listener blocks while it processes an item."""
+        return ((self._driver.session.cluster_id, self.subscription),)
+
+    def start_processing(self) -> None:
+        """An iterator returns an item to the present task or thread, whose calls block the subscription from now on."""
+        self._driver.readers[self] = reader()
+
+    def end_processing(self) -> None:
+        self._driver.readers.pop(self, None)
 
     def close(self) -> None:
         """Stop reading, and end the subscription if it belongs to this feed."""
+        self.end_processing()
         self._inbox.close()
 
 

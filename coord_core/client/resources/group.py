@@ -18,7 +18,8 @@ from coord_core.client.resources.feed import Feed, end
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, Callbacks, Callee
 from coord_core.client.resources.watch import AsyncWatch
-from coord_core.errors import CoordError, InvalidRequest, LostError, NotFound
+from coord_core.client.runtime.nested_calls import announce
+from coord_core.errors import CoordError, InvalidRequest, LostError, NotFound, NotHolder, SubscriptionLost, UnsupportedVersion
 from coord_core.protocol.base import Owner
 from coord_core.protocol.groups import (
     GroupInfo,
@@ -129,10 +130,7 @@ class AsyncJoinedMember:
         if not self.is_member_locally():
             return
         self._client.check_loop()
-        self._left = True
-        self._feed.close()
-        if self._callee is not None:
-            self._callee.stop()
+        self._stop()
         await end(self._client.driver(), GroupLeave(self._full_path, self.member))
 
     async def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
@@ -150,9 +148,34 @@ class AsyncJoinedMember:
             NotHolder: This process is not a member any more. Join again.
             CoordError: As `AsyncDistributedMembershipGroup.join` does.
         """
-        operation = GroupUpdate(self._full_path, self.member, data("metadata", metadata), announce_ms(timeout), is_inside())
-        updated = await self._client.driver().run(operation, self._full_path)
+        return await self._update(data("metadata", metadata), announce_ms(timeout))
+
+    async def _update(self, metadata: bytes, wait_ms: int, up_to: int = 0) -> Sequence[Unacknowledged]:
+        operation = GroupUpdate(self._full_path, self.member, metadata, wait_ms, is_inside(), up_to)
+        updated = await announce(self._client.driver(), operation, self._full_path, wait_ms)
         return updated.unacknowledged if isinstance(updated, Updated) else ()
+
+    async def _announce_join(self, metadata: bytes, wait_ms: int) -> None:
+        """Wait until the subscribers have processed the join.  Leaves the group if it raises."""
+        try:
+            try:
+                self.unacknowledged = await self._update(b"", wait_ms, up_to=self.member)
+            except UnsupportedVersion:  # Before machine version 4, only another change can wait.
+                self.unacknowledged = await self._update(metadata, wait_ms)
+        except NotHolder:  # It was removed already, or has gone with its session.
+            if self._feed.ended is not None and not isinstance(self._feed.ended, SubscriptionLost):
+                raise self._feed.ended from None
+        except BaseException:
+            if self.is_member_locally() and not self._client.is_over():
+                self._client.driver().tell(GroupLeave(self._full_path, self.member))
+            self._stop()
+            raise
+
+    def _stop(self) -> None:
+        self._left = True
+        self._feed.close()
+        if self._callee is not None:
+            self._callee.stop()
 
     async def _follow(self) -> None:
         try:
@@ -196,7 +219,7 @@ class AsyncDistributedMembershipGroup:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
-        asked for the next change.
+        asked for the next change. They can call this member meanwhile.
 
         Args:
             metadata: Bytes that the others can read, at most 4 KiB.
@@ -212,11 +235,16 @@ class AsyncDistributedMembershipGroup:
             LimitExceeded: There are too many members, or too many bytes of metadata.
         """
         callbacks = dict(self._callbacks)
-        content = data("metadata", metadata)
-        operation = GroupJoin(self._full_path, content, self._owner, announce_ms(timeout), is_inside(), bool(callbacks))
-        joined = await self._client.driver().run(operation, self._full_path)
+        content, wait_ms = data("metadata", metadata), announce_ms(timeout)
+        # Listeners may call the new member.  It needs its number to take calls, so it waits for them in a second step.
+        first_ms = 0 if callbacks else wait_ms
+        operation = GroupJoin(self._full_path, content, self._owner, first_ms, is_inside(), bool(callbacks))
+        joined = await announce(self._client.driver(), operation, self._full_path, first_ms)
         assert isinstance(joined, Joined)
-        return AsyncJoinedMember(self._client, self.path, joined, callbacks)
+        member = AsyncJoinedMember(self._client, self.path, joined, callbacks)
+        if wait_ms != first_ms:
+            await member._announce_join(content, wait_ms)
+        return member
 
     def callback(self, name: str = "") -> Callable[[C], C]:
         """Register a function that other members can call; a decorator.
@@ -232,7 +260,7 @@ class AsyncDistributedMembershipGroup:
 
         Register it before `join`: later functions cannot be called. Plain functions run one
         after the other on the client's callback thread; up to 16 coroutine functions run at a
-        time.
+        time. While they wait for other members, a call from a listener or callback starts anyway.
 
         Args:
             name: Name under which others call it. Default: the name of the function.
@@ -302,7 +330,7 @@ class AsyncDistributedMembershipGroup:
         Processes that join wait until you ask for the next change. If you keep the iterator but
         stop reading it, close it; otherwise every `join` waits for its whole timeout.
         """
-        return AsyncWatch(self._client, KIND, self._full_path, GroupView())
+        return AsyncWatch(self._client, KIND, self._full_path, GroupView(), is_awaited=True)
 
     async def on_join(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that joins from now on.
@@ -351,7 +379,7 @@ class AsyncDistributedMembershipGroup:
         key, entry = object(), (what, function("listener", listener))
         async with self._starting:
             if self._dispatching is None or self._dispatching.done():
-                watch = self.changes()
+                watch = AsyncWatch(self._client, KIND, self._full_path, GroupView())
                 await watch.start()
                 self._watch = watch
                 self._dispatching = asyncio.get_running_loop().create_task(self._dispatch(watch))
@@ -376,7 +404,7 @@ class AsyncDistributedMembershipGroup:
             async for change in watch:
                 for what, listener in list(self._listeners.values()):
                     if what == change.what:
-                        await call_listener(self._client.callbacks, listener, change.member)
+                        await call_listener(self._client.callbacks, listener, change.member, blocked=watch._blocked)
                 watch.done()
         except CoordError as error:  # no caller waits for this error
             _log.error("the listeners of group %s are not called any more: %s", self.path, error.message)

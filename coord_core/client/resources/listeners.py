@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from coord_core.client.arguments import is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
+from coord_core.client.runtime.nested_calls import Activity, Blocked
 
 _log = logging.getLogger("coord.client")
 
@@ -30,11 +31,13 @@ def is_inside() -> bool:
     return _inside.get()
 
 
-async def call_listener(thread: CallbackThread, listener: Callable[..., Any], *arguments: object) -> bool:
-    """Wait for the end of the listener; return False if it raised."""
+async def call_listener(thread: CallbackThread, listener: Callable[..., Any], *arguments: object, blocked: Blocked = ()) -> bool:
+    """Wait for the end of the listener; return False if it raised.  `blocked`: its subscription, if others may wait for it."""
+    activity = Activity(blocked, may_overtake=bool(blocked))
     if is_coroutine_function(listener):
-        return await _await(listener, *arguments)
-    return await _run(thread, listener, *arguments)
+        with activity:
+            return await _await(listener, *arguments)
+    return await _run(thread, activity, listener, *arguments)
 
 
 async def _await(listener: Callable[..., Any], *arguments: object) -> bool:
@@ -49,7 +52,7 @@ async def _await(listener: Callable[..., Any], *arguments: object) -> bool:
         _inside.reset(token)
 
 
-async def _run(thread: CallbackThread, listener: Callable[..., Any], *arguments: object) -> bool:
+async def _run(thread: CallbackThread, activity: Activity, listener: Callable[..., Any], *arguments: object) -> bool:
     loop = asyncio.get_running_loop()
     done = asyncio.Event()
     has_returned = False
@@ -65,6 +68,6 @@ async def _run(thread: CallbackThread, listener: Callable[..., Any], *arguments:
             with contextlib.suppress(RuntimeError):  # the event loop is closed, so no task waits
                 loop.call_soon_threadsafe(done.set)
 
-    thread.submit(job)
+    thread.submit(job, activity)
     await done.wait()
     return has_returned

@@ -7,6 +7,7 @@ outcome is unknown.
 """
 
 import asyncio
+import contextvars
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -16,6 +17,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, is_coroutine_function, patience, switch, text
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
+from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, Came, cut, encode_arguments, result_of, run
 from coord_core.client.session.subscriptions import StateDelivered
 from coord_core.errors import CoordError, LostError, NotFound, OutcomeUnknown, RetryableError
@@ -47,6 +49,11 @@ Callbacks: TypeAlias = Mapping[str, Callable[..., Any]]
 
 #: Per member, at the same time; further calls wait in the cluster. Plain functions run one after the other in any case.
 RUNNING_MAX = 16
+#: Calls that a member has received and not started.  The cluster has fewer, but it does not report cancelled ones.
+_BACKLOG_MAX = 2_000
+#: The arguments of a nested call start with msgpack's longest header of an array.  So all nodes pass the mark on, and members of
+#: earlier releases ignore it.
+_NESTED = b"\xdd"
 #: Pause before subscribing again if no node answered.
 _PAUSE_S = 0.2
 
@@ -100,9 +107,10 @@ class AsyncRemoteMember:
             LimitExceeded: Too many calls wait.
         """
         data, left = encode_arguments(args, WORK_DATA_BYTES_MAX), patience(timeout)
-        operation = WorkSubmit(self._full_path, self.member, text("name", name), data, None, switch("retry", retry))
+        wait = Wait(self._client.driver())
+        operation = WorkSubmit(self._full_path, self.member, text("name", name), _marked(data, wait), None, switch("retry", retry))
         async with asyncio.timeout(left):
-            return _result(await self._client.driver().run(operation, self._full_path), name)
+            return _result(await wait.run(operation, self._full_path), name)
 
     @undone_by("cancel")
     async def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> "AsyncScheduledWork":
@@ -123,6 +131,7 @@ class AsyncRemoteMember:
             CoordError: As `execute` does, if the call is not stored.
         """
         delay_ms, data = arguments.delay_ms(delay), encode_arguments(args, WORK_DATA_BYTES_MAX)
+        data = _marked(data, Wait(self._client.driver()))  # the caller may wait for the result later
         operation = WorkSubmit(self._full_path, self.member, text("name", name), data, delay_ms, switch("retry", retry))
         scheduled = await self._client.driver().run(operation, self._full_path)
         assert isinstance(scheduled, WorkScheduled)
@@ -171,7 +180,7 @@ class AsyncScheduledWork:
         """
         operation = WorkAwait(self._full_path, self.work)
         async with asyncio.timeout(patience(timeout)):
-            return _result(await self._client.driver().run(operation, self._full_path), self._name)
+            return _result(await Wait(self._client.driver()).run(operation, self._full_path), self._name)
 
     async def cancel(self) -> bool:
         """Cancel the call; return False if it has started or is over."""
@@ -190,13 +199,20 @@ class Callee:
         self._full_path = full_path
         self._member = member
         self._callbacks = callbacks
-        self._slots = asyncio.Semaphore(RUNNING_MAX)
-        self._running: dict[WorkId, asyncio.Task[None]] = {}
+        # The calls that have not started, in order, and the nested ones of them.
+        self._backlog: dict[WorkId, WorkDue] = {}
+        self._nested: dict[WorkId, WorkDue] = {}
+        self._has_room = asyncio.Event()
+        self._running: dict[WorkId, tuple[Activity, asyncio.Task[None]]] = {}
+        # Of the join, and not of the call that happens to start another one.
+        self._context = contextvars.copy_context()
         self._serving = asyncio.get_running_loop().create_task(self._serve())
 
     def stop(self) -> None:
         """Start no more calls. Running ones continue to their end."""
         self._serving.cancel()
+        self._backlog.clear()
+        self._nested.clear()
 
     async def _serve(self) -> None:
         while not self._client.is_over():
@@ -220,25 +236,43 @@ class Callee:
                 item = await feed.get()
                 for due in _due(item):
                     if due.work not in self._running:
-                        await self._start(due)
+                        self._backlog[due.work] = due
+                        if due.arguments.startswith(_NESTED):
+                            self._nested[due.work] = due
+                self._start_some()
+                while len(self._backlog) > _BACKLOG_MAX:
+                    self._has_room.clear()
+                    await self._has_room.wait()
                 feed.acknowledge(item)
         finally:
             feed.close()
 
-    async def _start(self, due: WorkDue) -> None:
-        await self._slots.acquire()
-        task = self._running[due.work] = asyncio.get_running_loop().create_task(self._do(due))
+    def _start_some(self) -> None:
+        """Start calls while there is room.  A nested call also gets the room of one that waits, perhaps for it."""
+        while self._backlog and len(self._running) < RUNNING_MAX and not self._client.is_over():
+            self._start(next(iter(self._backlog.values())))
+        while self._nested and sum(map(_works, self._running.values())) < RUNNING_MAX and not self._client.is_over():
+            self._start(next(iter(self._nested.values())))
+        self._has_room.set()
+
+    def _start(self, due: WorkDue) -> None:
+        del self._backlog[due.work]
+        driver, is_nested = self._client.driver(), self._nested.pop(due.work, None) is not None
+        activity = Activity(((driver.session.cluster_id, due.work),), may_overtake=is_nested)
+        activity.on_wait.append(partial(driver.run_soon, self._start_some))
+        task = asyncio.get_running_loop().create_task(self._do(due, activity), context=self._context.copy())
+        self._running[due.work] = activity, task
         task.add_done_callback(lambda _: self._done(due.work))
 
     def _done(self, work: WorkId) -> None:
         del self._running[work]
-        self._slots.release()
+        self._start_some()
 
-    async def _do(self, due: WorkDue) -> None:
+    async def _do(self, due: WorkDue, activity: Activity) -> None:
         driver = self._client.driver()
         try:
             await driver.call(WorkBegin(self._full_path, self._member, due.work))[1]
-            finish = await self._called(due)
+            finish = await self._called(due, activity)
             await driver.call(finish)[1]
         except asyncio.CancelledError:
             driver.tell(self._finish(due, CANCELLED))
@@ -248,10 +282,10 @@ class Callee:
         except CoordError as error:
             _log.warning("the result of %s on member %d cannot be sent to the caller: %s", due.name, self._member, error.message)
 
-    async def _called(self, due: WorkDue) -> WorkFinish:
+    async def _called(self, due: WorkDue, activity: Activity) -> WorkFinish:
         callback = self._callbacks.get(due.name) or partial(self._miss, due.name)
         submit = None if is_coroutine_function(callback) else self._client.callbacks.submit
-        return self._finish(due, await run(due.name, callback, due.arguments, submit, WORK_DATA_BYTES_MAX))
+        return self._finish(due, await run(due.name, callback, due.arguments, submit, WORK_DATA_BYTES_MAX, activity))
 
     def _finish(self, due: WorkDue, came: Came) -> WorkFinish:
         error, message = cut(came.error, WORK_NAME_BYTES_MAX), cut(came.message, WORK_MESSAGE_BYTES_MAX)
@@ -259,6 +293,21 @@ class Callee:
 
     def _miss(self, name: str, *arguments: object) -> None:
         raise LookupError(f"member {self._member} has no callback {name!r}")
+
+
+def _marked(data: bytes, wait: Wait) -> bytes:
+    """Return encoded arguments, marked if the call is nested and they have room for that."""
+    if not wait.is_nested or data.startswith(_NESTED):
+        return data
+    count, items = (int.from_bytes(data[1:3]), data[3:]) if data.startswith(b"\xdc") else (data[0] & 0x0F, data[1:])
+    marked = _NESTED + count.to_bytes(4) + items
+    return marked if len(marked) <= WORK_DATA_BYTES_MAX else data
+
+
+def _works(running: "tuple[Activity, asyncio.Task[None]]") -> bool:
+    """Whether a call runs or is about to, and waits neither for other functions nor for its turn on the callback thread."""
+    activity = running[0]
+    return not activity.waits and (activity.may_overtake or activity.is_running)
 
 
 def _due(item: Item) -> tuple[WorkDue, ...]:

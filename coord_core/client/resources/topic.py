@@ -34,6 +34,7 @@ from coord_core.client.resources.topic_data import (
 )
 from coord_core.client.resources.topic_data import TopicListed as TopicListed
 from coord_core.client.runtime.driver import Driver
+from coord_core.client.runtime.nested_calls import announce
 from coord_core.errors import CoordError, InvalidRequest, NotFound, SessionClosed
 from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.streams import Announced
@@ -220,7 +221,8 @@ class AsyncDistributedTopic:
             raise InvalidRequest("once_ttl needs `once`, the path that the cluster is to remember", field="once_ttl")
         message_id = "" if once is None else self._client.full_path(once, "once")
         conditions = (message_id, self._fence(fence), arguments.ttl_ms(once_ttl, "once_ttl"))
-        result: PublishedResult | Announced = await self._do(TopicPublish(*content, wait_ms, is_inside(), *conditions))
+        operation = TopicPublish(*content, wait_ms, is_inside(), *conditions)
+        result: PublishedResult | Announced = await announce(self._client.driver(), operation, self._full_path, wait_ms)
         told = result.unacknowledged if type(result) is Announced else ()
         return Published(result.offset, result.revision, told)
 
@@ -342,7 +344,7 @@ class AsyncDistributedTopic:
     async def _listen(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage]) -> None:
         try:
             async for message in consumer:
-                await call_listener(self._client.callbacks, listener, message)
+                await call_listener(self._client.callbacks, listener, message, blocked=consumer._blocked)
                 consumer.worked_off()
         except SessionClosed:
             return

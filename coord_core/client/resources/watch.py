@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from coord_core.client.resources.feed import Feed, Item, subscribe
+from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.session.subscriptions import StateDelivered
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, SessionClosed
 from coord_core.protocol.unions import Answer, Change
@@ -54,7 +55,9 @@ class AsyncWatch(Generic[T]):
     `break`. `async with` closes it at once.
     """
 
-    def __init__(self, client: "Core", kind: str, path: str, view: View[T]) -> None:
+    def __init__(self, client: "Core", kind: str, path: str, view: View[T], *, is_awaited: bool = False) -> None:
+        # Whether calls wait for the task or thread that iterates.
+        self._is_awaited = is_awaited
         self._client = client
         self._kind = kind
         self._path = path
@@ -89,6 +92,8 @@ class AsyncWatch(Generic[T]):
         await self.start()
         while not self._told:
             await self._next()
+        if self._is_awaited and self._feed is not None:
+            self._feed.start_processing()
         return self._told.popleft()
 
     async def aclose(self) -> None:
@@ -107,6 +112,7 @@ class AsyncWatch(Generic[T]):
         """Mark everything returned so far as processed, without asking for the next change."""
         if self._item is not None and self._feed is not None and not self._told:
             self._feed.acknowledge(self._item)
+            self._feed.end_processing()
             self._item = None
 
     def end(self) -> None:
@@ -114,6 +120,10 @@ class AsyncWatch(Generic[T]):
         self._closed = True
         if self._feed is not None:
             self._feed.close()
+
+    @property
+    def _blocked(self) -> Blocked:
+        return () if self._feed is None else self._feed.blocked
 
     async def _next(self) -> None:
         self.done()

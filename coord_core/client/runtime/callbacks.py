@@ -2,69 +2,99 @@
 
 A callback that blocks or raises only delays other callbacks. Keep-alives never wait for one.
 
-In a process that gevent or eventlet has patched, a greenlet runs them (see `greenlets`).
+The exception: while all running callbacks wait for functions of other clients, these may wait for a callback here. So the next one
+that `may_overtake` starts on a further thread (`nested_calls`).
+
+In a process that gevent or eventlet has patched, greenlets run them (see `greenlets`).
 """
 
 import logging
 import queue
 import threading
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 
-from coord_core.client.runtime.greenlets import Hub
+from coord_core.client.runtime.greenlets import Hub, RLock
+from coord_core.client.runtime.nested_calls import Activity, current
 
 _log = logging.getLogger("coord.client")
 
 
 class CallbackThread:
-    """A daemon thread, started with the first callback. With a `hub`, a greenlet there, which ends when no callback waits."""
+    """A daemon thread, started with the first callback. With a `hub`, a greenlet there for each callback."""
 
     def __init__(self, hub: Hub | None) -> None:
         self.hub = hub
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
-        # In the hub: jobs that wait, the running one first.
-        self._waiting: deque[Callable[[], object]] = deque()
+        self._has_thread = False
+        # Guards the three attributes below.
+        self._lock = RLock()
+        self._queued: OrderedDict[Activity, Callable[[], object]] = OrderedDict()
+        self._running: set[Activity] = set()
+        self._is_stopped = False
 
-    def submit(self, job: Callable[[], object]) -> None:
-        if self.hub is not None:
-            self.hub.call_soon(partial(self._add, self.hub, job))
-            return
-        if self._thread is None:
-            thread = threading.Thread(target=self._run, name="coord-callbacks", daemon=True)
-            try:
-                thread.start()
-            except RuntimeError:
-                if threading.main_thread().is_alive():
-                    raise
-                _call(job)  # Python 3.12 starts no thread any more when the main one has ended.
-                return
-            self._thread = thread
-        self._jobs.put(job)
+    def submit(self, job: Callable[[], object], activity: Activity | None = None) -> None:
+        with self._lock:
+            if not self._is_stopped:
+                self._queued[activity or Activity()] = job
+        self._start_next()
 
     def stop(self) -> None:
         """End the thread after the callbacks that were submitted."""
-        if self._thread is not None:
-            self._jobs.put(None)
+        with self._lock:
+            self._is_stopped = self._has_thread
+        self._start_next()
 
-    def _run(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            _call(job)
+    def is_caller(self) -> bool:
+        """Return whether a callback makes the present call.  Then the next callback waits until that call has returned."""
+        return current() in self._running
 
-    def _add(self, hub: Hub, job: Callable[[], object]) -> None:
-        self._waiting.append(job)
-        if len(self._waiting) == 1:
-            hub.spawn(self._run_waiting)
+    def _start_next(self) -> None:
+        with self._lock:
+            overtakes = bool(self._running)
+            if not all(running.waits for running in self._running):
+                return
+            activity = next((each for each in self._queued if each.may_overtake or not overtakes), None)
+            if activity is None:
+                if self._is_stopped and not overtakes:
+                    self._jobs.put(None)
+                return
+            run = partial(self._call, self._queued.pop(activity), activity)
+            self._running.add(activity)
+        if self.hub is not None:
+            self.hub.call_soon(partial(self.hub.spawn, run))
+        elif self._has_thread and not overtakes:
+            self._jobs.put(run)
+        else:
+            self._start_thread(run, activity, overtakes=overtakes)
 
-    def _run_waiting(self) -> None:
-        while self._waiting:
-            _call(self._waiting[0])
-            self._waiting.popleft()
+    def _start_thread(self, run: Callable[[], object], activity: Activity, *, overtakes: bool) -> None:
+        self._has_thread = True
+        try:
+            threading.Thread(target=run if overtakes else self._serve, name="coord-callbacks", daemon=True).start()
+        except RuntimeError:
+            self._has_thread = overtakes
+            if threading.main_thread().is_alive():
+                with self._lock:
+                    self._running.discard(activity)
+                raise
+            run()  # Python 3.12 starts no thread any more when the main one has ended.
+        else:
+            if not overtakes:
+                self._jobs.put(run)
 
+    def _serve(self) -> None:
+        while (run := self._jobs.get()) is not None:
+            run()
 
-def _call(job: Callable[[], object]) -> None:
-    try:
-        job()
-    except BaseException:  # noqa: BLE001 - the application's fault, or its `sys.exit`, must not end the thread
-        _log.exception("a callback raised")
+    def _call(self, job: Callable[[], object], activity: Activity) -> None:
+        activity.on_wait.append(self._start_next)
+        try:
+            with activity:
+                job()
+        except BaseException:  # noqa: BLE001 - the application's fault, or its `sys.exit`, must not end the thread
+            _log.exception("a callback raised")
+        with self._lock:
+            self._running.discard(activity)
+        self._start_next()

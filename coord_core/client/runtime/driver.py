@@ -8,6 +8,7 @@ import contextlib
 import gc
 import logging
 import random
+import weakref
 from _thread import get_ident
 from collections.abc import Callable, Hashable
 from typing import Any, TypeAlias
@@ -101,6 +102,8 @@ class Driver:
         # Grants and similar results whose caller was cancelled in the same turn of the loop.
         self._unclaimed: dict[CallId, Outcome] = {}
         self._sinks: dict[SubscriptionId, Callable[[Delivery], object]] = {}
+        #: By `Feed`: the task or thread that has got an item of it from an iterator, and has not processed it yet.
+        self.readers: weakref.WeakKeyDictionary[Any, Hashable] = weakref.WeakKeyDictionary()
         self._flush_is_due = False
         # Of the calls for the next flush; None: nobody has asked for it.
         self._turn: Turn | None = None
@@ -132,10 +135,18 @@ class Driver:
         self.check_loop()
         return self.submit(operation, order, can_wait=can_wait)
 
-    async def run(self, operation: Operation, path: str, order: Hashable | None = None, *, release: ReleaseOf | None = None) -> Any:
-        """Carry out an operation, and withdraw it if the caller is cancelled. `release`: see `ReleaseOf`."""
+    async def run(
+        self,
+        operation: Operation,
+        path: str,
+        order: Hashable | None = None,
+        *,
+        release: ReleaseOf | None = None,
+        within: tuple[int, ...] = (),
+    ) -> Any:
+        """Carry out an operation, and withdraw it if the caller is cancelled. `release`: see `ReleaseOf`, `within`: `Submit`."""
         self.check_loop()
-        call, future = self.submit(operation, order)
+        call, future = self.submit(operation, order, within=within)
         try:
             return await future
         except asyncio.CancelledError:
@@ -143,10 +154,16 @@ class Driver:
             raise
 
     def submit(
-        self, operation: Operation, order: Hashable | None = None, *, can_wait: bool = False, caller: Hashable | None = None
+        self,
+        operation: Operation,
+        order: Hashable | None = None,
+        *,
+        can_wait: bool = False,
+        caller: Hashable | None = None,
+        within: tuple[int, ...] = (),
     ) -> "tuple[CallId, asyncio.Future[Any]]":
         """`call`, for callers that have called `check_loop` before. `caller`: see `Request`."""
-        call = self.session.call(operation, None, order=order, can_wait=can_wait, caller=caller)
+        call = self.session.call(operation, None, order=order, can_wait=can_wait, caller=caller, within=within)
         future = self._futures[call] = self.loop.create_future()
         self._flush_soon()
         return call, future

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from coord_core.client.runtime.nested_calls import Activity
 from coord_core.errors import InvalidRequest, RemoteError
 
 _log = logging.getLogger("coord.client")
@@ -20,7 +21,7 @@ _log = logging.getLogger("coord.client")
 _decode = msgspec.msgpack.decode
 
 #: Puts a job on the thread on which a plain function runs; None: it is a coroutine function.
-Submit: TypeAlias = Callable[[Callable[[], object]], None] | None
+Submit: TypeAlias = Callable[[Callable[[], object], Activity], None] | None
 #: What a function returned, or raised.
 _Outcome: TypeAlias = tuple[Any, BaseException | None]
 
@@ -65,13 +66,15 @@ def encode_arguments(arguments: tuple[Any, ...], bytes_max: int, field: str = "a
     return data
 
 
-async def run(name: str, function: Callable[..., Any], arguments: bytes | msgspec.Raw, submit: Submit, bytes_max: int) -> Came:
+async def run(
+    name: str, function: Callable[..., Any], arguments: bytes | msgspec.Raw, submit: Submit, bytes_max: int, activity: Activity
+) -> Came:
     """Call a function and return its outcome.
 
     Raises only if this task is cancelled. The application may have done that itself, so the caller must be sent `CANCELLED`.
     """
     try:
-        result = await _call(function, _decode(arguments), submit)
+        result = await _call(function, _decode(arguments), submit, activity)
         data = _encode(result)
         if len(data) > bytes_max:
             raise ValueError(f"the result of {name} has {len(data)} bytes, at most {bytes_max} are allowed")
@@ -99,9 +102,11 @@ def cut(text: str, bytes_max: int) -> str:
     return text.encode(errors="replace")[:bytes_max].decode(errors="ignore")
 
 
-async def _call(function: Callable[..., Any], arguments: list[Any], submit: Submit) -> Any:
+async def _call(function: Callable[..., Any], arguments: list[Any], submit: Submit, activity: Activity) -> Any:
     if submit is None:
-        return await function(*arguments)
+        activity.task = asyncio.current_task()
+        with activity:
+            return await function(*arguments)
     loop = asyncio.get_running_loop()
     done: asyncio.Future[_Outcome] = loop.create_future()
 
@@ -113,7 +118,7 @@ async def _call(function: Callable[..., Any], arguments: list[Any], submit: Subm
         with contextlib.suppress(RuntimeError):  # the event loop is closed, so no task waits
             loop.call_soon_threadsafe(_settle, done, came)
 
-    submit(job)
+    submit(job, activity)
     result, error = await done
     if error is not None:
         raise error

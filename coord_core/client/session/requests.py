@@ -60,6 +60,8 @@ class Request(msgspec.Struct, eq=False):  # A class with `__init__` takes twice 
     order: Hashable | None = None
     #: The task, thread or greenlet that makes the call, if that matters: see `ClientSession.waits_for_itself`.
     caller: Hashable | None = None
+    #: See `Submit`.
+    within: tuple[int, ...] = ()
     #: Request number; 0 until first sent, and for everything that is not a CALL.
     number: RequestNumber = RequestNumber(0)
     #: Why the cluster refused it last; the final error includes this.

@@ -186,6 +186,7 @@ class ClientSession:
         order: Hashable | None = None,
         can_wait: bool = False,
         caller: Hashable | None = None,
+        within: tuple[int, ...] = (),
     ) -> CallId:
         """Submit an operation, which is applied exactly once however often the connection breaks.
 
@@ -211,7 +212,7 @@ class ClientSession:
         elif type(operation) is ElectionResign:
             self._revocations.candidates.pop(operation.candidate, None)
         call = self._calls.new_id()
-        self._calls.add(Request(call, CALL, operation, can_wait, order, caller), timeout_ms)
+        self._calls.add(Request(call, CALL, operation, can_wait, order, caller, within), timeout_ms)
         if now_ms is not None:
             self.now_ms = now_ms
         return call
@@ -813,7 +814,7 @@ class ClientSession:
             elif kind in _QUERIES:
                 messages.append(Ask(seq, body))
             else:
-                messages.append(SubmitCommand(seq, body, request.can_wait))
+                messages.append(SubmitCommand(seq, body, request.can_wait, request.within))
         if self._seq > seq_before and self._keep_alives.unheard_since_ms is None:
             self._keep_alives.unheard_since_ms = now_ms
         return are_sent

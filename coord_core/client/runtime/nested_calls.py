@@ -1,0 +1,133 @@
+"""Calls that a listener, a callback or a handler makes while other processes wait for it.
+
+Such a call may need the very function that makes it, or its thread.  So each run of a function is an `Activity`, and each call that
+waits for functions of others is a `Wait`, which tells three parties what it holds up (docs/adr/0078-nested-calls.md):
+
+- the callback thread and the `Callee`, which let the functions start that the call may wait for;
+- the leader, which ends an announcement that waits in a cycle (`replica.announcements`);
+- a consumer of a bus, which declines a message for which all its handlers wait.
+"""
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import Callable, Hashable, Sequence
+from contextvars import ContextVar
+from opcode import opmap
+from typing import TYPE_CHECKING, Any, Self, TypeAlias
+
+from coord_core.client.runtime.callers import caller
+from coord_core.protocol.messages import WITHIN_MAX
+from coord_core.protocol.unions import Operation
+
+if TYPE_CHECKING:
+    from coord_core.client.runtime.driver import Driver
+
+_log = logging.getLogger("coord.client")
+
+#: Subscriptions and calls of members: the id of each one's cluster, and its number there.
+Blocked: TypeAlias = tuple[tuple[str, int], ...]
+
+#: The handlers that a message to a bus names: the last ones.
+_HANDLERS_MAX = 1_024
+
+_current: ContextVar["Activity | None"] = ContextVar("coord_activity", default=None)
+#: Whether the thread that asks a blocking iterator for an item will also process it.
+_processes_item: ContextVar[bool] = ContextVar("coord_processes_item", default=True)
+
+
+class Activity:
+    """One run of an application's function.  A context manager, for the task or thread that runs it."""
+
+    __slots__ = ("_token", "blocked", "handlers", "is_running", "may_overtake", "on_wait", "task", "waits")
+
+    def __init__(self, blocked: Blocked = (), handlers: tuple[int, ...] = (), *, may_overtake: bool = False) -> None:
+        #: What cannot go on before it ends, and the same for runs of handlers of a bus.
+        self.blocked, self.handlers = blocked, handlers
+        #: It may start while the functions before it are in a `Wait`.
+        self.may_overtake = may_overtake
+        self.waits: set[Wait] = set()
+        #: Each is called when a wait starts, on any thread.
+        self.on_wait: list[Callable[[], object]] = []
+        self.is_running = False
+        #: Of a handler that is a coroutine function.
+        self.task: asyncio.Task[Any] | None = None
+
+    def __enter__(self) -> None:
+        self.is_running, self._token = True, _current.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.is_running, self.task = False, None
+        self.on_wait.clear()
+        _current.reset(self._token)
+
+
+def current() -> Activity | None:
+    """Return the activity that makes the present call, itself or in a task that it has started."""
+    activity = _current.get()
+    return activity if activity is not None and activity.is_running else None
+
+
+def waiting_handlers() -> tuple[int, ...]:
+    """Return the handlers that wait for the present call.  Not for a task that one has started: it may not wait for that."""
+    activity = current()
+    if activity is None or activity.task not in (None, asyncio.current_task()):
+        return ()
+    return activity.handlers[-_HANDLERS_MAX:]
+
+
+def note_iteration() -> None:
+    """Call this in `__next__` of a blocking iterator.  A thread of a pool may only fetch the item, and then run another job."""
+    frame = sys._getframe(1).f_back
+    is_loop = frame is not None and frame.f_code.co_code[frame.f_lasti] == opmap["FOR_ITER"]
+    _processes_item.set(is_loop or threading.get_ident() == threading.main_thread().ident)
+
+
+def reader() -> Hashable:
+    """Return the task or thread that processes the item that an iterator returns now; None if that is not known."""
+    return caller() if _processes_item.get() else None
+
+
+class Wait:
+    """A context manager around a call that waits for listeners, callbacks or handlers."""
+
+    __slots__ = ("_activity", "_driver", "blocked")
+
+    def __init__(self, driver: "Driver") -> None:
+        self._driver, self._activity = driver, current()
+        blocked = () if self._activity is None else self._activity.blocked
+        if driver.readers:
+            me, cluster = caller(), driver.session.cluster_id
+            blocked += tuple((cluster, feed.subscription) for feed, each in driver.readers.items() if each == me)
+        self.blocked: Blocked = blocked[-WITHIN_MAX:]
+
+    @property
+    def is_nested(self) -> bool:
+        return self._activity is not None or bool(self.blocked)
+
+    def __enter__(self) -> Self:
+        if self._activity is not None:
+            self._activity.waits.add(self)
+            for notify in tuple(self._activity.on_wait):
+                notify()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._activity is not None:
+            self._activity.waits.discard(self)
+
+    async def run(self, operation: Operation, path: str) -> Any:
+        """Carry out an operation that waits, as `Driver.run` does."""
+        within = tuple(number for cluster, number in self.blocked if cluster == self._driver.session.cluster_id)
+        with self:
+            result = await self._driver.run(operation, path, within=within)
+        missing: Sequence[Any] = getattr(result, "unacknowledged", ())
+        if any(each.reason == "deadlock" for each in missing):
+            _log.warning("a change of %s has not waited for a subscriber, because that subscriber waits for this call", path)
+        return result
+
+
+async def announce(driver: "Driver", operation: Operation, path: str, wait_ms: int) -> Any:
+    """Carry out an operation that waits for subscribers, unless `wait_ms` is 0."""
+    return await (Wait(driver).run(operation, path) if wait_ms else driver.run(operation, path))
