@@ -6,6 +6,7 @@ The cluster limits how much is held here: it sends only a limited number of item
 import asyncio
 import weakref
 from collections import deque
+from collections.abc import Hashable
 from typing import TypeAlias
 
 from coord_core.client.runtime.driver import Driver
@@ -31,6 +32,9 @@ class Feed:
     def __init__(self, driver: Driver, subscription: SubscriptionId, after: int = 0, *, owned: bool = False) -> None:
         self._driver = driver
         self.subscription = subscription
+        #: The task or thread that processes an item.
+        self.reader: Hashable = None
+        self._is_iterated = False
         self._inbox = _Inbox(driver, subscription, owned=owned)
         driver.follow(subscription, LogIndex(after), self._inbox.deliver, only_own=not owned)
         if owned:
@@ -56,10 +60,13 @@ class Feed:
 
     def start_processing(self) -> None:
         """An iterator returns an item to the present task or thread, whose calls block the subscription from now on."""
-        self._driver.readers[self] = reader()
+        self.reader = reader(self._driver.loop)
+        if not self._is_iterated:
+            self._is_iterated = True
+            self._driver.iterated.add(self)
 
     def end_processing(self) -> None:
-        self._driver.readers.pop(self, None)
+        self.reader = None
 
     def close(self) -> None:
         """Stop reading, and end the subscription if it belongs to this feed."""

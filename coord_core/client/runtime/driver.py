@@ -102,8 +102,8 @@ class Driver:
         # Grants and similar results whose caller was cancelled in the same turn of the loop.
         self._unclaimed: dict[CallId, Outcome] = {}
         self._sinks: dict[SubscriptionId, Callable[[Delivery], object]] = {}
-        #: By `Feed`: the task or thread that has got an item of it from an iterator, and has not processed it yet.
-        self.readers: weakref.WeakKeyDictionary[Any, Hashable] = weakref.WeakKeyDictionary()
+        #: Each `Feed` whose items an iterator returns to the application, and for which other calls may wait.
+        self.iterated: weakref.WeakSet[Any] = weakref.WeakSet()
         self._flush_is_due = False
         # Of the calls for the next flush; None: nobody has asked for it.
         self._turn: Turn | None = None

@@ -84,9 +84,9 @@ def note_iteration() -> None:
     _processes_item.set(is_loop or threading.get_ident() == threading.main_thread().ident)
 
 
-def reader() -> Hashable:
+def reader(loop: asyncio.AbstractEventLoop) -> Hashable:
     """Return the task or thread that processes the item that an iterator returns now; None if that is not known."""
-    return caller() if _processes_item.get() else None
+    return caller(loop) if _processes_item.get() else None
 
 
 class Wait:
@@ -97,9 +97,9 @@ class Wait:
     def __init__(self, driver: "Driver") -> None:
         self._driver, self._activity = driver, current()
         blocked = () if self._activity is None else self._activity.blocked
-        if driver.readers:
-            me, cluster = caller(), driver.session.cluster_id
-            blocked += tuple((cluster, feed.subscription) for feed, each in driver.readers.items() if each == me)
+        if driver.iterated:
+            me, cluster = caller(driver.loop), driver.session.cluster_id
+            blocked += tuple((cluster, feed.subscription) for feed in driver.iterated if feed.reader == me)
         self.blocked: Blocked = blocked[-WITHIN_MAX:]
 
     @property

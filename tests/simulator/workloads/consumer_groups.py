@@ -6,6 +6,7 @@ each group has processed all its messages.  `checkers.deliveries` checks the res
 
 import asyncio
 import random
+import weakref
 from collections.abc import Callable, Hashable
 from datetime import timedelta
 from functools import partial
@@ -44,7 +45,8 @@ class SimulatedDriver:
 
     def __init__(self, process: ClientProcess, loop: ProcessLoop) -> None:
         self._process = process
-        self._loop = loop
+        self._loop = self.loop = loop
+        self.iterated = weakref.WeakSet()
 
     @property
     def session(self) -> ClientSession:
