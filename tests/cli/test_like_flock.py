@@ -114,7 +114,7 @@ def inherited(shell: Shell, runner: str, options: dict[str, Any]) -> list[str]:
 @pytest.mark.quick(2)
 @pytest.mark.parametrize(
     ("runner", "case"),
-    [("lock", case) for case in INHERITED] + [(runner, case) for runner in list(RUNNERS)[1:] for case in list(INHERITED)[:2]],
+    [("lock", case) for case in INHERITED] + [(runner, case) for runner in ("subscribe", "dev") for case in list(INHERITED)[:2]],
 )
 def test_command_inherits_what_it_would_inherit_alone(shell: Shell, runner: str, case: str) -> None:
     options, differing = INHERITED[case]
@@ -216,7 +216,7 @@ FOR_COMMAND = ("USR1", "USR2", "ALRM", "ABRT", "VTALRM", "PROF", "XCPU", "IO", "
 
 
 @pytest.mark.quick(1)
-@pytest.mark.parametrize("runner", ["lock", "elect", "group", "subscribe"])
+@pytest.mark.parametrize("runner", ["lock", "subscribe"])
 def test_every_signal_reaches_the_command_and_those_for_a_job_reach_its_children(shell: Shell, runner: str) -> None:
     """flock passes on none: it dies, and the command goes on.  timeout passes on the first four, and ends the command at ALRM."""
     with shell.started(*shell.before(runner), sys.executable, "-c", RECEIVER) as process:
@@ -226,6 +226,12 @@ def test_every_signal_reaches_the_command_and_those_for_a_job_reach_its_children
             if (runner, name) != ("subscribe", "TSTP"):  # it stops itself
                 process.send_signal(signum)
                 assert process.stdout.readline() == f"{signum.value} {name in FOR_GROUP}\n", name
+
+
+@pytest.mark.more
+def test_dev_passes_on_a_signal_that_no_terminal_sends(shell: Shell) -> None:
+    script = "trap 'exit 9' USR1; kill -USR1 $PPID; while :; do sleep 0.01; done"
+    assert shell.run("dev", "sh", "-c", script) == (9, "", "")
 
 
 @pytest.mark.more

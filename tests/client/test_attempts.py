@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coord_core
-from coord_core import InvalidRequest, LockLost, OutcomeUnknown, Skipped
+from coord_core import InvalidRequest, LockLost, OutcomeUnknown, Skipped, Unavailable
 from coord_core.client.resources import attempt
 from coord_core.client.runtime.clocks import clock
 from coord_core.machine import values
@@ -132,6 +132,30 @@ async def test_wait_for_the_run_of_this_period_ends_quietly_and_for_an_older_one
             pass
     with pytest.raises(TimeoutError, match=r"slow for .* longer than the period"):
         await shell.inside(client.lock("/a").once_per(0.001), fail)
+
+
+@pytest.mark.parametrize("outage_s", [60, 600])
+async def test_waiter_outlasts_an_outage_of_some_minutes_and_reports_a_longer_one(
+    shell: Shell, node: list[str], time: Time, monkeypatch: pytest.MonkeyPatch, outage_s: int
+) -> None:
+    holder = shell.connect(node).lock("/a")
+    await shell.go(holder.acquire)
+    waiting = shell.start(decorated(shell, shell.connect(node).lock("/a").once_per(HOUR), lambda: "ran"))
+    await time.looked()
+    real_get, failed = coord_core.AsyncDistributedValue.get, threading.Event()
+
+    async def get(value: Any) -> Any:
+        if time.ahead < outage_s:
+            time.ahead += 10
+            failed.set()
+            raise Unavailable("no leader")
+        return await real_get(value)
+
+    monkeypatch.setattr(coord_core.AsyncDistributedValue, "get", get)
+    assert await asyncio.to_thread(failed.wait, PATIENCE_S)
+    await shell.go(holder.release)
+    (result,) = await asyncio.wait_for(asyncio.gather(waiting, return_exceptions=True), PATIENCE_S)
+    assert result == "ran" if outage_s == 60 else isinstance(result, Unavailable)
 
 
 async def test_lock_that_stays_closed_is_an_error(shell: Shell, node: list[str]) -> None:
