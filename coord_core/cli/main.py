@@ -129,6 +129,7 @@ Examples:
     help="URL of the cluster: coord://HOST:PORT,HOST:PORT/NAMESPACE  [env: COORD_URL; default: coord://127.0.0.1:7400]",
 )
 @click.option("-n", "--namespace", help="Namespace of all names; overrides the one in the URL.")
+@click.option("--exact-names", is_flag=True, help="Accept names that seem to have a typo, such as a blank at the end.")
 @click.option("-o", "--output", type=click.Choice(FORMATS), default="table", show_default=True, help=OUTPUT_HELP)
 @click.option("--timeout", type=DURATION, help="Maximum time for one request.  [default: the URL's timeout, or 10s]")
 @click.option(
@@ -157,6 +158,7 @@ def coord(
     ctx: click.Context,
     url: str | None,
     namespace: str | None,
+    exact_names: bool,
     output: str,
     timeout: float | None,
     token_file: str | None,
@@ -176,6 +178,7 @@ def coord(
     ctx.obj = Settings(
         url=url or None,
         namespace=namespace,
+        exact_names=exact_names,
         output=output,
         timeout=_timeout_of(url) if timeout is None else timeout,
         token_file=token_file,

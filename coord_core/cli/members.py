@@ -142,7 +142,7 @@ def _client(settings: Settings) -> "AsyncClient":
     from coord_core.cli.client import client_of
 
     # Members belong to no namespace.
-    return client_of(replace(settings, namespace=""))
+    return client_of(replace(settings, namespace="/"))
 
 
 async def _look(settings: Settings) -> "tuple[ClusterReport, list[Approval]]":

@@ -10,6 +10,7 @@ from coord_core.cli.exits import CommandFailed
 from coord_core.cli.settings import Settings
 from coord_core.errors import CoordError
 from coord_core.text import escaped
+from coord_core.typos import in_name
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -35,6 +36,10 @@ class ResourceName(click.ParamType[str]):
         self.kinds = kinds
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        settings = ctx and ctx.find_object(Settings)
+        if (typo := in_name(str(value))) and not (settings and settings.exact_names):
+            advice = "remove it, or write `coord --exact-names ...` if it is meant"
+            self.fail(f"{value!r} has {typo}, so it would name another resource; {advice}", param, ctx)
         return "/" + str(value).removeprefix("/")
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":

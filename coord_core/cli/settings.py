@@ -21,6 +21,8 @@ class Settings:
     #: As given; None: neither --url nor COORD_URL.
     url: str | None = field(default=None, repr=False)
     namespace: str | None = None
+    #: Names of resources are not checked for typos.
+    exact_names: bool = False
     #: One of `output.FORMATS`.
     output: str = "table"
     #: Seconds that one request may take.

@@ -8,15 +8,15 @@ import contextlib
 import os
 from dataclasses import dataclass, replace
 from typing import Any
-from urllib.parse import quote
 
 import click
 
 from coord_core.cli.settings import Settings
 from coord_core.client.token import read_tokens
-from coord_core.client.url import ClientUrl, parse_url
+from coord_core.client.url import ClientUrl, check_namespace, parse_url
 from coord_core.config.stamps import ONCE, stamp_of
 from coord_core.errors import InvalidUrl
+from coord_core.typos import encode
 
 #: The default address of `coord server`.
 DEFAULT_URL = "coord://127.0.0.1:7400"
@@ -89,6 +89,9 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
         timeout_ms=round(settings.timeout * 1000),
     )
     if settings.namespace is not None:
+        check_namespace(settings.namespace, "--namespace", is_encoded=False)
+        if url.namespace and not settings.namespace:
+            raise click.UsageError("--namespace is empty, as from a variable that is not set; for no namespace, write -n /")
         url = replace(url, namespace="/" + settings.namespace.strip("/") if settings.namespace.strip("/") else "")
     if ttl is not None:
         url = replace(url, ttl_ms=round(ttl * 1000))
@@ -105,19 +108,14 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
 
 def format_url(url: ClientUrl) -> str:
     """Return the text that `parse_url` parses to `url`."""
-    token = f"{_quoted(url.token, safe='')}@" if url.token else ""
+    token = f"{encode(url.token, safe='')}@" if url.token else ""
     usual = ClientUrl(())
     times = {"ttl": (url.ttl_ms, usual.ttl_ms), "timeout": (url.timeout_ms, usual.timeout_ms)}
     options = {name: f"{ms}ms" for name, (ms, usual_ms) in times.items() if ms != usual_ms}
-    options |= {name: _quoted(value) for name in _FILES if (value := getattr(url, name))}
+    options |= {name: encode(value) for name in _FILES if (value := getattr(url, name))}
     if url.embedded:
-        options |= {"namespace": _quoted(url.namespace)} if url.namespace else {}
+        options |= {"namespace": encode(url.namespace)} if url.namespace else {}
     query = "?" + "&".join(f"{name}={value}" for name, value in options.items()) if options else ""
     if url.embedded:
-        return f"coord+embedded://{_quoted(url.addresses[0])}{query}"
-    return f"coord{'s' if url.tls else ''}://{token}{','.join(url.addresses)}{_quoted(url.namespace)}{query}"
-
-
-def _quoted(text: str, safe: str = "/") -> str:
-    """Quote `text` for a URL.  Invalid UTF-8 of the command line stays invalid, so `parse_url` refuses it with a reason."""
-    return quote(text, safe=safe, errors="surrogateescape")
+        return f"coord+embedded://{encode(url.addresses[0])}{query}"
+    return f"coord{'s' if url.tls else ''}://{token}{','.join(url.addresses)}{encode(url.namespace)}{query}"

@@ -260,7 +260,8 @@ def full_path(namespace: str, path: ResourcePath, field: str = "path") -> str:
         path = text(field, str(path) if isinstance(path, PurePosixPath) else path)
     what = "a path" if field == "path" else f"{field} is a path, which"
     if not path.startswith("/") or path == "/":
-        raise InvalidRequest(f"{what} must start with '/' and have a name, such as /jobs/nightly, not {path!r}", field=field)
+        example = repr(f"/{path}") if path.strip("/") else "/jobs/nightly"
+        raise InvalidRequest(f"{what} must start with '/' and have a name, such as {example}, not {path!r}", field=field)
     if path.endswith("/") or "//" in path:
         raise InvalidRequest(f"{what} must not end with '/' or have an empty part: {path!r}", field=field)
     full = namespace + path

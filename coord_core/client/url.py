@@ -3,7 +3,8 @@
 Or `coord+embedded:///directory?namespace=app&ttl=15s`: a node inside the processes of one machine, named by where its data lies.
 
 The rule: whatever text comes, either a `ClientUrl` results or `InvalidUrl` is raised, which names the part at fault and never shows
-the token.  Parsed by hand: `urllib.parse.urlsplit` refuses the port of an authority with several hosts.
+the token.  A typo must not select other locks: see `coord_core.typos`.  Parsed by hand: `urllib.parse.urlsplit` refuses the port
+of an authority with several hosts.
 """
 
 import difflib
@@ -15,6 +16,7 @@ from functools import wraps
 from typing import Any, ParamSpec, TypeVar
 from urllib.parse import unquote
 
+from coord_core import typos
 from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
@@ -103,6 +105,8 @@ def parse_url(text: str) -> ClientUrl:
     """Return the parsed URL. Raises `InvalidUrl`."""
     if not isinstance(text, str):
         raise InvalidUrl(f"the URL must be text, not {type(text).__name__}", part="url")
+    if text and not text[0].isalnum():
+        raise InvalidUrl(f"the URL must start with coord:// or coords://, not with {typos.describe(text[0])}", part="scheme")
     if text.lower().startswith(f"{_EMBEDDED}:"):
         return _parse_embedded(text)
     try:
@@ -126,7 +130,9 @@ def _parse(text: str) -> ClientUrl:
     scheme, found, rest = text.partition("://")
     tls = _tls_of(scheme if found else "")
     if "#" in rest:
-        raise InvalidUrl("the URL must not have a '#'; in the token, write it as %23", part="fragment")
+        raise InvalidUrl(
+            "the URL must not have a '#': remove a comment; in the token or namespace, write it as %23", part="fragment"
+        )
     before, _, query = rest.partition("?")
     authority, slash, path = before.partition("/")
     userinfo, at, hosts = authority.rpartition("@")
@@ -151,10 +157,12 @@ def _parse_embedded(text: str) -> ClientUrl:
     rest = text[len(_EMBEDDED) + 1 :]
     before, _, query = rest.partition("?")
     if "#" in rest:
-        raise InvalidUrl("the URL must not have a '#'; in the directory, write it as %23", part="fragment")
+        raise InvalidUrl("the URL must not have a '#': remove a comment; in the directory, write it as %23", part="fragment")
     if not before.startswith("///") or not before.strip("/"):
         message = "coord+embedded needs an absolute directory: coord+embedded:///var/lib/app/coord"
         raise InvalidUrl(message, part="path")
+    if typo := typos.in_directory(before):
+        raise InvalidUrl(f"the directory {typo}", part="path")
     directory = "/" + _decoded(before, "path").strip("/")
     if not directory.isprintable():
         raise InvalidUrl(f"the directory {directory!r} has an unprintable character", part="path")
@@ -241,6 +249,8 @@ def _ipv6(text: str) -> str:
 
 def _shown(text: str) -> str:
     """Return the text as a message may show it: in `coord://TOKEN`, the token is where a host or a port should be."""
+    if re.search("=[^=]", text):  # its value may be a secret
+        return "(not shown: it has an option in the wrong place; write ?ttl=30s&timeout=5s)"
     return repr(text) if len(text) <= _SHOWN_MAX or "." in text else "(not shown)"
 
 
@@ -253,7 +263,14 @@ def _port(text: str) -> int:
 def _namespace(path: str) -> str:
     if "@" in path:
         raise InvalidUrl("the namespace must not have an '@'", part="namespace")
+    check_namespace(path)
     return _named(_decoded(path, "namespace"))
+
+
+def check_namespace(text: str, what: str = "the namespace", *, is_encoded: bool = True) -> None:
+    """Raise `InvalidUrl` if a namespace has a typo.  `is_encoded`: False for a setting of its own, in which `%20` is no blank."""
+    if typo := typos.in_namespace(text, is_encoded=is_encoded):
+        raise InvalidUrl(f"{what} {typo}", part="namespace")
 
 
 def _named(namespace: str) -> str:
@@ -285,6 +302,11 @@ def _options(query: str, known: tuple[str, ...], tls: bool) -> dict[str, str]:
             raise InvalidUrl(f"the option {name!r} is given twice", part="options", option=name)
         if name in _TLS_OPTIONS and not tls:
             raise InvalidUrl(f"the option {name!r} needs TLS: use coords://", part="options", option=name)
+        if name == "namespace":
+            check_namespace(value)
+        elif re.search("=" if name in ("ttl", "timeout") else r"[?;]\w+=", value):  # not shown: it may have a secret
+            message = f"the option {name!r} is followed by another in the wrong place: write '&' between options, and a '=' as %3D"
+            raise InvalidUrl(message, part="options", option=name)
         options[name] = _decoded(value, name)
         if not options[name]:
             raise InvalidUrl(f"the option {name!r} has no value", part="options", option=name)

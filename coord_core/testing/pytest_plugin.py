@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from coord_core.typos import encode
+
 if TYPE_CHECKING:
     from coord_core.client.blocking.client import Client
     from coord_core.testing.real_cluster import RealCluster
@@ -63,7 +65,7 @@ class CoordNode:
 def _run_node() -> Iterator[CoordNode]:
     # Not in pytest's own directory, which is kept for three runs.
     directory = tempfile.mkdtemp(prefix="coord-test-")
-    node = CoordNode(f"coord+embedded://{directory}?ttl={TTL}")
+    node = CoordNode(f"coord+embedded://{encode(directory)}?ttl={TTL}")
     try:
         yield node
     finally:

@@ -8,6 +8,7 @@ import pytest
 from coord_airflow.hooks.connection import parsed, url_of
 
 import coord_core
+from tests.typos import SECRET, STRAY
 
 try:
     from airflow.sdk import Connection
@@ -114,3 +115,42 @@ def test_extra_of_another_type_is_refused(extra: dict[str, Any]):
     (name,) = extra
     with pytest.raises(coord_core.InvalidUrl, match=f"'{name}'"):
         url_of(connection(**extra)) and parsed(connection(**extra))
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"host": "h1", "schema": "shop"}, "schema"),
+        ({"host": "h1", "port": 7401, "schema": "shop"}, "host"),
+        ({"host": "h1/shop", "port": 7401}, "host"),
+        ({"host": "coord://h1/shop"}, "host"),
+    ],
+)
+def test_field_with_a_typo_is_refused_or_selects_the_same_locks(fields: dict[str, Any], field: str):
+    for stray in STRAY:
+        for wrong in (fields[field] + stray, stray + fields[field]):
+            try:
+                found, shown = parsed(Connection(conn_id="c", conn_type="coord", **{**fields, field: wrong})).namespace, ""
+            except coord_core.InvalidUrl as error:
+                found, shown = "/shop", str(error)
+            assert found == "/shop", wrong
+            assert SECRET not in shown
+
+
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ({"host": "h1", "schema": "shop "}, "schema has a blank.*%20.*host can be a whole URL"),
+        ({"host": "h1/shop", "schema": "shop"}, "only nodes"),
+        ({"host": "h1?token_file=/token", "schema": "shop"}, "only nodes"),
+        ({"host": "h1", "extra": '{"namespace": "shop"}'}, "'namespace' has no effect"),
+        ({"host": "h1", "schema": "shop", "extra": '{"Namspace": "other"}'}, "'Namspace' has no effect"),
+    ],
+)
+def test_namespace_with_a_typo_or_in_the_wrong_field_is_refused_with_the_cause(fields: dict[str, Any], cause: str):
+    with pytest.raises(coord_core.InvalidUrl, match=cause):
+        parsed(Connection(conn_id="c", conn_type="coord", **fields))
+
+
+def test_odd_namespace_can_be_reached_with_a_whole_url():
+    assert parsed(Connection(conn_id="c", conn_type="coord", host="coord://h1/my%20shop")).namespace == "/my shop"

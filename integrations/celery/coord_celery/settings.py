@@ -35,7 +35,7 @@ from coord_celery.project import Project
 from coord_celery.setting_names import misconfigured, prefixed, real_name
 from coord_core import errors
 from coord_core.client.arguments import seconds
-from coord_core.client.url import ClientUrl, parse_url
+from coord_core.client.url import ClientUrl, check_namespace, parse_url
 from coord_core.text import parse_duration
 
 logger = logging.getLogger("coord.celery")
@@ -106,8 +106,8 @@ class Settings:
         """Return the app's settings.  Raises `ImproperlyConfigured`, which names the invalid setting."""
         warn_of_misspelt(app.conf)
         _check_overrides(app)
-        url = _url(app.conf)
         try:
+            url = _url(app.conf)
             ttl_ms = parse_url(url).ttl_ms
         except errors.InvalidUrl as error:
             others = [name for name in ("coord_namespace", "coord_session_ttl") if app.conf.get(name) is not None]
@@ -150,11 +150,18 @@ def _url(conf: Any) -> str:
     url = conf.get("coord_url")
     if not url:
         raise misconfigured(f'coord_url is not set; set it to the nodes of your cluster, such as "{_EXAMPLE}"', conf)
+    if not isinstance(url, str):
+        raise misconfigured(f"coord_url must be text, not {type(url).__name__}", conf)
     base, _, query = url.partition("?")
     options = [option for option in query.split("&") if option]
     namespace, ttl_s = conf.get("coord_namespace"), conf.get("coord_session_ttl")
     scheme, _, rest = base.partition("://")
-    if namespace and scheme == "coord+embedded":  # its path is a directory, not a namespace
+    if namespace:
+        if not isinstance(namespace, str):
+            raise misconfigured(f"coord_namespace must be text, not {type(namespace).__name__}", conf)
+        parse_url(base)  # what is replaced may have options in the wrong place
+        check_namespace(namespace)
+    if namespace and scheme.lower() == "coord+embedded":  # its path is a directory, not a namespace
         options = [option for option in options if not option.startswith("namespace=")] + [f"namespace={namespace.strip('/')}"]
     elif namespace:
         base = f"{scheme}://{rest.partition('/')[0]}/{namespace.strip('/')}"

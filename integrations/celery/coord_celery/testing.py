@@ -22,6 +22,7 @@ from celery import Celery
 
 from coord_celery.app import init_app
 from coord_celery.setting_names import prefixed
+from coord_core.typos import encode
 
 __all__ = ["without_servers"]
 
@@ -46,7 +47,7 @@ def without_servers(app: Celery, *, coord_url: str | None = None) -> Iterator[Ce
         if coord_url is None:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-test-", ignore_cleanup_errors=True))
             stack.callback(import_module("coord_core.embedded").stop, directory)
-            coord_url = f"coord+embedded://{directory}"
+            coord_url = f"coord+embedded://{encode(directory)}"
         values = {**_IN_MEMORY, "coord_url": coord_url}
         values |= {prefixed(app.conf, name): value for name, value in values.items()}
         stack.enter_context(_replaced(os.environ, dict.fromkeys(_VARIABLES, _ABSENT)))

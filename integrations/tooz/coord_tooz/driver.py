@@ -24,7 +24,7 @@ from tooz.coordination import Characteristics, CoordinatorResult
 
 import coord_core
 from coord_core import Client, DistributedLock, errors
-from coord_core.client.url import parse_url
+from coord_core.client.url import check_namespace, parse_url
 from coord_tooz.errors import translated
 from coord_tooz.groups import ToozGroups
 from coord_tooz.lock import CoordLock
@@ -62,8 +62,8 @@ class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
         """Raises `ToozError` if the URL, an option or the member id is not valid."""
         super().__init__(utils.to_binary(member_id, "utf-8"), parsed_url, options)
         self._label = member_label(self._member_id)
-        self._url = client_url(parsed_url, options)
         with translated():
+            self._url = client_url(parsed_url, options)
             self._timeout_s = parse_url(self._url).timeout_ms / 1000
         self._client: Client | None = None
         self._groups: ToozGroups | None = None
@@ -247,6 +247,8 @@ def client_url(parsed: SplitResult, options: Mapping[str, Sequence[Any]]) -> str
     """
     in_url = parse_qs(parsed.query)
     arguments = {name: values for name, values in options.items() if in_url.get(name) != values}
+    if "namespace" in arguments:
+        check_namespace(str(arguments["namespace"][-1]), "the argument namespace", is_encoded=False)
     query = [item for item in parsed.query.split("&") if item and unquote_plus(item.partition("=")[0]) not in arguments]
     query += [f"{quote(name)}={quote(str(values[-1]))}" for name, values in arguments.items()]
     # Not `geturl`: it drops the empty host of `coord+embedded:///directory`.

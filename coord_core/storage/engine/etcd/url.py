@@ -9,6 +9,7 @@ import ssl
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from coord_core import typos
 from coord_core.config.pem import faults_of_files, load_authorities, load_pair
 from coord_core.errors import InvalidConfig
 
@@ -61,6 +62,8 @@ def parse(text: str) -> EtcdOptions:
         raise _invalid("it has an '@' without a user before it")
     if "@" in path:
         raise _invalid("there is an '@' after the hosts: in the password, write '/' as %2F and '?' as %3F")
+    if typo := typos.in_namespace(path):
+        raise _invalid(f"the prefix {typo}")
     prefix = unquote(path).strip("/") or DEFAULT_PREFIX
     if not prefix.isprintable():
         raise _invalid("the prefix has an unprintable character")

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
+from coord_core import typos
 from coord_core.errors import InvalidConfig
 
 Replication = Literal["synchronous", "asynchronous"]
@@ -50,6 +51,7 @@ def parse(text: str) -> EngineOptions:
     unknown = sorted(key for key in url.query if key.startswith("coord_") and key not in (_SCHEMA, _REPLICATION))
     if unknown:
         raise _invalid(f"the engine's URL has the unknown option {unknown[0]}; there are {_SCHEMA} and {_REPLICATION}")
+    _check_own_options(text.strip(), url)
     schema, replication = _option(url, _SCHEMA) or "coord", _option(url, _REPLICATION)
     if len(schema.encode()) > _NAME_BYTES_MAX or "\0" in schema:
         raise _invalid(f"{_SCHEMA} in the engine's URL has more than {_NAME_BYTES_MAX} bytes, or a zero byte")
@@ -58,6 +60,16 @@ def parse(text: str) -> EngineOptions:
     url = url.difference_update_query([_SCHEMA, _REPLICATION])
     url = url.set(drivername=_DRIVERS.get(url.get_backend_name(), url.drivername))
     return EngineOptions(url, schema, cast("Replication | None", replication))
+
+
+def _check_own_options(text: str, url: URL) -> None:
+    """Refuse typos in coord's own options.  With another schema, the node would start a cluster of its own."""
+    for name in (_SCHEMA, _REPLICATION):
+        if f"{name}=" in text.lower() and not url.query.get(name):
+            raise _invalid(f"{name} in the engine's URL is empty, or in the wrong place: write ?{name}=VALUE&OTHER=VALUE")
+    written = re.search(f"[?&]{_SCHEMA}=([^&]*)", text)
+    if written and (typo := typos.in_namespace(written[1].replace("+", " "))):
+        raise _invalid(f"{_SCHEMA} in the engine's URL {typo}")
 
 
 def _option(url: URL, name: str) -> str | None:

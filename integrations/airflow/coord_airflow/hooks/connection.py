@@ -7,7 +7,8 @@
     extra      ttl, timeout, token_file, and for TLS tls, ca, cert, key
 
 Rule: no mistake in a connection may turn TLS off, because the token would be sent unencrypted.  So an unknown extra is refused if
-it looks like an option for TLS or the token.  Others only cause a warning, because people also keep notes there.
+it looks like an option for TLS or the token.  Others only cause a warning, because people also keep notes there.  No
+mistake may select other locks either, so a typo in the namespace is refused, and so is a namespace among the extras.
 """
 
 import difflib
@@ -17,6 +18,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from coord_core import typos
 from coord_core.errors import InvalidUrl
 from coord_core.text import escape_log
 
@@ -39,11 +41,14 @@ _SECURITY = re.compile(
 )
 _SECURITY_OPTIONS = ("token_file", "tls", *_TLS_FILES)
 
+_NAMESPACE_NAMES = ("namespace", "schema", "ns", "coord_namespace")
+
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False, "": False}
 
 _URL_AND_FIELDS = (
     "the connection's host is a whole URL: write port, namespace and options into the URL, and leave their fields empty"
 )
+_MORE_THAN_NODES = "the connection's host must list only nodes: write the namespace as its schema, and options as its extras"
 _TOKEN_IN_HOST = (
     "the token must be the connection's password, because Airflow shows the host and the login; in a URI, write coord://:TOKEN@host"
 )
@@ -74,14 +79,35 @@ def url_of(connection: "Connection") -> str:
         raise InvalidUrl(_URL_AND_FIELDS, part="url")
     if (connection.login and not connection.password) or "@" in (rest or scheme).partition("/")[0]:
         raise InvalidUrl(_TOKEN_IN_HOST, part="token")
+    _check_namespace(connection)
     if not is_url:
         # Airflow makes the scheme of a URI the connection's type.
         wants_tls = connection.conn_type == "coords" or tls or any(name in options for name in _TLS_FILES)
         scheme = "coords" if wants_tls else "coord"
-        nodes = ",".join(_with_port(node, connection.port) for node in (connection.host or "").split(","))
-        rest = f"{nodes}/{quote(connection.schema or '')}?{urlencode(options, quote_via=quote)}"
+        rest = f"{_nodes(connection)}/{quote(connection.schema or '')}?{urlencode(options, quote_via=quote)}"
     token = f"{quote(connection.password, safe='')}@" if connection.password else ""
     return f"{scheme}://{token}{rest}"
+
+
+def _check_namespace(connection: "Connection") -> None:
+    """Refuse a typo in the schema, and a namespace among the extras: tasks would take other locks than they should."""
+    schema = connection.schema or ""
+    if typo := typos.in_namespace(schema, is_encoded=False):
+        hint = " (the connection's host can be a whole URL)" if schema.isprintable() else ""
+        raise InvalidUrl(f"the connection's schema {typo}{hint}", part="namespace")
+    for name, value in connection.extra_dejson.items():
+        is_namespace = difflib.get_close_matches(name.strip().lower(), _NAMESPACE_NAMES, n=1, cutoff=0.8)
+        if is_namespace and value and str(value).strip("/") != schema.strip("/"):
+            message = f"the connection's extra {name[:40]!r} has no effect: remove it; the namespace is the connection's schema"
+            raise InvalidUrl(message, part="namespace")
+
+
+def _nodes(connection: "Connection") -> str:
+    """Return the nodes with their ports.  A namespace may follow them if nothing would be appended to it."""
+    nodes, slash, path = (connection.host or "").rstrip("/").partition("/")
+    if "?" in nodes + path or (path and connection.schema):
+        raise InvalidUrl(_MORE_THAN_NODES, part="host")
+    return ",".join(_with_port(node.strip(), connection.port) for node in nodes.split(",")) + slash + path
 
 
 def _options(extra: Mapping[str, Any]) -> dict[str, str]:
