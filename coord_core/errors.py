@@ -8,6 +8,7 @@
     |   +-- NoHandlers          an address of a message bus has no consumer
     |   +-- DiskFull            too few nodes can write to their disks: an operator must act
     +-- OutcomeUnknown          it may or may not have been applied: check before you try again
+    |   +-- Unconfirmed         the request is safe to repeat, so this is also an `Unavailable`
     +-- Skipped                 the body of a `with` statement does not run: its work is done, or its lock is held
     +-- RemoteError             a function called in another process raised an exception
     +-- LostError               what the caller held is gone: stop work that needs it
@@ -167,6 +168,13 @@ class OutcomeUnknown(CoordError):
     """The request was sent, but its answer did not come. It may or may not have been applied.
 
     Read the current state before you try again. A release is sent until the cluster confirms it; do not repeat it.
+    """
+
+
+class Unconfirmed(OutcomeUnknown, Unavailable):
+    """An operator's request may or may not have been applied, and can be repeated safely.
+
+    It is also an `Unavailable`, so a program that only tries again needs no other handler.
     """
 
 

@@ -16,7 +16,7 @@ from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import console, table, write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.status import raise_if_unreachable
-from coord_core.errors import CoordError, LimitExceeded
+from coord_core.errors import CoordError, LimitExceeded, Unavailable
 from coord_core.health.report import entries_behind
 from coord_core.health.verdict import FindingKind, judge
 
@@ -210,7 +210,9 @@ async def _remove(settings: Settings, name: str, *, force: bool) -> list[str]:
             await approvals.withdraw(name)
         except CoordError as error:
             settings.note(f"coord: warning: if {name} was approved, it may join again, until its approval ends: {error.message}")
-        return [member.name for member in (await _report(client, settings)).members if member.name != name]
+        with suppress(Unavailable):  # the node is removed all the same
+            report = await _report(client, settings)
+        return [member.name for member in report.members if member.name != name]
 
 
 async def _transfer(settings: Settings, name: str | None) -> str:

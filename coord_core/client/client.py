@@ -22,16 +22,17 @@ from coord_core.client.operators.oneshot import administer
 from coord_core.client.operators.status import ask_cluster
 from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime import forks
+from coord_core.client.runtime.driver import asyncio_loop
 from coord_core.client.runtime.url_check import two_clusters
 from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
 from coord_core.health.report import ClusterReport
-from coord_core.protocol.administration import Administration
+from coord_core.protocol.administration import Administration, TransferLeadership
 from coord_core.protocol.commands import CloseAttachment, HandOff
 from coord_core.protocol.locks import ListCursor
 from coord_core.protocol.members import Member
 from coord_core.protocol.queries import SessionInfo
 from coord_core.protocol.queries import SessionState as SessionInfoState
-from coord_core.types import AttachmentId, SessionId
+from coord_core.types import AttachmentId, NodeId, SessionId
 
 STATUS_TIMEOUT_S = 2.0
 #: Nodes keep their samples for so long.
@@ -65,6 +66,7 @@ class AsyncClient(AsyncResourceFactory):
 
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
+        InvalidRequest: The program does not run on asyncio, but on trio, for example.
         InvalidRequest: Another argument is not valid.
         UsedAfterFork: Raised by every call in a process forked after the client was made.
             Connect again there.
@@ -81,6 +83,7 @@ class AsyncClient(AsyncResourceFactory):
                 most six hours: `samples` of its status.
         """
         forks.check(self._born)
+        asyncio_loop()
         left = patience(timeout)
         known = [] if self._driver is None else [member.client_address for member in self._driver.session.members]
         resolver = self._reach()
@@ -124,12 +127,17 @@ class AsyncClient(AsyncResourceFactory):
             Unsafe: The change could do harm. The message says what to do first, or how to force
                 it.
             InvalidRequest: The request is not valid.
-            Unavailable: Not confirmed in time; the change may have been made. Repeat the
-                request.
+            OutcomeUnknown: Not confirmed in time; the change may have been made. Repeat the
+                request. This error is also an `Unavailable`, so catch it first.
+            Unavailable: Nothing was changed; try again.
         """
         check_administration(request)
         left = patience(timeout)
         report = await self._one_cluster()
+        if request == TransferLeadership(NodeId(0)) and (leader := report.leader) is not None:
+            # Chosen here, because the request follows the leadership: each new leader would pass it on again.
+            others = (each.node_id for each in report.members if each.node_id in leader.voters and each.name != leader.node)
+            request = TransferLeadership(max(others, key=lambda node: leader.matched.get(node, 0), default=NodeId(0)))
         foreign = {node.address for node in report.foreign}
         addresses = [member.client_address for member in report.members if member.client_address not in foreign]
         await administer(addresses, self._reach().tokens(), self._tls(), request, math.inf if left is None else left)
@@ -372,6 +380,7 @@ def connect_async(url: str, *, label: str = "") -> Connecting:
     async def make() -> AsyncClient:
         nonlocal url
         try:
+            asyncio_loop()
             return AsyncClient(url, label=label)
         except CoordError:
             url = ""  # see `hides_url`

@@ -22,7 +22,7 @@ from coord_core.client.runtime import forks
 from coord_core.client.runtime.address_resolver import AddressResolver, load, resolver_of
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.clocks import clock_ms
-from coord_core.client.runtime.driver import Driver, Lease
+from coord_core.client.runtime.driver import Driver, Lease, asyncio_loop
 from coord_core.client.runtime.greenlets import current_hub
 from coord_core.client.runtime.tls import NodeTls, tls_of
 from coord_core.client.session.session import SessionConfig, SessionState, StateChange
@@ -158,7 +158,7 @@ class Core:
                 await asyncio.wait([self._closing], timeout=timeout)
             return
         self.check_loop()
-        self._closing = asyncio.get_running_loop().create_future()
+        self._closing = asyncio_loop().create_future()
         driver, self._driver = self._driver, None
         try:
             if driver is not None:

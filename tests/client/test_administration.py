@@ -2,12 +2,20 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import closing
 from typing import Any
+from unittest.mock import AsyncMock
 
+import pytest
+
+from coord_core.client.operators.listing import end_session
 from coord_core.client.operators.oneshot import administer
-from coord_core.protocol.administration import RemoveMember
-from coord_core.protocol.messages import MAGIC, Administer, Reply, Welcome
-from coord_core.protocol.results import Done
+from coord_core.errors import Busy, OutcomeUnknown, RetryableError, Unavailable, Unconfirmed
+from coord_core.protocol.administration import RemoveMember, TransferLeadership
+from coord_core.protocol.messages import MAGIC, Administer, Redirect, Reply, Welcome
+from coord_core.protocol.queries import SessionState
+from coord_core.protocol.results import Done, Failed
+from coord_core.testing.real_cluster import RealCluster
 from coord_core.types import NodeId
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
@@ -47,3 +55,64 @@ async def test_a_node_that_says_nothing_costs_a_moment_and_not_all_the_time_ther
         took_s = asyncio.get_running_loop().time() - began
         await silenced.wait()
     assert took_s < 10.0
+
+
+HANG_UP, NOT_REACHED = "hangs up", "is not reached"
+STEPS_DOWN = Redirect(1, "")
+REFUSES, IS_BUSY = (Reply(1, Failed(code, "try again", {})) for code in ("Unavailable", "Busy"))
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "expected"),
+    [
+        (NOT_REACHED, NOT_REACHED, Unavailable),
+        (IS_BUSY, IS_BUSY, Busy),
+        (HANG_UP, NOT_REACHED, Unconfirmed),
+        (STEPS_DOWN, NOT_REACHED, Unconfirmed),
+        (HANG_UP, REFUSES, Unconfirmed),
+        (HANG_UP, IS_BUSY, Unconfirmed),
+        (REFUSES, NOT_REACHED, Unavailable),
+    ],
+    ids=str,
+)
+async def test_error_says_that_nothing_was_applied_only_if_that_is_known(first: object, later: object, expected: type) -> None:
+    behaviours = [first]
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        behaviour, parser = behaviours.pop() if behaviours else later, FrameParser(1_000_000, magic=MAGIC)
+        with closing(writer):
+            if behaviour is NOT_REACHED:
+                return
+            writer.write(codec.encode_messages([Welcome(1, "c" * 32, "n2", (), "")]))
+            while data := await reader.read(65_536):
+                if any(isinstance(codec.decode_client(payload), Administer) for payload in parser.feed(data)):
+                    if behaviour is not HANG_UP:
+                        writer.write(codec.encode_messages([behaviour]))
+                    return
+
+    server, address = await listening(serve)
+    async with server:
+        for timeout_s in (0.25, 2, 16):  # longer if this machine is too busy to get through the first answer
+            behaviours[:] = [first]
+            with pytest.raises(RetryableError) as caught:  # which programs for older releases catch
+                await administer([address], (), None, RemoveMember(NodeId(1)), timeout_s)
+            if type(caught.value) is expected:
+                break
+    assert type(caught.value) is expected
+    assert isinstance(caught.value, OutcomeUnknown) == (expected is Unconfirmed)
+
+
+async def test_session_that_was_told_to_stop_is_not_called_unchanged_if_the_last_step_fails() -> None:
+    leader = AsyncMock()
+    leader.ask.side_effect = [SessionState(True, 1, 1), SessionState(False, 0, 0)]
+    leader.command.side_effect = [Done(), Unavailable("no leader was reached in time; nothing was applied")]
+    with pytest.raises(OutcomeUnknown, match="session 7 has to end"):
+        await end_session(leader, 7, force=False)
+
+
+@pytest.mark.more
+def test_transfer_to_any_other_node_happens_once() -> None:
+    with RealCluster(3) as cluster:
+        before = cluster.leader()
+        cluster.client.administer(TransferLeadership(NodeId(0)), timeout=20)
+        assert cluster.leader() != before

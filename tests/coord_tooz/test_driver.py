@@ -6,15 +6,19 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
 import tooz
 from coord_tooz.driver import CoordDriver
+from coord_tooz.groups import ToozGroups
 from coord_tooz.lock import CoordLock
+from coord_tooz.names import lock_path
 from tooz import coordination
 
 import coord_core
@@ -242,3 +246,34 @@ def test_block_that_ends_while_no_node_answers_does_not_fail() -> None:
     with CoordLock(b"lock", client):
         pass
     assert not CoordLock(b"lock", client).release()
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("kind", ["value", "semaphore", "election"])
+def test_lock_on_a_path_of_another_kind_fails_at_once(cluster: Dev, start: Start, group: bytes, kind: str):
+    lock, path = start().get_lock(group), lock_path(group)
+    with coord_core.connect(cluster.url) as client:
+        uses = {"value": lambda: client.value(path).set(b""), "semaphore": client.semaphore(path, 1).acquire}
+        _kept = uses.get(kind, client.election(path).enter)()
+        for blocking, shared in product((False, True, 600), (False, True)):
+            with pytest.raises(tooz.ToozError, match=f"in use as a {kind}"):
+                lock.acquire(blocking, shared=shared)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("blocking", [False, 0.01])
+@pytest.mark.parametrize("shared", [False, True])
+def test_acquire_ends_in_time_while_others_keep_changing_whether_the_lock_is_shared(blocking: float, shared: bool):
+    client = Mock()
+    client.lock().acquire.side_effect = coord_core.WrongType("shared", type="read-write lock")
+    for handle in (client.read_write_lock().read(), client.read_write_lock().write()):
+        handle.acquire.side_effect = coord_core.WrongType("not shared", type="lock")
+    assert CoordLock(b"name", client).acquire(blocking, shared=shared) is False
+
+
+@pytest.mark.timeout(60)
+def test_creating_a_group_ends_in_time_while_others_keep_changing_the_groups():
+    client = Mock()
+    client.value().get.return_value = client.value().compare_and_set.return_value = None
+    with pytest.raises(coord_core.Busy):
+        ToozGroups(client, "member", 0.01).create(b"group")

@@ -38,6 +38,7 @@ class Client(ResourceFactory):
 
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
+        InvalidRequest: The program does not run on asyncio, but on trio, for example.
         InvalidRequest: Another argument is not valid.
         UsedAfterFork: Raised by every call in a process forked after the client was made.
             Connect again there.
@@ -77,8 +78,9 @@ class Client(ResourceFactory):
             Unsafe: The change could do harm. The message says what to do first, or how to force
                 it.
             InvalidRequest: The request is not valid.
-            Unavailable: Not confirmed in time; the change may have been made. Repeat the
-                request.
+            OutcomeUnknown: Not confirmed in time; the change may have been made. Repeat the
+                request. This error is also an `Unavailable`, so catch it first.
+            Unavailable: Nothing was changed; try again.
         """
         self.run(lambda: self._inner.administer(request, timeout))
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord_core.errors import OutcomeUnknown, RetryableError, UnsupportedVersion
+from coord_core.errors import OutcomeUnknown, RetryableError, Unconfirmed, UnsupportedVersion
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.locks import (
     BY_NAME,
@@ -91,5 +91,10 @@ async def end_session(driver: "Driver", session: SessionId, *, force: bool) -> b
         if not is_told:
             raise
         raise OutcomeUnknown(f"session {session} has to end, but: {error.message}") from error
-    await driver.command(CloseSession(session))
+    try:
+        await driver.command(CloseSession(session))
+    except RetryableError as error:
+        if not is_told:
+            raise
+        raise Unconfirmed(f"session {session} has to end, but: {error.message}") from error
     return True

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from coord_core.client.runtime.conversation import converse
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.token import Token
-from coord_core.errors import CoordError, ProtocolError, Unavailable, error_from_wire
+from coord_core.errors import CoordError, ProtocolError, RetryableError, Unavailable, Unconfirmed, error_from_wire
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.messages import (
     Administer,
@@ -26,19 +26,25 @@ async def administer(
 ) -> None:
     """Send the request until it is applied, following the leader. The request may be sent several times and is applied once.
 
-    Raises `Unsafe` or `InvalidRequest` if it is refused, and `Unavailable` if it was not confirmed in time; then it may have been
-    applied.
+    Raises `Unsafe` or `InvalidRequest` if it is refused. If it is not confirmed in time, raises `Unconfirmed` if a node has got it,
+    and `Unavailable` otherwise. A redirect proves nothing: a leader that steps down also sends one for a change that is in its log.
     """
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
     to_ask, trouble = list(addresses), CoordError("no node was asked")
+    in_doubt = 0  # how many copies of the request may have been applied
+
+    def sent() -> None:
+        nonlocal in_doubt
+        in_doubt += 1
+
     while (left_s := deadline - clock()) > 0:
         if not to_ask:
             await asyncio.sleep(min(_PAUSE_S, left_s))
             to_ask = list(addresses)
         address = to_ask.pop(0)
         try:
-            answer = await converse(address, tokens, tls, Administer(1, request), left_s, _WELCOME_S)
+            answer = await converse(address, tokens, tls, Administer(1, request), left_s, _WELCOME_S, sent)
         except Unavailable as error:
             trouble = error
             continue
@@ -49,13 +55,14 @@ async def administer(
         outcome = _outcome(address, answer)
         if outcome is None:
             return
-        if not isinstance(outcome, Unavailable):
+        if isinstance(outcome, RetryableError):
+            in_doubt -= 1
+        if not isinstance(outcome, RetryableError if in_doubt else Unavailable):
             raise outcome
         trouble = outcome
-    raise Unavailable(
-        f"the change was not confirmed within {timeout_s:g} s; repeat the request (last error: {trouble.message})",
-        **trouble.details,
-    )
+    kind, what = (Unconfirmed, "it may or may not have been made") if in_doubt else (Unavailable, "nothing was changed")
+    message = f"the change was not confirmed within {timeout_s:g} s; {what}; repeat the request (last error: {trouble.message})"
+    raise kind(message, **trouble.details)
 
 
 def _outcome(address: str, answer: object) -> CoordError | None:

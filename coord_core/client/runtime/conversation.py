@@ -2,7 +2,7 @@
 
 import asyncio
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from coord_core.client.runtime.connection_errors import CLOSED, closed_unheard, reason_of
 from coord_core.client.runtime.tls import NodeTls
@@ -35,11 +35,12 @@ async def converse(
     message: ClientMessage,
     timeout_s: float | None,
     welcome_s: float | None = None,
+    on_sent: Callable[[], object] = lambda: None,
 ) -> ServerMessage:
     """Connect, greet the node (within `welcome_s`, if that is less), send `message` and return the first answer.
 
-    Raises `Unavailable` if the node does not answer in time; then the request may have been applied. Raises it also if the node
-    needs a leader for the answer, and knows none. Raises the node's error if it refuses the connection.
+    Raises `Unavailable` if the node does not answer in time; then the request may have been applied if `on_sent` was called.
+    Raises it also if the node needs a leader for the answer, and knows none. Raises the node's error if it refuses the connection.
     """
     conversation = Conversation(address, tokens, tls)
     try:
@@ -52,6 +53,9 @@ async def converse(
     except (OSError, ValueError) as error:
         details = {"certificate": True} if isinstance(error, ssl.SSLCertVerificationError) else {}
         raise Unavailable(f"{shown_address(address)}: {reason_of(error)}", **details) from error
+    finally:
+        if conversation.welcomed is not None:
+            on_sent()
     if isinstance(answer, Redirect) and not answer.leader:
         raise Unavailable(conversation.stopped_by or f"{shown_address(address)} does not lead and knows no leader")
     return answer

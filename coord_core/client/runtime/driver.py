@@ -76,12 +76,23 @@ class Turn:
         self.was_leased = False
 
 
+def asyncio_loop() -> asyncio.AbstractEventLoop:
+    """Return the running event loop. Raises `InvalidRequest` if there is none, as under trio."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        raise InvalidRequest(
+            "the async client needs asyncio, and no event loop of asyncio runs in this thread; under trio, use the blocking client"
+            " (coord_core.connect) with trio.to_thread.run_sync; with anyio, choose the backend asyncio"
+        ) from None
+
+
 class Driver:
     """Drives one `ClientSession` on the running loop.  Everything here happens on that loop's thread."""
 
     def __init__(self, config: SessionConfig, tls: NodeTls | None, lease: Lease | None, resolver: AddressResolver) -> None:
         #: The event loop on which everything here happens, and the thread that runs it.
-        self.loop = asyncio.get_running_loop()
+        self.loop = asyncio_loop()
         self.thread = get_ident()
         self._born = forks.generation()
         self._lease = lease
@@ -119,7 +130,7 @@ class Driver:
         # The first two questions take a tenth of the time of the third, which asks the system for the process id.
         if get_ident() == self.thread and self.loop.is_running():
             return
-        if asyncio.get_running_loop() is not self.loop:
+        if asyncio_loop() is not self.loop:
             raise InvalidRequest(
                 "this async client belongs to another event loop, the first one that used it, so nothing was done: "
                 + ("that loop is closed; " if self.loop.is_closed() else "")

@@ -81,7 +81,7 @@ class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
         except BaseException:
             client.close(timeout=0)
             raise
-        self._client, self._groups = client, ToozGroups(client, self._label)
+        self._client, self._groups = client, ToozGroups(client, self._label, self._timeout_s)
         # Not `CoordinationDriverWithExecutor`: its threads take a second to stop.
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="coord-tooz")
 

@@ -6,6 +6,7 @@ all groups that exist.
 
 import json
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -30,9 +31,10 @@ class _Membership:
 class ToozGroups:
     """The groups of a coordinator, which is the member `label` of those that it joins."""
 
-    def __init__(self, client: Client, label: str) -> None:
+    def __init__(self, client: Client, label: str, timeout_s: float = 10.0) -> None:
         self._client = client
         self._label = label
+        self._timeout_s = timeout_s
         self._registry = client.value(GROUPS)
         self._memberships: dict[bytes, _Membership] = {}
 
@@ -75,12 +77,17 @@ class ToozGroups:
         return (set(), 0) if found is None else (set(json.loads(found.value)), found.version)
 
     def _change(self, change: Callable[[set[str]], None]) -> None:
-        """Apply `change` to the names; again if another process has changed them meanwhile."""
+        """Apply `change` to the names; again if another process has changed them meanwhile, for at most the URL's `timeout`."""
+        deadline = time.monotonic() + self._timeout_s
         while True:
             names, version = self._names()
             change(names)
             if self._registry.compare_and_set(version, json.dumps(sorted(names)).encode()) is not None:
                 return
+            if time.monotonic() > deadline:
+                raise errors.Busy(
+                    "other processes keep creating or deleting groups; nothing was changed, try again", limit="timeout"
+                )
 
     # --- members -----------------------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,9 @@ from coord_tooz.names import lock_path
 
 Holder: TypeAlias = DistributedLock | ReadWriteHandle
 
+#: What the path of a lock can be in use as.  It is no use to wait for any other kind of resource.
+_OWN_KINDS = ("lock", "read-write lock")
+
 #: Between the attempts to share a lock that others, who want to share it as well, have alone for a moment.
 _PAUSES_S = tuple(0.01 * 2**attempt for attempt in range(8))
 
@@ -52,6 +55,9 @@ class CoordLock(locking.Lock):
             blocking: False does not wait. A number is a `timeout`.
             shared: Others may share the lock meanwhile, but nobody has it alone.
             timeout: Seconds to wait; None waits without limit.
+
+        Raises:
+            ToozError: A program uses the lock's path for another kind of resource, such as a value.
         """
         waits, limit = utils.convert_blocking(blocking, timeout)
         deadline = time.monotonic() + (math.inf if limit is None else limit)
@@ -59,9 +65,14 @@ class CoordLock(locking.Lock):
         with translated():
             while True:
                 left = max(0.0, deadline - time.monotonic()) if waits else 0.0
-                with suppress(errors.WrongType):  # It has become shared, or is not shared any more.
+                try:
                     holder = take(None if left == math.inf else left)
                     break
+                except errors.WrongType as error:
+                    if error.details.get("type") not in _OWN_KINDS:
+                        raise
+                    if left == 0:  # Others have it.  Otherwise try again: it has become shared, or is not shared any more.
+                        return False
         if holder is None:
             return False
         if not shared:
@@ -83,8 +94,10 @@ class CoordLock(locking.Lock):
         try:
             return reader if reader.acquire(wait_s) else None
         except errors.WrongType:  # Somebody has it alone.
+            if wait_s == 0:
+                raise
             lock = self._client.lock(self._path)
-            if wait_s == 0 or lock.acquire(wait_s) is None:
+            if lock.acquire(wait_s) is None:
                 return None
             lock.release()
             # All who wait to share it get it alone for a moment. If each queued up again at once, none would ever share it.
