@@ -93,12 +93,12 @@ def _call(name: str, call: Callable[..., Any]) -> str:
 
 
 def _returned(public: Iterable[Any]) -> list[type]:
-    """Return the records of ours that are not public themselves, but come out of what is."""
+    """Return the records of ours that come out of what is public.  One that becomes public itself stays in the list."""
     known = list(public)
     found = []
     for thing in known:  # It grows meanwhile.
         for kind in _named_by(thing):
-            if kind.__module__.startswith(PACKAGES) and _is_record(kind) and kind not in known:
+            if kind.__module__.startswith(PACKAGES) and _is_record(kind) and kind not in found:
                 known.append(kind)
                 found.append(kind)
     return found
