@@ -18,7 +18,7 @@ _QUOTES = "\"'`\u00ab\u00bb\u2018-\u201f"
 _ALWAYS = rf"(?!(?<=\w)'\w)[{_QUOTES}]|[$<>{{}}\\|&;?#=]|%(?![0-9A-Fa-f]{{2}})"
 _IN_DIRECTORY = re.compile(rf"{_ALWAYS}|(?<![^/]) | (?![^/])")
 #: Also the punctuation of a sentence or a list around the URL, and a port that comes too late.
-_IN_NAMESPACE = re.compile(rf"{_ALWAYS}|[ ,()\[\]]|[.:](?![^/])|:(?=[0-9]{{4,5}}$)")
+_IN_NAMESPACE = re.compile(rf"{_ALWAYS}|[ ',()\[\]]|[.:](?![^/])|:(?=[0-9]{{4,5}}$)")
 
 #: What files, editors and copying add to the ends of a name.
 _STRAY = r"[\s\x00-\x1f\xad\u200b-\u200f\u202a-\u202c\u2060-\u2069\ufeff]"
