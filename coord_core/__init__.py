@@ -21,12 +21,24 @@ from coord_core.errors import *  # noqa: F403 -- at once, because a program may 
 __version__ = "0.4.0"
 
 
-@atexit.register
-def _close_clients() -> None:
-    """Close what the program has left open.  The `atexit` functions that it has registered since this import run before."""
-    bridge = sys.modules.get("coord_core.client.blocking.bridge")
-    if bridge is not None:
-        bridge.close_all()
+class _AtExit:
+    """Closes the clients that the program has left open, after all `atexit` functions: those may still work under a lock.
+
+    Python calls the functions in reverse order of registration, and drops them when all have run.
+    """
+
+    _is_exiting = False
+
+    def __call__(self) -> None:
+        self._is_exiting = True  # `multiprocessing` drops them in a child without calling them
+
+    def __del__(self) -> None:
+        bridge = sys.modules.get("coord_core.client.blocking.bridge") if self._is_exiting else None
+        if bridge is not None:
+            bridge.close_all()
+
+
+atexit.register(_AtExit())
 
 
 if TYPE_CHECKING:

@@ -54,7 +54,7 @@ BY_HAND = {
     ),
     "AsyncDistributedLeaderElection.on_election": (
         "async def enter() -> bool:\n"
-        "    await self._inner.on_election(listener, on_lost)\n"
+        "    await self._inner.on_election(listener, on_lost, wait=wait)\n"
         "    return True  # there is something to undo\n\n"
         "self._client.run(enter, lambda _: self._inner.resign())"
     ),

@@ -9,14 +9,13 @@ import inspect
 import logging
 import math
 import sys
-import time
 from collections.abc import Coroutine, Generator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, Whole, check_administration, length, path_prefix, patience, switch, texts, whole
-from coord_core.client.core import CLOSE_TIMEOUT_S
+from coord_core.client.core import CLOSE_TIMEOUT_S, close_times
 from coord_core.client.operators.listing import LockListing, SessionListing, end_session, list_locks, list_sessions
 from coord_core.client.operators.oneshot import administer
 from coord_core.client.operators.status import ask_cluster
@@ -283,30 +282,27 @@ class AsyncClient(AsyncResourceFactory):
             raise
         await self._close(left, remotely=False)
 
-    async def close(self, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
-        """End the session, which frees everything that it holds, and close the client.
+    async def close(self, timeout: Seconds = CLOSE_TIMEOUT_S, *, grace: Seconds | None = None) -> None:
+        """Stop the work that needs the session, then end it, which frees everything that it holds.
 
         Subscriptions end and commit what was processed. Calls under way are answered first; only
         those that wait for other clients, such as `acquire`, end with `SessionClosed`. Does
         nothing if the client is closed already, or in a forked child.
 
+        Work is a leader's listener and `on_lost`, and the body of `lead()` or `with lock` in
+        another task or thread. A leader's coroutine is cancelled; for other work,
+        `is_held_locally` and `is_leader_locally` turn false.
+
         Args:
             timeout: Seconds to wait for the cluster's answers. Without its confirmation the
                 session ends after its TTL.
+            grace: Seconds to wait for the work. None: 10, or five times `timeout` if that is
+                less. Then this logs a warning and returns. The client keeps its session until
+                the work ends, for at most one TTL more.
         """
-        left, started_s = patience(timeout), time.monotonic()
-        if self._born != forks.generation():
-            return
-        self.check_loop()
-        try:
-            if self._closing is None:
-                await self._close_consumers(None if left is None else left / 2)
-        except asyncio.CancelledError:  # The session must end all the same, and what it holds with it.
-            left = CLOSE_TIMEOUT_S if left is None else min(left, CLOSE_TIMEOUT_S)
-            self._closing_alone = asyncio.ensure_future(self._close(left))
-            await asyncio.sleep(0)  # It begins: from then on, it also sends this if the event loop ends.
-            raise
-        await self._close(None if left is None else max(0, started_s + left - time.monotonic()))
+        left, grace_s = close_times(timeout, grace)
+        if self._born == forks.generation():
+            await self._close_after_work(left, grace_s)
 
     async def abandon(self) -> None:
         """Close the client without telling the cluster.

@@ -7,17 +7,20 @@ the event loop that runs then, and opens a session if it needs one.  All calls s
 import asyncio
 import functools
 import logging
+import math
 import os
 import socket
 import sys
+import time
 import weakref
 from _thread import get_ident
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, function, patience, shown, whole
 from coord_core.client.detached import Detached
+from coord_core.client.resources.listeners import is_inside
 from coord_core.client.runtime import forks
 from coord_core.client.runtime.address_resolver import AddressResolver, load, resolver_of
 from coord_core.client.runtime.callbacks import CallbackThread
@@ -25,6 +28,7 @@ from coord_core.client.runtime.clocks import clock_ms
 from coord_core.client.runtime.driver import Driver, Lease, asyncio_loop
 from coord_core.client.runtime.greenlets import current_hub
 from coord_core.client.runtime.tls import NodeTls, tls_of
+from coord_core.client.runtime.work import GRACE_S
 from coord_core.client.session.session import SessionConfig, SessionState, StateChange
 from coord_core.client.token import refuse_pickling
 from coord_core.client.url import ClientUrl, hides_url, parse_url
@@ -83,8 +87,12 @@ class Core:
         self._driver: Driver | None = None
         # Done when the client is closed. None: it is open.
         self._closing: asyncio.Future[None] | None = None
-        # Closes the client after the task that did so was cancelled.
+        # Closes the client after `close` has returned, or was cancelled.
         self._closing_alone: asyncio.Future[None] | None = None
+        # The grants at the moment when `close` asked the work to stop.
+        self._given_up: frozenset[tuple[str, FencingToken]] = frozenset()
+        #: Called when the client is closed (for the blocking client).
+        self.on_closed: Callable[[], object] = lambda: None
         #: Where listeners run that are plain functions (for the resources).
         self.callbacks = CallbackThread(current_hub())
         #: The consumer groups that this client has claimed, as far as it knows, by path and name of the group (for the resources).
@@ -137,18 +145,74 @@ class Core:
 
     async def _close_consumers(self, timeout: float | None) -> None:
         self.check_loop()
-        closing = [asyncio.ensure_future(consumer.aclose()) for consumer in self.consumers]
+        closing = {asyncio.ensure_future(consumer.aclose()): consumer for consumer in self.consumers}
         try:
             if closing:
                 await asyncio.wait(closing, timeout=timeout)
         finally:  # The caller may be cancelled.
-            for each in closing:
+            for each, consumer in closing.items():
                 trouble: object = "no answer in time"
                 if each.done():
                     trouble = "interrupted" if each.cancelled() else each.exception()
                 each.cancel()
-                if trouble is not None:
+                commits_later = self._driver is not None and consumer in self._driver.work
+                if trouble is not None and not commits_later:
                     _log.warning("processed messages can come again: they were not committed: %s", trouble)
+
+    async def _close_after_work(self, timeout: float | None, grace_s: float, *, at_exit: bool = False) -> None:
+        """Stop the work, then close: see `AsyncClient.close`.  `at_exit`: work that remains ends with the process."""
+        self.check_loop()
+        driver, started_s = self._driver, time.monotonic()
+        if driver is None:
+            await self._close(timeout)
+            return
+        work = driver.work
+        work.add_cancelled(driver.session.holders())
+        for key in work.of_caller():  # it lets go by this call
+            work.discard(key)
+        # The work may be this listener, or wait for its thread.
+        can_wait = not (is_inside() or self.callbacks.is_caller())
+        try:
+            await self._close_consumers(None if timeout is None else timeout / 2)
+            left_s = None if timeout is None else max(0, started_s + timeout - time.monotonic())
+            self._stop_work(driver)
+            has_ended = await work.wait(grace_s if can_wait else 0)
+        except asyncio.CancelledError:  # The session must end all the same, and what it holds with it.
+            await self._close_in_background(driver)
+            raise
+        if has_ended or at_exit:
+            await self._close(left_s)
+            return
+        if can_wait:
+            _log.warning(
+                "close() has waited %g s, but work that needs %s still runs. The client keeps its session until the work ends, "
+                "for up to %g s more; stop the work before you close the client, or pass a longer `grace`",
+                *(grace_s, work.paths(), self.session.ttl),
+            )
+        await self._close_in_background(driver)
+
+    def _stop_work(self, driver: Driver) -> None:
+        """If work runs, tell it that it holds nothing any more.  The session keeps everything."""
+        if driver.work.paths() and not driver.work.is_stopping:
+            self._given_up = driver.session.held()
+            driver.session.end_waiting(clock_ms(), withdraw=True)
+            driver.work.stop()
+            driver.flush()
+
+    async def _close_in_background(self, driver: Driver) -> None:
+        async def close() -> None:
+            self._stop_work(driver)
+            try:
+                if not await driver.work.wait(self.session.ttl) and self._closing is None:
+                    _log.error("the client gives up %s, although its work still runs: others may work too", driver.work.paths())
+            except asyncio.CancelledError:  # The event loop ends, and cancels the work as well.
+                await self._close(CLOSE_TIMEOUT_S, remotely=self._closing is None and await driver.work.wait(CLOSE_TIMEOUT_S))
+                raise
+            await self._close(CLOSE_TIMEOUT_S)
+
+        if self._closing_alone is None:
+            self._closing_alone = asyncio.ensure_future(close())
+            await asyncio.sleep(0)  # It starts: from then on, it also closes the session if the event loop ends.
 
     async def _close(self, timeout: float | None, *, remotely: bool = True) -> None:
         if self._born != forks.generation():
@@ -170,6 +234,27 @@ class Core:
                     await self._resolver.leave()
             finally:
                 self._closing.set_result(None)
+                self.on_closed()
+
+    def holds_anything(self) -> bool:
+        """Return whether the session has a grant or a consumer group.  A detached session may have some from earlier processes."""
+        session = None if self._driver is None else self._driver.session
+        return session is not None and session.session_id is not None and bool(session.holders() or self.claimed or self._detached)
+
+    def check_caller_works(self) -> None:
+        """While `close` waits for work to end, only this work may acquire more.  Raises `SessionClosed` for other callers."""
+        if not (is_inside() or self.driver().work.of_caller()):
+            raise SessionClosed("this client is closing: make a new one")
+
+    def start_work(self, path: str, token: FencingToken, holder: Hashable) -> None:
+        """A `with` statement starts to work under a grant, until that is released.  `path`: of its handle."""
+        driver, full_path = self._driver, self._url.namespace + path
+        if driver is not None and driver.session.holds(full_path, token):
+            driver.work.add((full_path, token), full_path, holder)
+
+    def end_work(self, path: str, token: FencingToken) -> None:
+        if self._driver is not None:
+            self._driver.work.discard((self._url.namespace + path, token))
 
     @property
     def is_detached(self) -> bool:
@@ -230,7 +315,18 @@ class Core:
         if driver is None:
             return False
         driver.refresh_lease()
-        return driver.session.believes_held(self._url.namespace + path, token, clock_ms())
+        full_path = self._url.namespace + path
+        return (full_path, token) not in self._given_up and driver.session.believes_held(full_path, token, clock_ms())
+
+    def why_lost(self, session_id: SessionId | None) -> str:
+        """Return why this process holds nothing of a session any more; empty if it still may."""
+        driver = self._driver
+        if driver is None or driver.work.is_stopping:
+            return "the client was closed"
+        session, deadline_ms, now_ms = driver.session, self.lease_deadline_ms(), clock_ms()
+        if session.session_id != session_id and session.loss is not None:
+            return session.loss.message
+        return session.why_lease_ended(now_ms) if deadline_ms is None or now_ms >= deadline_ms else ""
 
     def revocation(self, path: str, token: int) -> Revocation | None:
         """Return how a grant or an epoch was taken away; None if this process knows nothing of that.  `path`: of its handle."""
@@ -307,6 +403,15 @@ class Core:
             _log.warning("%s; stop the work that needs it", revocation.broken.describe())
             for listener in self.session.break_listeners():
                 self.callbacks.submit(functools.partial(listener, revocation.broken))
+
+
+def close_times(timeout: Seconds, grace: Seconds | None) -> tuple[float | None, float]:
+    """Return the seconds for which `close` waits for the cluster, and for work.  Raises `InvalidRequest`."""
+    left = patience(timeout)
+    if grace is None:
+        return left, GRACE_S if left is None else min(GRACE_S, left * GRACE_S / CLOSE_TIMEOUT_S)
+    grace_s = patience(grace, "grace")
+    return left, math.inf if grace_s is None else grace_s
 
 
 def _program() -> str:

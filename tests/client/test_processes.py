@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 import traceback
-import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -423,16 +422,6 @@ async def test_client_works_where_a_lock_of_asyncio_is_held_for_ever(fake: FakeC
     script = "import asyncio\nasyncio.events._lock.acquire()\n"
     script += "with coord_core.connect(url) as client: client.lock('/a').acquire()\nprint('ended')"
     assert await finish(run_main(script, fake)) == "ended\n"
-
-
-async def test_client_that_nobody_refers_to_closes_its_session(fake: FakeCluster, shell: SyncShell) -> None:
-    """Else its thread would keep the session alive, and its locks held, for as long as the process lives."""
-    client = coord_core.connect(f"coord://{fake.addresses[0]}")
-    await shell.go(client.lock("/a").acquire)
-    gone = weakref.ref(client)
-    del client
-    await until(lambda: gc.collect() >= 0 and gone() is None)
-    await until(lambda: any(isinstance(command, CloseSession) for command in fake.log))
 
 
 async def test_thread_ends_with_close(fake: FakeCluster, shell: SyncShell) -> None:

@@ -4,17 +4,18 @@ The thread starts with the first call. Any number of threads may call. All class
 those of resources have the base class `Blocking`.
 """
 
+import asyncio
 import contextlib
 import weakref
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
 
-from coord_core.client.arguments import Seconds, patience
+from coord_core.client.arguments import Seconds
 from coord_core.client.blocking import threads
 from coord_core.client.blocking.threads import LoopThread, Undo
 from coord_core.client.client import AsyncClient
-from coord_core.client.core import CLOSE_TIMEOUT_S
+from coord_core.client.core import CLOSE_TIMEOUT_S, close_times
 from coord_core.client.detached import Detached
 from coord_core.client.runtime import forks
 from coord_core.client.runtime.with_statement import Hold, always_released, entering
@@ -24,6 +25,8 @@ from coord_core.errors import SessionClosed
 
 #: At interpreter exit, for all clients together: sessions that could not be closed expire by themselves.
 _EXIT_TIMEOUT_S = 1.0
+#: How often a client that the program has dropped checks whether it is still in use: at first, and later.
+_UNUSED_POLL_S_MIN, _UNUSED_POLL_S_MAX = 0.01, 2.0
 
 _T = TypeVar("_T")
 
@@ -45,8 +48,7 @@ class Bridge:
         self._born = forks.generation()
         self._engine = _Engine(self._inner)
         _engines.add(self._engine)
-        # A client that nobody has any more closes its session, without anyone waiting for it.
-        weakref.finalize(self, _Engine.abandon, self._engine).atexit = False
+        weakref.finalize(self, self._engine.begin, self._engine.close_when_unused).atexit = False
 
     def __reduce__(self) -> NoReturn:
         self._inner.__reduce__()
@@ -109,24 +111,32 @@ class Bridge:
             self.run(self._inner.abandon)
         self.close()
 
-    def close(self, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
-        """End the session, which frees everything that it holds, and close the client.
+    def close(self, timeout: Seconds = CLOSE_TIMEOUT_S, *, grace: Seconds | None = None) -> None:
+        """Stop the work that needs the session, then end it, which frees everything that it holds.
 
         Subscriptions end and commit what was processed. Calls under way are answered first; only
         those that wait for other clients, such as `acquire`, end with `SessionClosed`. Does
         nothing if the client is closed already, or in a forked child.
 
+        Work is a leader's listener and `on_lost`, and the body of `lead()` or `with lock` in
+        another task or thread. A leader's coroutine is cancelled; for other work,
+        `is_held_locally` and `is_leader_locally` turn false.
+
         Args:
             timeout: Seconds to wait for the cluster's answers. Without its confirmation the
                 session ends after its TTL.
+            grace: Seconds to wait for the work. None: 10, or five times `timeout` if that is
+                less. Then this logs a warning and returns. The client keeps its session until
+                the work ends, for at most one TTL more.
         """
-        patience(timeout)  # raises before anything is closed
+        left, grace_s = close_times(timeout, grace)
         if self._born == forks.generation():
-            self._engine.close(timeout)
+            self._engine.close(left, grace_s)
 
     def __enter__(self) -> Self:
         forks.check(self._born)
-        entering(self).start(lambda _: self._engine.abandon(), self._inner.close)
+        engine = self._engine
+        entering(self).start(lambda _: engine.begin(engine.close_when_unused), self._inner.close)
         return self
 
     @always_released
@@ -202,9 +212,9 @@ class _Engine:
         # the same time agree by `setdefault`, which is one step: an exception from a signal handler could leave a lock taken
         # (see `threads`).
         self._threads: dict[str, LoopThread | None] = {}
-        # Refuses calls, and closes the session. While listeners finish their work, they can still make calls.
+        # Refuses calls. Until then, work that ends can still make calls.
         self._closed = False
-        self._is_closing = False
+        client.on_closed = self._stop
 
     def thread(self) -> LoopThread:
         thread = self._threads.get("loop")
@@ -218,40 +228,45 @@ class _Engine:
             raise SessionClosed("this client was closed: make a new one")
         return thread
 
-    def close(self, timeout: Seconds) -> None:
-        """Close the session and end the thread. If the caller is interrupted, this goes on in the background."""
+    def close(self, timeout: float | None, grace_s: float, *, at_exit: bool = False) -> None:
+        """Close the client, which ends the thread. If the caller is interrupted, this goes on in the background."""
         try:
-            thread = self._threads.setdefault("loop", None)  # another thread may be about to make the first call
-            if thread is None:
-                self._closed = True
-                return
-            if self._is_closing:
-                thread.join(patience(timeout))
-            elif thread.must_not_wait():
-                self.abandon()
-            else:
-                thread.call(lambda: self._close_and_stop(thread, timeout), finish=True)
-                thread.join(1.0)
+            thread = self._started_thread()
+            if thread is not None:
+                with contextlib.suppress(SessionClosed):  # another thread has closed it
+                    thread.call(lambda: self._client._close_after_work(timeout, grace_s, at_exit=at_exit), finish=True)
+                if self._closed and not thread.must_not_wait():
+                    thread.join(1.0)
         except BaseException:
-            self.abandon()
+            self.begin(self._client.close)
             raise
 
-    def abandon(self) -> None:
-        """Close in the background; called by the garbage collector, on any thread."""
-        self._closed = True
-        thread = self._threads.setdefault("loop", None)
+    def begin(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Close in the background.  The garbage collector calls this, on any thread."""
+        thread = self._started_thread()
         if thread is not None and self.born == forks.generation():
             with contextlib.suppress(SessionClosed):  # it is closed already
-                thread.begin(lambda: self._close_and_stop(thread))
+                thread.begin(close)
 
-    async def _close_and_stop(self, thread: LoopThread, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
-        if self._is_closing:
-            return
-        self._is_closing = True
-        try:
-            await self._client.close(timeout)
-        finally:
-            self._closed, self._threads["loop"] = True, None
+    async def close_when_unused(self) -> None:
+        """Close a client that the program has dropped, as soon as that takes nothing away from the program."""
+        pause_s = _UNUSED_POLL_S_MIN
+        # The loop is the client's own. So each other task serves a candidacy, a membership or a listener, or ends soon.
+        while self._client.holds_anything() or len(asyncio.all_tasks()) > 1:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, _UNUSED_POLL_S_MAX)
+        await self._client.close()
+
+    def _started_thread(self) -> LoopThread | None:
+        """Return the thread.  If there is none, refuse all calls: another thread may be about to make the first one."""
+        thread = self._threads.setdefault("loop", None)
+        if thread is None:
+            self._closed = True
+        return thread
+
+    def _stop(self) -> None:
+        self._closed, thread, self._threads["loop"] = True, self._threads.get("loop"), None
+        if thread is not None:
             thread.stop()
 
 
@@ -263,4 +278,5 @@ def close_all() -> None:
     threads.is_exiting = True
     engines = [engine for engine in _engines if engine.born == forks.generation()]
     for engine in engines:
-        engine.close(_EXIT_TIMEOUT_S / len(engines))
+        timeout_s = _EXIT_TIMEOUT_S / len(engines)
+        engine.close(timeout_s, timeout_s / 2, at_exit=True)

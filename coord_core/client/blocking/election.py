@@ -13,6 +13,7 @@ from coord_core.client.blocking.watch import Watch
 from coord_core.client.resources.candidacy import AsyncCandidacy
 from coord_core.client.resources.election import AsyncDistributedLeaderElection, P, T
 from coord_core.client.resources.listeners import Listener
+from coord_core.client.runtime.work import GRACE_S
 from coord_core.protocol.elections import Candidate
 from coord_core.types import Epoch
 
@@ -41,7 +42,8 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         Args:
             reports_end: After a transfer of the leadership, the next candidate leads only when
                 this process has called `stopped` or `resign`, or when its present lease ends.
-                False: as soon as this process knows that it does not lead any more.
+                False: as soon as this process knows that it does not lead any more. The
+                client's `close` waits for the same calls.
 
         Raises:
             Unavailable, DiskFull, Busy: This process is not a candidate; try again.
@@ -105,7 +107,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         with self.lead():
             return work(*args, **kwargs)
 
-    def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None) -> None:
+    def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None, *, wait: bool = True) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.
 
             election = client.election("/scheduler")
@@ -113,8 +115,8 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
             election.resign()
 
         Returns when this process can be elected. After a lost session it becomes a candidate
-        again. If the listener raises, this process gives up leadership, and becomes a candidate
-        again after 5 seconds.
+        again, when the listener has ended. If the listener raises, this process gives up
+        leadership, and becomes a candidate again after 5 seconds.
 
         Args:
             listener: Function or coroutine function. A coroutine is interrupted when leadership
@@ -122,6 +124,8 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
                 callbacks wait for it. Start a thread for work that lasts.
             on_lost: Called with the same epoch when this process does not lead any more, except
                 after `resign`.
+            wait: False returns at once, even while the cluster is down. The client then enters
+                in the background, and tries until it succeeds. Errors are logged, not raised.
 
         Raises:
             InvalidRequest: This handle is a candidate already.
@@ -129,21 +133,26 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
 
         async def enter() -> bool:
-            await self._inner.on_election(listener, on_lost)
+            await self._inner.on_election(listener, on_lost, wait=wait)
             return True  # there is something to undo
 
         self._client.run(enter, lambda _: self._inner.resign())
 
-    def resign(self) -> None:
-        """End the candidacy of `on_election`; the next candidate leads at once.
+    def resign(self, *, grace: Seconds = GRACE_S) -> None:
+        """End the candidacy of `on_election`; the next candidate leads when the listener has ended.
 
         `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+
+        Args:
+            grace: Seconds to wait for a running listener. Then this logs a warning and returns.
+                This process keeps the leadership until the listener ends, for at most one TTL
+                more.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
-        self._client.end(self._inner.resign)
+        self._client.end(lambda: self._inner.resign(grace=grace))
 
     def is_leader(self, epoch: Whole) -> bool:
         """Return whether anyone leads in epoch `epoch`, as the cluster knows it now.

@@ -4,9 +4,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
-from coord_core.client.resources.leadership import OneUse
+from coord_core.client.resources.leadership import OneUse, lost_error
 from coord_core.client.runtime.with_statement import Hold, always_released, entering
-from coord_core.errors import LeadershipLost
 from coord_core.types import Epoch
 
 if TYPE_CHECKING:
@@ -69,12 +68,10 @@ class Leadership:
         """
         candidacy = self._candidacy
         assert candidacy is not None
-        led = self.is_leader_locally()
+        lost = None if self.is_leader_locally() else lost_error(candidacy, self._epoch)
         hold.leave(self._client, lambda: self._resign(error), error)
-        if not led and error is None:
-            raise LeadershipLost(
-                f"the leadership of {candidacy.path} was lost: another process may have led meanwhile", epoch=self._epoch
-            )
+        if lost is not None and error is None:
+            raise lost
 
     async def _lead(self, hold: Hold) -> AsyncCandidacy:
         self._candidacy, self._epoch = await self._use.lead(self._election._inner, self._timeout)

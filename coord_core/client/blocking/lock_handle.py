@@ -91,6 +91,7 @@ class Grant:
     def __enter__(self) -> "Grant":
         try:
             entering(self).start(self._client.send, self._give_back)
+            self._inner._start_work(callers.thread())
         except BaseException:  # of a signal handler
             self._client.send(self._give_back)
             raise

@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import logging
+from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 from coord_core.client.arguments import Seconds, patience
 from coord_core.client.forms import ends
 from coord_core.client.resources.feed import Feed, end
+from coord_core.client.runtime import callers
 from coord_core.client.runtime.clocks import clock_ms
 from coord_core.client.runtime.with_statement import INTERRUPTIONS
 from coord_core.client.session.effects import SessionState
@@ -56,6 +58,11 @@ class AsyncCandidacy:
         self._full_path = client.url.namespace + path
         self._epoch: Epoch | None = entered.epoch or None
         self._listeners = client.driver().on_revocation
+        self._work = client.driver().work
+        self._work_key = self._full_path, self.candidate, "candidate"
+        self._session_id = client.session.session_id
+        # It is over here, but it resigns only when its work has ended.
+        self._is_retired = False
         # The program calls `stopped`, and the next candidate is elected only then.
         self._reports_end = reports_end
         # The epoch in which this candidate led, and in which another one waits for the end of its work.
@@ -67,7 +74,10 @@ class AsyncCandidacy:
         after = LogIndex(0) if client.is_detached else LogIndex(entered.candidate)
         self._feed = Feed(client.driver(), SubscriptionId(entered.candidate), after)
         self._listeners.append(self._on_revocation)
+        self._work.on_stop.append(self._on_stop)
         self._drop_if_revoked()
+        if self._work.is_stopping:
+            self._on_stop()
         self._following = asyncio.get_running_loop().create_task(self._follow())
 
     def __repr__(self) -> str:
@@ -114,6 +124,8 @@ class AsyncCandidacy:
                     await self._change()
         except TimeoutError:
             return None
+        if self._reports_end:
+            self._start_work(callers.caller())
         return self._epoch
 
     async def wait_deposed(self) -> LostError:
@@ -139,6 +151,8 @@ class AsyncCandidacy:
         nothing.
         """
         self._client.check_loop()
+        if self.epoch is None:
+            self._work.discard(self._work_key)
         self._let_next_lead()
 
     @ends
@@ -151,24 +165,47 @@ class AsyncCandidacy:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
-        if self._over is not None:
-            return
-        self._client.check_loop()
-        self._stop()
-        await end(self._client.driver(), ElectionResign(self._full_path, self.candidate))
+        if self._over is None:
+            self._client.check_loop()
+        if self._stop():
+            await end(self._client.driver(), ElectionResign(self._full_path, self.candidate))
 
     # --- inside ------------------------------------------------------------------------------------------------------------------
 
+    def _start_work(self, holder: Hashable) -> None:
+        """The leader's work runs until `stopped` or `resign`, or until the task or thread `holder` has ended."""
+        self._work.add(self._work_key, self._full_path, holder)
+
     def _resign_soon(self) -> None:
         """Resign without waiting for the cluster's answer."""
-        if self._over is None:
-            self._stop()
+        if self._stop():
             with contextlib.suppress(SessionClosed):
                 self._client.driver().tell(ElectionResign(self._full_path, self.candidate))
 
-    def _stop(self) -> None:
-        self._end(SessionClosed(f"this candidate has resigned from {self.path}"))
-        self._feed.close()
+    def _stop(self) -> bool:
+        """End the candidacy and its work here.  Return whether the cluster must be told."""
+        self._work.discard(self._work_key)
+        self._retire()
+        was_retired, self._is_retired = self._is_retired, False
+        return was_retired
+
+    def _retire(self, reason: str = "") -> None:
+        """End the candidacy here, so that its work stops.  The cluster keeps it until `resign`."""
+        if self._over is None:
+            self._is_retired = True
+            self._end(SessionClosed(reason or f"this candidate has resigned from {self.path}"))
+            self._feed.close()
+
+    def _on_stop(self) -> None:
+        """The client is closing."""
+        self._retire("the client was closed")
+        if self._work_key not in self._work:
+            self._resign_soon()
+
+    def _why_lost(self) -> str:
+        """Return why this candidate does not lead any more."""
+        reason = self._client.why_lost(self._session_id) if self._over is None else self._over.message
+        return reason or "it was transferred to another candidate"
 
     async def _follow(self) -> None:
         while self._over is None:
@@ -224,6 +261,7 @@ class AsyncCandidacy:
         if self._over is None:
             self._over = error
             self._listeners.remove(self._on_revocation)
+            self._work.on_stop.remove(self._on_stop)
         self._changed.set()
 
     async def _change(self) -> None:

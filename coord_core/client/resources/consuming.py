@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
@@ -170,6 +170,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._closing: asyncio.Future[None] | None = None
         #: Calls a listener for each message. None: the caller iterates.
         self.listening: asyncio.Task[None] | None = None
+        #: The listener is a plain function, which cannot be cancelled.
+        self.has_plain_listener = False
+        # Done when closing goes on without its callers, because such a listener still runs.
+        self._overdue: asyncio.Future[None] | None = None
 
     def __del__(self) -> None:
         """Let another process of the group take over from a consumer that its user has dropped.
@@ -288,7 +292,11 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if not self._closed:
             with contextlib.suppress(SessionClosed):
                 self._source.driver().check_loop()
-        await asyncio.shield(self._begin_closing())  # all who close it wait for the commit
+        closing = self._begin_closing()
+        assert self._overdue is not None
+        await asyncio.wait([closing, self._overdue], return_when=asyncio.FIRST_COMPLETED)  # all callers wait for the commit
+        if closing.done():
+            closing.result()
 
     def end(self) -> None:
         """Close it without waiting for that (for the resources)."""
@@ -297,14 +305,15 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _begin_closing(self) -> "asyncio.Future[None]":
         self._closed = True
         if self._closing is None:
-            self._closing = asyncio.ensure_future(self._close())
+            self._overdue = asyncio.get_running_loop().create_future()
+            self._closing = asyncio.ensure_future(self._close(self._overdue))
             self._closing.add_done_callback(lambda closing: closing.cancelled() or closing.exception())  # if nobody waits any more
         return self._closing
 
-    async def _close(self) -> None:
+    async def _close(self, overdue: "asyncio.Future[None]") -> None:
         if self.listening is not None and not is_inside():
             if self._in_hand is not None:
-                await asyncio.wait([self.listening], timeout=LISTENER_S)
+                await self._let_listener_finish(self.listening, overdue)
             self.listening.cancel()
             await asyncio.wait([self.listening])
         for feed in (self._feed, self._vacancies):
@@ -317,6 +326,18 @@ class Consumer(AsyncIterator[M], Generic[M]):
                     await self._commit()
                 finally:
                     await self._release()
+
+    async def _let_listener_finish(self, listening: "asyncio.Task[None]", overdue: "asyncio.Future[None]") -> None:
+        """Wait for the running listener.  The group's next consumer would get the same message, so it must not start before."""
+        driver, path = self._source.driver(), self._source.full_path
+        if self._is_group:
+            driver.work.add_task(self, path, cast("asyncio.Task[None]", asyncio.current_task()))
+        await asyncio.wait([listening], timeout=LISTENER_S)
+        if self._is_group and self.has_plain_listener and not listening.done():
+            ttl_s = driver.session.ttl_ms / 1000
+            _log.warning("a listener of %s still runs: its consumer group is kept until it ends, for up to %g s", path, ttl_s)
+            overdue.set_result(None)
+            await asyncio.wait([listening], timeout=ttl_s)
 
     async def __aenter__(self) -> "Consumer[M]":
         return self

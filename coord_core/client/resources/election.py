@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
@@ -30,6 +30,7 @@ from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.leadership import AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.watch import AsyncWatch
+from coord_core.client.runtime.work import GRACE_S
 from coord_core.errors import (
     CoordError,
     InvalidRequest,
@@ -71,6 +72,8 @@ _LOOK_S = 0.05
 
 #: Pause before entering again, after a session was lost or no node answered.
 _PAUSE_S = 0.2
+#: How often the same kind of error is logged while this process cannot enter.
+_LOG_INTERVAL_S = 60.0
 
 #: Pause before entering again after the listener of `on_election` has raised, so that one that always raises does not spin.
 AFTER_ERROR_S = 5.0
@@ -100,6 +103,7 @@ class AsyncDistributedLeaderElection:
         self._is_wanted = False
         self._registration: asyncio.Task[None] | None = None
         self._candidacy: AsyncCandidacy | None = None
+        self._leading: _RunningListener | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
@@ -119,7 +123,8 @@ class AsyncDistributedLeaderElection:
         Args:
             reports_end: After a transfer of the leadership, the next candidate leads only when
                 this process has called `stopped` or `resign`, or when its present lease ends.
-                False: as soon as this process knows that it does not lead any more.
+                False: as soon as this process knows that it does not lead any more. The
+                client's `close` waits for the same calls.
 
         Raises:
             Unavailable, DiskFull, Busy: This process is not a candidate; try again.
@@ -129,6 +134,7 @@ class AsyncDistributedLeaderElection:
             LimitExceeded: There are too many candidates.
         """
         waits = switch("reports_end", reports_end)
+        self._check_can_enter()
         operation = ElectionEnter(self._full_path, self._owner, self._fences)
         entered = await self._client.driver().run(operation, self._full_path)
         assert isinstance(entered, Entered)
@@ -180,7 +186,7 @@ class AsyncDistributedLeaderElection:
         async with self.lead():
             return await work(*args, **kwargs)
 
-    async def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None) -> None:
+    async def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None, *, wait: bool = True) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.
 
             election = client.election("/scheduler")
@@ -188,8 +194,8 @@ class AsyncDistributedLeaderElection:
             await election.resign()
 
         Returns when this process can be elected. After a lost session it becomes a candidate
-        again. If the listener raises, this process gives up leadership, and becomes a candidate
-        again after 5 seconds.
+        again, when the listener has ended. If the listener raises, this process gives up
+        leadership, and becomes a candidate again after 5 seconds.
 
         Args:
             listener: Function or coroutine function. A coroutine is cancelled when leadership
@@ -197,6 +203,8 @@ class AsyncDistributedLeaderElection:
                 callbacks wait for it.
             on_lost: Called with the same epoch when this process does not lead any more, except
                 after `resign`.
+            wait: False returns at once, even while the cluster is down. The client then enters
+                in the background, and tries until it succeeds. Errors are logged, not raised.
 
         Raises:
             InvalidRequest: This handle is a candidate already.
@@ -205,38 +213,60 @@ class AsyncDistributedLeaderElection:
         function("listener", listener)
         if on_lost is not None:
             function("on_lost", on_lost)
+        waits = switch("wait", wait)
+        self._check_can_enter()
         async with self._entering:
             if self._registration is not None:
                 raise InvalidRequest(
                     f"this handle is already a candidate in {self.path}: use a second handle, or call resign() first"
                 )
             self._is_wanted = True
-            candidacy = await self.enter(reports_end=True)
-            if not self._is_wanted:
+            candidacy = await self.enter(reports_end=True) if waits else None
+            if candidacy is not None and not self._is_wanted:
                 await leave(candidacy)
                 return
             self._candidacy = candidacy
             self._registration = asyncio.get_running_loop().create_task(self._run(candidacy, listener, on_lost))
 
     @ends
-    async def resign(self) -> None:
-        """End the candidacy of `on_election`; the next candidate leads at once.
+    async def resign(self, *, grace: Seconds = GRACE_S) -> None:
+        """End the candidacy of `on_election`; the next candidate leads when the listener has ended.
 
         `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+
+        Args:
+            grace: Seconds to wait for a running listener. Then this logs a warning and returns.
+                This process keeps the leadership until the listener ends, for at most one TTL
+                more.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
+        grace_s = patience(grace, "grace")
         self._client.check_loop()
         self._is_wanted = False
         async with self._entering:
             registration, self._registration = self._registration, None
             candidacy, self._candidacy = self._candidacy, None
+            leading, self._leading = self._leading, None
         if registration is not None:
             registration.cancel()
-        if candidacy is not None:
-            await candidacy.resign()
+        if candidacy is None:
+            return
+        # A plain listener that calls this has ended its work itself.
+        if leading is not None and not leading.task.done() and not (leading.is_plain and self._client.callbacks.is_caller()):
+            candidacy._retire()
+            try:
+                await asyncio.wait([leading.task], timeout=grace_s)
+            except asyncio.CancelledError:
+                self._resign_after(leading.task, candidacy)
+                raise
+            if not leading.task.done():
+                _log.warning("resign() has waited %g s, but the listener of %s still runs: see `grace`", grace_s, self.path)
+                self._resign_after(leading.task, candidacy)
+                return
+        await candidacy.resign()
 
     # --- looking -----------------------------------------------------------------------------------------------------------------
 
@@ -345,16 +375,17 @@ class AsyncDistributedLeaderElection:
 
     # --- on_election -------------------------------------------------------------------------------------------------------------
 
-    async def _run(self, first: AsyncCandidacy, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> None:
-        candidacy: AsyncCandidacy | None = first
+    async def _run(self, candidacy: AsyncCandidacy | None, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> None:
         while True:
             try:
                 if candidacy is None:
-                    candidacy = self._candidacy = await self._enter_again()
+                    candidacy = self._candidacy = await self._enter_until_accepted()
                 if not await self._lead(candidacy, listener, on_lost):
                     candidacy = None
                     await asyncio.sleep(AFTER_ERROR_S)
             except SessionClosed:
+                if candidacy is not None:
+                    candidacy._resign_soon()  # the client may keep its session for other work
                 return
             except LostError as error:
                 candidacy = None
@@ -364,14 +395,21 @@ class AsyncDistributedLeaderElection:
                 _log.warning("the candidacy in %s has ended; entering again: %s", self.path, error.message)
 
     async def _lead(self, candidacy: AsyncCandidacy, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> bool:
-        """Handle one term of leadership, from the election to its end.
+        """Handle one term of leadership, from the election to the end of its work.
 
         Returns False if the listener raised, and the candidate has resigned. Raises `LostError` if the candidacy is over.
         """
         epoch = await candidacy.wait_elected()
-        loop, thread = asyncio.get_running_loop(), self._client.callbacks
+        loop, thread, is_plain = asyncio.get_running_loop(), self._client.callbacks, not is_coroutine_function(listener)
         leading = loop.create_task(call_listener(thread, listener, epoch))
+        self._leading = _RunningListener(leading, is_plain)
         deposed = loop.create_task(candidacy.wait_deposed())
+        candidacy._start_work(None)  # it is no work of the caller of `on_election`
+
+        def cancel_once() -> None:  # a second time would interrupt its cleanup
+            if not is_plain and not leading.cancelling():
+                leading.cancel()
+
         try:
             await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
             works = deposed.done() or leading.cancelled() or leading.result()
@@ -383,32 +421,68 @@ class AsyncDistributedLeaderElection:
                     self.path,
                     AFTER_ERROR_S,
                 )
-                await leave(candidacy)
-            if is_coroutine_function(listener):
-                leading.cancel()
-            if on_lost is not None:
-                await call_listener(thread, on_lost, epoch)
-            if candidacy.is_leaving:
-                await asyncio.wait((leading,))  # it may clean up, and a function cannot be interrupted
+                candidacy._retire()
+            cancel_once()
+            ending = [leading] if on_lost is None else [leading, loop.create_task(call_listener(thread, on_lost, epoch))]
+            if not works:
+                self._resign_after(ending[-1], candidacy)
+            if (await asyncio.wait(ending, timeout=GRACE_S))[1]:
+                _log.warning("this process does not lead %s any more, but a listener of on_election still runs", self.path)
+                await asyncio.wait(ending)
             await candidacy.stopped()
             return works
+        except asyncio.CancelledError:
+            candidacy._work.add_task(candidacy._work_key, self._full_path, leading)
+            raise
         finally:
-            leading.cancel()
+            cancel_once()
             deposed.cancel()
 
-    async def _enter_again(self) -> AsyncCandidacy:
+    def _resign_after(self, work: "asyncio.Future[Any]", candidacy: AsyncCandidacy) -> None:
+        """Resign when the work has ended, or after one TTL."""
+
+        def give_up() -> None:
+            if candidacy._is_retired:
+                _log.error("this process gives up %s, although its listener still runs: another leader may work too", self.path)
+                candidacy._resign_soon()
+
+        asyncio.get_running_loop().call_later(self._client.session.ttl, give_up)
+        work.add_done_callback(lambda _: candidacy._resign_soon())
+
+    async def _enter_until_accepted(self) -> AsyncCandidacy:
+        """Raises `LostError` if the client takes no more calls."""
+        loop, pause_s = asyncio.get_running_loop(), _PAUSE_S
+        # When each kind of error is logged next.
+        log_at_s: dict[str, float] = {}
         while True:
             try:
                 return await self.enter(reports_end=True)
             except SessionClosed:
                 raise
-            except (RetryableError, OutcomeUnknown, LostError) as error:
-                if self._client.is_over():
-                    raise
-                _log.debug("cannot enter %s yet; trying again: %s", self.path, error.message)
-            except CoordError as error:  # it may pass: there are too many candidates, or the path is in use
-                _log.warning("cannot enter %s; trying again: %s", self.path, error.message)
-            await asyncio.sleep(_PAUSE_S)
+            except CoordError as error:  # any error may pass: a token is renewed, or a candidate leaves a full election
+                self._check_can_enter()
+                is_passing = isinstance(error, RetryableError | OutcomeUnknown | LostError)
+                if loop.time() >= log_at_s.get(error.code, 0):
+                    log_at_s[error.code] = loop.time() + _LOG_INTERVAL_S
+                    level = logging.WARNING if is_passing else logging.ERROR
+                    _log.log(level, "this process is no candidate in %s, and tries again: %s", self.path, error.message)
+                pause_s = _PAUSE_S if is_passing else min(2 * pause_s, AFTER_ERROR_S)
+            await asyncio.sleep(pause_s)
+
+    def _check_can_enter(self) -> None:
+        """Raise `LostError` if the client is closing, or takes no more calls."""
+        driver = self._client.driver()
+        driver.check_loop()
+        driver.session.check_usable()
+        if driver.work.is_stopping:
+            raise SessionClosed("this client is closing: make a new one")
+
+
+class _RunningListener(NamedTuple):
+    #: Done when the listener has returned.
+    task: "asyncio.Task[bool]"
+    #: It runs on the callback thread, so it cannot be cancelled.
+    is_plain: bool
 
 
 class LeaderView:

@@ -12,6 +12,11 @@ if TYPE_CHECKING:
     from coord_core.client.resources.election import AsyncDistributedLeaderElection
 
 
+def lost_error(candidacy: AsyncCandidacy, epoch: Epoch) -> LeadershipLost:
+    """Return the error for a body that has outlasted its leadership (for both clients)."""
+    return LeadershipLost(f"the leadership of {candidacy.path} was lost: {candidacy._why_lost()}", epoch=epoch)
+
+
 class OneUse:
     """Lets one `with` statement at a time use a context manager, because that has one candidacy (for both clients)."""
 
@@ -111,10 +116,10 @@ class AsyncLeadership:
             is_cancelled_by_others = self._body.uncancel() > self._cancelling
             is_lost = not is_cancelled_by_others and (error is None or kind is asyncio.CancelledError)
         self._use.is_over = True
+        lost = lost_error(self._candidacy, self._epoch) if is_lost else None
         await leave(self._candidacy, error)
-        if is_lost:
-            why = "another process may have led meanwhile" if deposed is None else deposed.message
-            raise LeadershipLost(f"the leadership of {self._candidacy.path} was lost: {why}", epoch=self._epoch) from deposed
+        if lost is not None:
+            raise lost from deposed
 
     async def _watch(self, candidacy: AsyncCandidacy) -> None:
         self._deposed = await candidacy.wait_deposed()

@@ -132,6 +132,7 @@ class AsyncGrant:
             raise LockLost(f"{self.path} is not held under token {self.token} any more: stop work that needs it", token=self.token)
 
     async def __aenter__(self) -> "AsyncGrant":
+        self._start_work(callers.caller())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -139,11 +140,16 @@ class AsyncGrant:
         if self._leave is not None:
             await self._leave(self, error)
 
+    def _start_work(self, holder: Hashable) -> None:
+        """The body of a `with` statement starts: the client's `close` waits for it."""
+        self._client.start_work(self.path, self.token, holder)
+
     def _check_locally(self) -> None:
         if not self.is_held_locally():
             if (broken := self.broken()) is not None:
                 raise broken_error(self.path, self.token, broken.by, broken.reason)
-            raise LockLost(f"{self.path} is not held any more: it was released, or the session's lease has ended", token=self.token)
+            why = self._client.why_lost(self.session_id) or "it was released"
+            raise LockLost(f"{self.path} is not held any more: {why}", token=self.token)
 
 
 class Job(NamedTuple):
@@ -181,12 +187,13 @@ class HeldGrant(msgspec.Struct, eq=False):
     grant: AsyncGrant
     #: Full path of the value that marks the job of the grant as done.
     done_path: str | None
+    origin: callers.Origin
     #: A `with` statement releases it.
     is_in_statement: bool = False
 
 
 class HeldGrants(dict[Hashable, HeldGrant]):
-    """What one handle holds, by holder, the latest last.  Change it only with `add` and `remove`.
+    """What one handle holds, by holder, the latest last.  Change it only with its own methods.
 
     It finds each grant at once, however many there are.
     """
@@ -210,6 +217,12 @@ class HeldGrants(dict[Hashable, HeldGrant]):
             del of_caller[held.holder]
             if not of_caller:
                 del self._by_caller[held.caller]
+
+    def detach(self, held: HeldGrant) -> None:
+        """Take a grant from its thread, which has gone on to another job.  It stays held."""
+        HeldGrants.remove(self, held)
+        held.holder = held.caller = callers.EarlierJob()
+        HeldGrants.add(self, held)
 
     def latest(self) -> HeldGrant | None:
         return _last(self)
@@ -241,6 +254,7 @@ class AsyncLockHandle(ABC):
     - `release`, `token` and all others mean what the present task has acquired; if it has acquired nothing, what the task holds
       that started it; and otherwise the latest grant, as with the locks of `asyncio` and `threading`. But `release` leaves alone
       what belongs to the `with` statement of another task.
+    - A thread of a pool is another holder in each of its jobs: see `callers.is_same_job`.
     - If a task only runs a call that another one has made, what it does counts for that one, too: see `callers.notes_caller`.
     """
 
@@ -357,25 +371,30 @@ class AsyncLockHandle(ABC):
             if not only.is_in_statement:
                 return only  # The usual case, without the cost of finding out which task this is.
         others = chain(self._inherited(), reversed(self._held.values()))
-        return self._acquired_by_this_task() or next((held for held in others if not held.is_in_statement), None)
+        own = self._acquired_by_this_task()
+        if own is not None and own.is_in_statement and type(own.holder) is tuple and own.origin[0] != callers.job_of(own.holder):
+            own = None  # the statement is of another job of this thread
+        return own or next((held for held in others if not held.is_in_statement), None)
 
     async def _acquire(self, operation: Acquiring, job: Job | None = None) -> AsyncGrant | None:
         driver = self._client.driver()
         driver.check_loop()
+        if driver.work.is_stopping:
+            self._client.check_caller_works()
         caller = callers.caller(driver.loop)
-        holder = None if self._reentrant else caller
-        if (self._held or self._acquiring) and not self._is_free(holder, operation):
+        holder, origin = None if self._reentrant else caller, callers.origin_of(caller)
+        if (self._held or self._acquiring) and not self._is_free(holder, origin, operation):
             return None
         wanted, done_path = (operation, None) if job is None else self._for_job(operation, job)
         # The session must not keep a task alive that nobody refers to.
-        call, future = driver.submit(wanted, caller=callers.job_of(caller))
+        call, future = driver.submit(wanted, caller=origin[0])
         # Tasks that share a reentrant handle can acquire at the same time.
         key = call if self._reentrant else holder
         self._acquiring[key] = call
         try:
             grant = self._grant_of(await future, driver.session)
             if grant is not None:
-                held = HeldGrant(holder, callers.maker(holder), grant, done_path)
+                held = HeldGrant(holder, callers.maker(holder), grant, done_path, origin)
                 if self._held:
                     self._forget_lost(held)
                 self._held.add(held)
@@ -384,7 +403,7 @@ class AsyncLockHandle(ABC):
             driver.withdraw(call, future, self._full_path)
             raise
         except OutcomeUnknown as error:
-            raise _lost_while_waiting(error) from None
+            raise _lost_while_waiting(error, driver.session.loss) from None
         finally:
             del self._acquiring[key]
 
@@ -397,7 +416,11 @@ class AsyncLockHandle(ABC):
         for held in list(takewhile(lambda held: held.grant.session_id != session, self._held.values())):
             is_over = not held.is_in_statement and callers.has_ended(held.holder) and callers.has_ended(held.caller)
             if is_over or held.caller == new.caller:
-                self._held.remove(held)
+                self._forget(held)
+
+    def _forget(self, held: HeldGrant) -> None:
+        self._held.remove(held)
+        self._client.end_work(self.path, held.grant.token)
 
     def _for_job(self, operation: Acquiring, job: Job) -> tuple[Acquiring | AcquireFor, str | None]:
         """Return the request, and the full path of the value that marks the job as done."""
@@ -439,13 +462,14 @@ class AsyncLockHandle(ABC):
         if held is None:
             why = ": a `with` statement of another task or thread holds it, and releases it at its end" if self._held else ""
             raise NotHolder(f"this handle does not hold {self.path}{why}")
-        self._held.remove(held)
+        self._forget(held)
         grant = held.grant
         driver = self._client.driver()
         if driver.session.session_id != grant.session_id:
             driver.let_go(self._full_path, grant.token)
             raise LockLost(
-                f"{self.path} was lost when session {grant.session_id} ended: another process may have held it meanwhile",
+                f"{self.path} was lost when session {grant.session_id} ended, so another process may have held it meanwhile: "
+                + self._client.why_lost(grant.session_id),
                 token=grant.token,
             )
         release: Releasing = kind(self._full_path, grant.token, *fields)
@@ -536,6 +560,8 @@ class AsyncLockHandle(ABC):
         held = hold.result = self._held.latest()  # nothing has run since it was added, or it is a reentrant handle's
         assert held is not None
         held.is_in_statement = hold.exit is not None
+        if held.is_in_statement:
+            grant._start_work(callers.caller(self._client.running_loop()))
         return grant
 
     async def _leave(self, held: HeldGrant | None, error: BaseException | None) -> None:
@@ -566,6 +592,7 @@ class AsyncLockHandle(ABC):
         """Release `grant`, whichever task has acquired it. Does nothing if it is released already."""
         held = self._held.with_grant(grant)
         if held is not None:
+            held.is_in_statement = False
             with callers.ActingFor(held.holder):
                 await self.release()
 
@@ -577,7 +604,7 @@ class AsyncLockHandle(ABC):
                 raise
             _log.warning("releasing %s at the end of the `with` block: %s", self.path, trouble)
 
-    def _is_free(self, holder: Hashable, operation: Acquiring) -> bool:
+    def _is_free(self, holder: Hashable, origin: callers.Origin, operation: Acquiring) -> bool:
         """Return whether `holder` can acquire something with this handle.
 
         False: it holds a lock already, and does not want to wait. Raises `InvalidRequest` if it would wait for itself.
@@ -587,9 +614,13 @@ class AsyncLockHandle(ABC):
         held = self._held.get(holder)
         if held is None:
             return True
-        if not held.grant.is_held_locally():
-            self._held.remove(held)
+        is_held = held.grant.is_held_locally()
+        if not is_held and not (held.is_in_statement and held.origin[0] != origin[0]):
+            self._forget(held)
             self._release_if_broken(held.grant.token)
+            return True
+        if holder is not None and not callers.is_same_job(held.origin, origin):
+            self._held.detach(held)
             return True
         # A semaphore may have another permit, so it is not simply taken, unless the caller wants all its permits.
         may_have_more = isinstance(operation, SemaphoreAcquire) and operation.permits < operation.limit
@@ -629,11 +660,11 @@ def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> Lock
     return LockLost(f"{path} was taken from token {token} by {who}: {reason}", token=token, broken_by=who, reason=reason)
 
 
-def _lost_while_waiting(error: OutcomeUnknown) -> CoordError:
+def _lost_while_waiting(error: OutcomeUnknown, why_lost: LostError | None) -> CoordError:
     """Return the error to raise. If the session was lost, the outcome of an acquire is known: nothing is held."""
     code = error.details.get("lost")
     if code is None:
         return error
     if error.details.get("by") == BY_CLOSE:
         return SessionClosed("the client was closed while this call waited: nothing is held")
-    return error_from_wire(code, "the session was lost while waiting: nothing is held, acquire again", {})
+    return error_from_wire(code, f"the session was lost while waiting: nothing is held, acquire again ({why_lost})", {})

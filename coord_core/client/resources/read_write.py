@@ -190,7 +190,11 @@ class AsyncReadWriteHandle(AsyncLockHandle):
         held = self._client.reads_writes.get((self._full_path, callers.job_of(caller)), {})
         # A thread of a pool has many jobs.  What it has acquired without a statement, another thread may release.
         has_many_jobs = bool(held) and isinstance(caller, tuple) and not callers.is_only_thread(caller)
-        return any((self.writes or writes) and (not has_many_jobs or it.is_in_statement) for writes, it in held.values())
+        origin = callers.origin_of(caller)
+        return any(
+            (self.writes or writes) and (not has_many_jobs or (it.is_in_statement and callers.is_same_job(it.origin, origin)))
+            for writes, it in held.values()
+        )
 
     async def _ask_holder(self, token: FencingToken) -> ReadWriteParty | None:
         query = ReadWriteInfo(self._full_path, 1, 0, token)

@@ -12,7 +12,20 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Data, ResourcePath, Seconds, Whole, function, length, patience, shown, switch, text, whole
+from coord_core.client.arguments import (
+    Data,
+    ResourcePath,
+    Seconds,
+    Whole,
+    function,
+    is_coroutine_function,
+    length,
+    patience,
+    shown,
+    switch,
+    text,
+    whole,
+)
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim as Claim
@@ -338,6 +351,7 @@ class AsyncDistributedTopic:
             with contextlib.suppress(CoordError):  # the claim ends with the session then
                 await consumer.aclose()
             raise
+        consumer.has_plain_listener = not is_coroutine_function(listener)
         consumer.listening = asyncio.get_running_loop().create_task(self._listen(consumer, listener))
         return consumer.aclose
 

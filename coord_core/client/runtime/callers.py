@@ -9,12 +9,20 @@ import threading
 import weakref
 from asyncio import Task
 from collections.abc import Callable, Coroutine, Hashable, Iterator
-from types import CodeType, CoroutineType
-from typing import Any, TypeVar, cast
+from types import CodeType, CoroutineType, FrameType
+from typing import Any, TypeAlias, TypeVar, cast
 
 from coord_core.client.runtime.greenlets import current_greenlet, patched_by
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
+
+#: The code and the present instruction of each function that runs on a thread, the innermost first.
+Stack: TypeAlias = list[tuple[CodeType, int]]
+#: A job of a task or thread, and where it was then: see `is_same_job`.
+Origin: TypeAlias = tuple[Hashable, Stack | None]
+
+#: The function in which a `ThreadPoolExecutor` runs each job.
+_RUN_JOB = "_WorkItem.run"
 
 #: The number of the present thread: to ask the system for it takes a microsecond.
 _local = threading.local()
@@ -29,6 +37,8 @@ _waiting: contextvars.ContextVar[Hashable] = contextvars.ContextVar("coord_calle
 _holders: contextvars.ContextVar[tuple[Any, ...]] = contextvars.ContextVar("coord_holders", default=())
 #: The thread that has acquired something in the present context, and what stands for its job: see `job_of`.
 _job: contextvars.ContextVar[tuple[Hashable, object]] = contextvars.ContextVar("coord_job", default=(None, None))
+#: The stack of the thread that waits for the present coroutine to acquire something.  None: its jobs are known without it.
+_stack: contextvars.ContextVar[Stack | None] = contextvars.ContextVar("coord_stack", default=None)
 #: The task that has last called a method that `notes_caller` decorates. A task that runs the call gets a copy of this context.
 _made_by: contextvars.ContextVar[weakref.ref[Task[Any]] | None] = contextvars.ContextVar("coord_made_by", default=None)
 #: The code of the methods that `notes_caller` decorates, by `id`, because hashing code is slow.
@@ -110,14 +120,32 @@ def context_of_caller(*, acquires: bool = False) -> contextvars.Context:
     `acquires`: threads that get a copy of the present context later, as with `asyncio.to_thread`, see what this one holds.
     """
     holder = thread()
-    if acquires and type(holder) is tuple and _job.get()[0] != holder:
-        # The main thread is in no pool.  If it runs an event loop, a blocking call stops all its tasks.
-        _job.set((holder, None if holder[0] == threading.main_thread().ident else object()))
+    stack = _note_job(holder) if acquires and type(holder) is tuple else None
     context = contextvars.copy_context()
     context.run(_waiting.set, holder)
     if acquires:
+        context.run(_stack.set, stack)
         _note_holder(note_of(holder))
     return context
+
+
+def _note_job(holder: tuple[int, ...]) -> Stack | None:
+    """Set `_job` for the present thread.  Return its stack if it may belong to a pool whose jobs cannot be told apart otherwise."""
+    # The main thread is in no pool.  If it runs an event loop, a blocking call stops all its tasks.
+    if holder[0] == threading.main_thread().ident:
+        _job.set((holder, None))
+        return None
+    stack: Stack = []
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_qualname == _RUN_JOB:
+            _job.set((holder, note_of(frame.f_locals["self"])))
+            return None
+        stack.append((frame.f_code, frame.f_lasti))
+        frame = frame.f_back
+    if _job.get()[0] != holder:
+        _job.set((holder, object()))
+    return stack
 
 
 class ActingFor:
@@ -164,12 +192,37 @@ def note_of(holder: Hashable) -> Hashable:
 
 
 def job_of(holder: Hashable) -> Hashable:
-    """Like `note_of`, for the present `caller`, but tell the jobs of a thread apart if each has a context of its own.
+    """Like `note_of`, for the present `caller`, but tell apart the jobs of a `ThreadPoolExecutor`, and those with own contexts.
 
-    `asyncio.to_thread` and FastAPI run jobs like that. What one of them has acquired, a later one in any thread can release.
+    FastAPI and trio run jobs like that. What one of them has acquired, a later one in any thread can release.
     """
     job = _job.get()
     return job if job[0] is not None and job[0] == holder else note_of(holder)
+
+
+def origin_of(holder: Hashable) -> Origin:
+    """Return the job of the present `caller`, which acquires something."""
+    return job_of(holder), _stack.get()
+
+
+def is_same_job(earlier: Origin, present: Origin) -> bool:
+    """Return whether a task or thread certainly is in the job in which it was earlier, so that it would wait for itself.
+
+    The thread of an unknown pool calls all jobs from one instruction.  If a function has moved on to another one, it is one job.
+    """
+    if earlier[0] != present[0] or earlier[1] is None or present[1] is None:
+        return earlier[0] == present[0]
+    for then, now in zip(reversed(earlier[1]), reversed(present[1]), strict=False):
+        if then != now:
+            return then[0] is now[0]
+    return False
+
+
+class EarlierJob:
+    """Holds what a thread has acquired in a job that it has left.  Any task or thread can release it."""
+
+    __slots__ = ("__weakref__",)
+    dead = True
 
 
 def is_only_thread(holder: tuple[int, ...]) -> bool:

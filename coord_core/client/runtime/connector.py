@@ -123,10 +123,11 @@ class Connector:
         self._dialing = asyncio.get_running_loop().create_task(self._dial(self._pending))
 
     def leave(self) -> None:
-        """Leave the node, or give up the attempt. Log it if the session will be lost because of its token."""
+        """Leave the node, or give up the attempt. Log it if the node has refused the token."""
         self.drop()
         trouble, session = self.session.trouble, self.session.session_id
-        if trouble.by_token and session is not None and self._shown in self._resolver.tokens():  # else its file has the next one
+        is_refused = trouble.by_token and (session is not None or self.session.refusal is not None)
+        if is_refused and self._shown in self._resolver.tokens():  # else its file has the next one
             self.outage_log.token_refused(trouble.text, session)
 
     def drop(self) -> None:
@@ -252,10 +253,11 @@ class OutageLog:
         level = logging.WARNING if is_long and self._is_first("connection") else logging.DEBUG
         _log.log(level, "no connection to node %s: %s; trying again", shown_address(address), reason)
 
-    def token_refused(self, reason: str, session: int) -> None:
-        """The session will be lost, unless a node accepts the token after all."""
+    def token_refused(self, reason: str, session: int | None) -> None:
+        """The session will be lost, unless a node accepts the token after all.  Without one, calls fail: perhaps unobserved."""
         if self._is_first("token"):
-            _log.warning("%s.  The client tries again until the lease of session %s ends", reason, session)
+            then = "" if session is None else f".  The client tries again until the lease of session {session} ends"
+            _log.warning("%s%s", reason, then)
 
     def two_clusters(self, reason: str) -> None:
         if self._is_first("clusters"):

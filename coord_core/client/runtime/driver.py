@@ -19,6 +19,7 @@ from coord_core.client.runtime.clocks import clock_ms
 from coord_core.client.runtime.connector import Connector
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.runtime.told_lease import ToldLease
+from coord_core.client.runtime.work import RunningWork
 from coord_core.client.session.session import (
     LEASE_LOOK_MS,
     CallId,
@@ -104,6 +105,7 @@ class Driver:
         self.on_state: Callable[[StateChange], object] = _nothing
         #: Each is called when a lock or a leadership is taken away from this process.
         self.on_revocation: list[Callable[[Revocation], object]] = []
+        self.work = RunningWork()
         self.connector = Connector(self.session, resolver, tls, self.flush, self._stir)
         #: Done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
@@ -393,13 +395,14 @@ class Driver:
             return  # A timer that fires early costs one look; moving it costs more.
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_ms = wakeup_ms
+        self._timer_ms = self.session.stalls.due_ms = wakeup_ms
         self._timer = self.loop.call_later(max(0.001, (wakeup_ms - clock_ms()) / 1000), self._tick)
 
     def _tick(self) -> None:
         self._timer = None
         self.refresh_lease()
         now_ms = clock_ms()
+        self.session.stalls.fired(self.session.ttl_ms, now_ms)
         self.session.tick(now_ms)
         if self._deadlock_check.is_due(now_ms):
             self._deadlock_check.look(self.session.waits_for_itself(), now_ms)

@@ -8,6 +8,7 @@ statement gets an object of its own. If it is dropped too early, what the statem
 """
 
 import asyncio
+import logging
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -16,6 +17,8 @@ from types import TracebackType
 from typing import Any, Concatenate, Protocol, TypeAlias, TypeVar, cast
 
 from coord_core.errors import SessionClosed
+
+_log = logging.getLogger("coord.client")
 
 #: What ends the body of a `with` statement at once.  Then its end does not wait for the cluster's answer either.
 INTERRUPTIONS = (asyncio.CancelledError, KeyboardInterrupt)
@@ -51,7 +54,7 @@ class Hold:
         self._release = release
         exit_ = self.exit and self.exit()
         if exit_ is not None:
-            self._guard = weakref.finalize(exit_, send, self.end)
+            self._guard = weakref.finalize(exit_, send, self._end_dropped if self.manager is None else self.end)
             self._guard.atexit = False
 
     async def end(self, release: Release | None = None) -> None:
@@ -61,6 +64,12 @@ class Hold:
         if release is not None and not self._is_over:
             self._is_over = True
             await release()
+
+    async def _end_dropped(self) -> None:
+        """An exception has kept an `ExitStack` from ending, or the program has dropped one and works on."""
+        if not self._is_over:
+            _log.warning("an ExitStack was garbage-collected before it was closed: the lock or leadership in it is released")
+        await self.end()
 
     def leave(self, client: Runner, release: Release, error: BaseException | None) -> None:
         """End it at the end of the statement, and wait for that. `error`: what the body has raised."""

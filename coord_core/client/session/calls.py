@@ -247,10 +247,14 @@ class Calls:
                 self._resolve(request, type(error)(error.message, **error.details))
                 self._next_of_order(request)
 
-    def end_waiting(self, error: LostError) -> None:
-        """Fail the calls that wait for other clients, because the session is about to be closed."""
+    def end_waiting(self, error: LostError, *, withdraw: bool) -> None:
+        """Fail the calls that wait for other clients, because the session will be closed.  `withdraw`: leave the queues now."""
         for request in list(self._open.values()):
-            if _waits_for_others(request.body):
+            if not _waits_for_others(request.body):
+                continue
+            if withdraw and request.sends and request.kind is CALL:
+                self._withdraw(request, _after_loss(request, error))
+            else:
                 if self.ledger.crowd is not None:
                     self.ledger.crowd.remove(request)
                 self._resolve(request, _after_loss(request, error))

@@ -36,8 +36,8 @@ Duties of the driver (`driver` is one, the simulator's client another):
 9. After `close`, continue until `ClientEffects.finished`, or for as long as is worth waiting; then drop the connection.
 
 The parts of a session: `calls` has the calls that wait to be sent or answered, `leader_link` finds the leader, `keep_alives`
-notices that it is silent, `subscriptions` has the changes to deliver, `revocations` has what was taken away, and `old_sessions`
-closes what was lost.
+notices that it is silent, `subscriptions` has the changes to deliver, `revocations` has what was taken away, `old_sessions`
+closes what was lost, and `stalls` notices that the process did not run.
 
 Pure: no clock, no randomness of its own.
 """
@@ -55,6 +55,7 @@ from coord_core.client.session.old_sessions import OldSessions
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Renewal, Request
 from coord_core.client.session.revocations import GrantKey, Revocations
 from coord_core.client.session.settings import SessionConfig
+from coord_core.client.session.stalls import Stalls
 from coord_core.client.session.subscriptions import Subscriptions
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address
@@ -157,6 +158,8 @@ class ClientSession:
         self._wanted = False
         self._opening: Request | None = None
         self._keep_alives = KeepAlives(config, now_ms)
+        #: For the message about a lost lease.
+        self.stalls = Stalls()
 
         # Of the present connection.
         self._seq = 0
@@ -277,10 +280,10 @@ class ClientSession:
         """The application has processed everything that was delivered up to a revision."""
         self._subscriptions.acknowledge(subscription, revision)
 
-    def end_waiting(self, now_ms: int) -> None:
-        """Before `close`: fail the calls that wait for other clients. The cluster answers the others soon."""
+    def end_waiting(self, now_ms: int, *, withdraw: bool = False) -> None:
+        """Before `close`: fail the calls that wait for other clients.  `withdraw`: leave the queues before the session ends."""
         self.now_ms = now_ms
-        self._calls.end_waiting(_closed_here())
+        self._calls.end_waiting(_closed_here(), withdraw=withdraw)
 
     def close(self, now_ms: int, *, remotely: bool = True) -> None:
         """Give back everything and take no more calls. Calls without an outcome fail with `SessionClosed` or `OutcomeUnknown`.
@@ -333,6 +336,10 @@ class ClientSession:
     def held(self) -> frozenset[tuple[str, FencingToken]]:
         """Return what was granted and not given back: paths with their tokens."""
         return frozenset(self._held)
+
+    def holders(self) -> dict[GrantKey, Hashable | None]:
+        """Return `Request.caller` of each grant that the application has not given back.  None if an operator has broken it."""
+        return {**dict.fromkeys(self._revocations.grants), **self._held}
 
     def holds(self, path: str, token: FencingToken) -> bool:
         """Return whether this was granted in the current session and not given back."""
@@ -647,11 +654,17 @@ class ClientSession:
         self._wanted = False
         self._calls.fail_unsent(error)
 
-    def _lease_over(self) -> None:
-        reason = "the session's lease ended before the cluster answered a keep-alive; what it held is lost"
+    def why_lease_ended(self, now_ms: int) -> str:
+        """Return the reason to give when the lease has run out."""
+        # An attached client doesn't renew the lease itself.
+        stall = "" if self.config.attached else self.stalls.explain(self.ttl_ms, now_ms)
+        reason = stall or "the session's lease ended before the cluster answered a keep-alive; what it held is lost"
         if self._link.trouble.by_token and self._link.phase is not Phase.READY:
             reason += f" ({self._link.trouble.text})"
-        self._end_session(SessionExpired(reason, by=BY_LEASE), SessionState.LOST, remotely=True)
+        return reason
+
+    def _lease_over(self) -> None:
+        self._end_session(SessionExpired(self.why_lease_ended(self.now_ms), by=BY_LEASE), SessionState.LOST, remotely=True)
 
     def _lost_by(self, request: Request, failed: Failed) -> None:
         """The cluster says that the session, or this process's part of it, is lost."""

@@ -1,0 +1,172 @@
+"""A client that the program no longer refers to keeps what it holds.  A blocking one that has nothing closes itself."""
+
+import asyncio
+import gc
+import subprocess
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+import coord_core
+from coord_core import Detached, SessionState
+from coord_core.client.blocking import bridge
+from tests.client.fake import FakeCluster, until
+from tests.client.shells import Shell, SyncShell
+from tests.client.test_processes import finish, run_main
+
+#: Each returns a call with which a program starts to hold something, or to serve others.
+HOLDING: dict[str, Callable[[Any], Any]] = {
+    "lock": lambda client: client.lock("/x").try_lock,
+    "reentrant lock": lambda client: client.lock("/x", reentrant=True).acquire,
+    "permit": lambda client: client.semaphore("/x", 2).acquire,
+    "reader": lambda client: client.read_write_lock("/x").read().acquire,
+    "writer": lambda client: client.read_write_lock("/x").write().acquire,
+    "candidacy": lambda client: client.election("/x").enter,
+    "on_election": lambda client: lambda: client.election("/x").on_election(id),
+    "background candidate": lambda client: lambda: client.election("/x").on_election(id, wait=False),
+    "member": lambda client: client.group("/x").join,
+    "on_join": lambda client: lambda: client.group("/x").on_join(id),
+    "on_message": lambda client: lambda: client.topic("/x").on_message(id),
+    "consumer group": lambda client: lambda: client.topic("/t").claim("g"),
+    "bus consumer": lambda client: lambda: client.bus("/x").consumer("a", id),
+}
+#: The same for calls that leave nothing behind.
+PASSING: dict[str, Callable[[Any], Any]] = {
+    "session": lambda client: client.wait_connected,
+    "released lock": lambda client: client.lock("/x").guards(int),
+    "resigned": lambda client: lambda: client.election("/x").run(int),
+    "left": lambda client: lambda: client.group("/x").join().leave(),
+    "value": lambda client: lambda: client.value("/x").set(b"1"),
+    "watch": lambda client: lambda: next(client.value("/x").watch()),
+    "subscription": lambda client: lambda: next(client.topic("/t").subscribe("earliest", group="g")),
+    "stopped listener": lambda client: lambda: client.group("/x").on_join(id)(),
+}
+
+
+@pytest.fixture(autouse=True)
+def _frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bridge, "_UNUSED_POLL_S_MAX", 0.01)
+
+
+async def drop_after(
+    name: str, call_of: Callable[[Any], Any], shell: Shell, node: list[str], **options: Any
+) -> tuple[Any, Callable[[], Any]]:
+    """Make a client in a namespace of its own, call it and drop it.  Return its session, and a function that closes it."""
+    client = shell.make(f"coord://{node[0]}/{name.replace(' ', '-')}", **options)
+    await shell.go(client.topic("/t").publish, b"1")
+    await shell.go(call_of(client))
+    engine = client._engine
+    return client.session, lambda: engine.close(1.0, 0.0)
+
+
+async def test_dropped_clients_keep_what_they_hold_and_the_others_close(node: list[str]) -> None:
+    shell = SyncShell()
+    holders = {name: await drop_after(name, call_of, shell, node) for name, call_of in HOLDING.items()}
+    holders["detached"] = await drop_after("detached", PASSING["session"], shell, node, detached=Detached("/d"))
+    gc.collect()
+    others = {name: await drop_after(name, call_of, shell, node) for name, call_of in PASSING.items()}
+    gc.collect()
+    try:
+        await until(lambda: all(session.state is SessionState.CLOSED for session, _ in others.values()))
+        assert [name for name, (session, _) in holders.items() if session.state is not SessionState.CONNECTED] == []
+    finally:
+        for _, close in (*holders.values(), *others.values()):
+            await shell.go(close)
+
+
+async def test_dropped_async_clients_keep_what_they_hold(node: list[str]) -> None:
+    """The event loop refers to a task only weakly."""
+
+    async def program() -> None:
+        async with coord_core.connect_async(f"coord://{node[0]}") as other:
+            await other.wait_connected()
+            clients = []
+            for number, call_of in enumerate(HOLDING.values()):
+                client = coord_core.AsyncClient(f"coord://{node[0]}/{number}")
+                await client.topic("/t").publish(b"1")
+                await call_of(client)()
+                clients.append(weakref.ref(client))
+            del client
+            await other.status()
+            tasks = len(asyncio.all_tasks())
+            gc.collect()
+            await other.status()
+            assert len(asyncio.all_tasks()) == tasks
+            assert len((await other.list_sessions()).rows) == len(HOLDING) + 1
+            for client in clients:
+                await client().close()
+
+    await asyncio.to_thread(asyncio.run, program())
+
+
+async def test_dropped_client_closes_when_it_has_lost_its_lock(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+    session, _ = await drop_after("test", HOLDING["lock"], SyncShell(), fake.addresses)
+    gc.collect()
+    fake.lose(session.session_id)
+    await until(lambda: session.state is SessionState.CLOSED)
+    assert "is lost" in caplog.text
+
+
+async def test_dropped_exit_stack_does_not_release_in_silence(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+    shell = SyncShell()
+    lock = shell.connect(fake.addresses).lock("/x")
+    await shell.go(lambda: ExitStack().enter_context(lock))
+    await until(lambda: gc.collect() >= 0 and lock.token is None)
+    assert "an ExitStack was garbage-collected" in caplog.text
+    await shell.close_all()
+
+
+async def test_dropped_client_holds_until_the_last_atexit_function_and_no_longer(fake: FakeCluster) -> None:
+    """Also one that was registered before coord was imported, as `multiprocessing` does to wait for its children."""
+    script = f"""
+import atexit, gc
+atexit.register(lambda: print(session.state.name))
+import coord_core
+def is_only_copy():
+    global session
+    client = coord_core.connect("coord://{fake.addresses[0]}")
+    session = client.session
+    return client.lock("/x").try_lock() is not None
+print(is_only_copy())
+gc.collect()
+"""
+    done = await asyncio.to_thread(subprocess.run, [sys.executable, "-c", script], capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr) == ("True\nCONNECTED\n", "")
+    await until(lambda: fake.machine.session_count() == 0)
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize(
+    "program",
+    [
+        "with client.lock('/x'): stall()",
+        "with client.lock('/x') as grant: stall(); grant.check()",
+        "with client.election('/x').lead(): stall()",
+        "async with client.semaphore('/x', 1): time.sleep(2.2)",
+        "async with client.election('/x').lead(): time.sleep(2.2)",
+        "async with client.election('/x').lead(): time.sleep(2.2); await asyncio.sleep(60)",
+    ],
+)
+async def test_error_and_log_say_that_the_process_did_not_run(program: str, fake: FakeCluster) -> None:
+    script = f"""
+import asyncio, ctypes, logging
+logging.basicConfig(stream=sys.stdout)
+stall = lambda: ctypes.PyDLL(None).usleep(2_200_000)  # keeps the GIL
+async def main():
+    client = coord_core.{"AsyncClient" if program.startswith("async") else "Client"}(url + "?ttl=2s")
+    try:
+        {program}
+    except coord_core.LostError as error:
+        print("error:", error)
+    while client.session.loss is None:
+        await asyncio.sleep(0.01)
+    await client.close() if isinstance(client, coord_core.AsyncClient) else client.close()
+asyncio.run(main())
+"""
+    lines = (await finish(run_main(script, fake))).splitlines()
+    told = [line.partition(":")[0] for line in lines if "the client did not run for at least" in line and "GIL" in line]
+    assert set(told) == {"WARNING", "error"}, lines
