@@ -253,6 +253,7 @@ class Core:
             driver.work.add((full_path, token), full_path, holder)
 
     def end_work(self, path: str, token: FencingToken) -> None:
+        """The work under a grant has ended."""
         if self._driver is not None:
             self._driver.work.discard((self._url.namespace + path, token))
 

@@ -6,6 +6,7 @@ A signal handler may raise an exception at any moment, and the garbage collector
 import asyncio
 import gc
 import itertools
+import subprocess
 import sys
 import threading
 import time
@@ -342,3 +343,17 @@ async def test_interrupted_close_frees_everything(node: list[str], shell: SyncSh
             await check_free("lock", shell, other)
         else:
             await shell.go(kept[-1].close)
+
+
+def test_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection() -> None:
+    """The signal comes during a long call of C code, which starts a collection.  Python ignores exceptions of its callbacks."""
+    script = """
+import json, signal, sys, coord_core
+coord_core.connect("coord://127.0.0.1:1")
+text = json.dumps([[]] * 1_000_000)
+signal.signal(signal.SIGALRM, lambda *_: sys.exit(7))
+signal.setitimer(signal.ITIMER_REAL, 0.005)
+json.loads(text)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stderr) == (7, "")

@@ -19,7 +19,13 @@ INSIDE = {
     "AsyncClient": {
         "believes_held",
         "callbacks",
+        "check_caller_works",
         "check_loop",
+        "end_work",
+        "holds_anything",
+        "on_closed",
+        "start_work",
+        "why_lost",
         "claimed",
         "reads_writes",
         "revocation",
@@ -42,7 +48,7 @@ INSIDE = {
     "AsyncWatch": {"end"},
     "AsyncParkingLot": {"driver", "fetch", "full_path", "stand_by"},
     "Client": {"acquire", "end", "run", "send"},
-    "Consumer": {"end", "listening", "take", "take_back"},
+    "Consumer": {"end", "has_plain_listener", "listening", "take", "take_back"},
 }
 #: Where Python has two names for one thing.
 NAMES = {"aclose": "close", "__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__", "__anext__": "__next__"}

@@ -63,6 +63,8 @@ class AsyncCandidacy:
         self._session_id = client.session.session_id
         # It is over here, but it resigns only when its work has ended.
         self._is_retired = False
+        # The answer to `_resign_soon`.
+        self._resignation: asyncio.Future[object] | None = None
         # The program calls `stopped`, and the next candidate is elected only then.
         self._reports_end = reports_end
         # The epoch in which this candidate led, and in which another one waits for the end of its work.
@@ -169,6 +171,8 @@ class AsyncCandidacy:
             self._client.check_loop()
         if self._stop():
             await end(self._client.driver(), ElectionResign(self._full_path, self.candidate))
+        elif self._resignation is not None:
+            await asyncio.wait([self._resignation])
 
     # --- inside ------------------------------------------------------------------------------------------------------------------
 
@@ -180,7 +184,8 @@ class AsyncCandidacy:
         """Resign without waiting for the cluster's answer."""
         if self._stop():
             with contextlib.suppress(SessionClosed):
-                self._client.driver().tell(ElectionResign(self._full_path, self.candidate))
+                _, self._resignation = self._client.driver().submit(ElectionResign(self._full_path, self.candidate))
+                self._resignation.add_done_callback(lambda answer: answer.cancelled() or answer.exception())
 
     def _stop(self) -> bool:
         """End the candidacy and its work here.  Return whether the cluster must be told."""

@@ -331,7 +331,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Wait for the running listener.  The group's next consumer would get the same message, so it must not start before."""
         driver, path = self._source.driver(), self._source.full_path
         if self._is_group:
-            driver.work.add_task(self, path, cast("asyncio.Task[None]", asyncio.current_task()))
+            driver.work.add_until(self, path, cast("asyncio.Task[None]", asyncio.current_task()))
         await asyncio.wait([listening], timeout=LISTENER_S)
         if self._is_group and self.has_plain_listener and not listening.done():
             ttl_s = driver.session.ttl_ms / 1000

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
@@ -103,7 +103,8 @@ class AsyncDistributedLeaderElection:
         self._is_wanted = False
         self._registration: asyncio.Task[None] | None = None
         self._candidacy: AsyncCandidacy | None = None
-        self._leading: _RunningListener | None = None
+        # The tasks that call the listeners of the last term, and whether each calls a plain function, which cannot be cancelled.
+        self._listeners: dict[asyncio.Task[bool], bool] = {}
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
@@ -249,22 +250,24 @@ class AsyncDistributedLeaderElection:
         async with self._entering:
             registration, self._registration = self._registration, None
             candidacy, self._candidacy = self._candidacy, None
-            leading, self._leading = self._leading, None
+            listeners, self._listeners = self._listeners, {}
         if registration is not None:
             registration.cancel()
         if candidacy is None:
             return
-        # A plain listener that calls this has ended its work itself.
-        if leading is not None and not leading.task.done() and not (leading.is_plain and self._client.callbacks.is_caller()):
+        # A listener that calls this has ended its work itself.
+        on_thread, own = self._client.callbacks.is_caller(), asyncio.current_task()
+        if running := [it for it, is_plain in listeners.items() if not (it.done() or it is own or (is_plain and on_thread))]:
             candidacy._retire()
+            ended = asyncio.gather(*running, return_exceptions=True)
             try:
-                await asyncio.wait([leading.task], timeout=grace_s)
+                await asyncio.wait([ended], timeout=grace_s)
             except asyncio.CancelledError:
-                self._resign_after(leading.task, candidacy)
+                self._resign_after(ended, candidacy)
                 raise
-            if not leading.task.done():
-                _log.warning("resign() has waited %g s, but the listener of %s still runs: see `grace`", grace_s, self.path)
-                self._resign_after(leading.task, candidacy)
+            if not ended.done():
+                _log.warning("resign() has waited %g s, but a listener of %s still runs: see `grace`", grace_s, self.path)
+                self._resign_after(ended, candidacy)
                 return
         await candidacy.resign()
 
@@ -400,16 +403,19 @@ class AsyncDistributedLeaderElection:
         Returns False if the listener raised, and the candidate has resigned. Raises `LostError` if the candidacy is over.
         """
         epoch = await candidacy.wait_elected()
-        loop, thread, is_plain = asyncio.get_running_loop(), self._client.callbacks, not is_coroutine_function(listener)
-        leading = loop.create_task(call_listener(thread, listener, epoch))
-        self._leading = _RunningListener(leading, is_plain)
-        deposed = loop.create_task(candidacy.wait_deposed())
         candidacy._start_work(None)  # it is no work of the caller of `on_election`
+        listeners = self._listeners = {}
+
+        def call(function: Listener[Epoch]) -> asyncio.Task[bool]:
+            task = asyncio.create_task(call_listener(self._client.callbacks, function, epoch))
+            listeners[task] = not is_coroutine_function(function)
+            return task
 
         def cancel_once() -> None:  # a second time would interrupt its cleanup
-            if not is_plain and not leading.cancelling():
+            if not listeners[leading] and not leading.cancelling():
                 leading.cancel()
 
+        leading, deposed = call(listener), asyncio.create_task(candidacy.wait_deposed())
         try:
             await asyncio.wait((leading, deposed), return_when=asyncio.FIRST_COMPLETED)
             works = deposed.done() or leading.cancelled() or leading.result()
@@ -423,16 +429,16 @@ class AsyncDistributedLeaderElection:
                 )
                 candidacy._retire()
             cancel_once()
-            ending = [leading] if on_lost is None else [leading, loop.create_task(call_listener(thread, on_lost, epoch))]
+            last = leading if on_lost is None else call(on_lost)
             if not works:
-                self._resign_after(ending[-1], candidacy)
-            if (await asyncio.wait(ending, timeout=GRACE_S))[1]:
+                self._resign_after(last, candidacy)
+            if (await asyncio.wait(listeners, timeout=GRACE_S))[1]:
                 _log.warning("this process does not lead %s any more, but a listener of on_election still runs", self.path)
-                await asyncio.wait(ending)
+                await asyncio.wait(listeners)
             await candidacy.stopped()
             return works
         except asyncio.CancelledError:
-            candidacy._work.add_task(candidacy._work_key, self._full_path, leading)
+            candidacy._work.add_until(candidacy._work_key, self._full_path, asyncio.gather(*listeners, return_exceptions=True))
             raise
         finally:
             cancel_once()
@@ -476,13 +482,6 @@ class AsyncDistributedLeaderElection:
         driver.session.check_usable()
         if driver.work.is_stopping:
             raise SessionClosed("this client is closing: make a new one")
-
-
-class _RunningListener(NamedTuple):
-    #: Done when the listener has returned.
-    task: "asyncio.Task[bool]"
-    #: It runs on the callback thread, so it cannot be cancelled.
-    is_plain: bool
 
 
 class LeaderView:

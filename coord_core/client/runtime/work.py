@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 from coord_core.client.runtime import callers
+from coord_core.types import FencingToken
 
 #: How long `close` and `resign` wait for work to end, by default.
 GRACE_S = 10.0
@@ -27,19 +28,19 @@ class RunningWork:
         #: The client is closing: no new work starts.
         self.is_stopping = False
 
-    def __contains__(self, key: Hashable) -> bool:
+    def __contains__(self, key: object) -> bool:
         return key in self._running
 
     def add(self, key: Hashable, path: str, holder: Hashable = None) -> None:
         """Count work as running until `discard`, or until its task or thread `holder` has ended."""
         self._running[key] = path, callers.note_of(holder)
 
-    def add_task(self, key: Hashable, path: str, task: "asyncio.Task[Any]") -> None:
-        """Count work as running until one of the client's own tasks ends."""
+    def add_until(self, key: Hashable, path: str, end: "asyncio.Future[Any]") -> None:
+        """Count work as running until a future is done."""
         self.add(key, path)
-        task.add_done_callback(lambda _: self.discard(key))
+        end.add_done_callback(lambda _: self.discard(key))
 
-    def add_cancelled(self, holders: Mapping[tuple[str, int], Hashable]) -> None:
+    def add_cancelled(self, holders: Mapping[tuple[str, FencingToken], Hashable]) -> None:
         """Add tasks that hold a grant and are being cancelled: they release it in a `finally`.  `holders`: notes, by grant."""
         for key, noted in holders.items():
             holder = None if noted is None else callers.holder_of(noted)
