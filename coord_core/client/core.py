@@ -20,8 +20,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, function, patience, shown, whole
 from coord_core.client.detached import Detached
-from coord_core.client.resources.listeners import is_inside
-from coord_core.client.runtime import forks
+from coord_core.client.runtime import forks, nested_calls
 from coord_core.client.runtime.address_resolver import AddressResolver, load, resolver_of
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.clocks import clock_ms
@@ -170,8 +169,8 @@ class Core:
         work.add_cancelled(driver.session.holders())
         for key in work.of_caller():  # it lets go by this call
             work.discard(key)
-        # The work may be this listener, or wait for its thread.
-        can_wait = not (is_inside() or self.callbacks.is_caller())
+        # The work may be this listener or callback, or wait for its thread.
+        can_wait = nested_calls.current() is None
         try:
             await self._close_consumers(None if timeout is None else timeout / 2)
             left_s = None if timeout is None else max(0, started_s + timeout - time.monotonic())
@@ -243,7 +242,7 @@ class Core:
 
     def check_caller_works(self) -> None:
         """While `close` waits for work to end, only this work may acquire more.  Raises `SessionClosed` for other callers."""
-        if not (is_inside() or self.driver().work.of_caller()):
+        if nested_calls.current() is None and not self.driver().work.of_caller():
             raise SessionClosed("this client is closing: make a new one")
 
     def start_work(self, path: str, token: FencingToken, holder: Hashable) -> None:

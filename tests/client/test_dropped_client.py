@@ -139,6 +139,15 @@ gc.collect()
     await until(lambda: fake.machine.session_count() == 0)
 
 
+async def test_member_notices_the_end_of_its_lease_at_once(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a pause, before the client's timer has fired."""
+    async with coord_core.connect_async(f"coord://{fake.addresses[0]}") as client:
+        member = await client.group("/x").join()
+        assert member.is_member_locally()
+        monkeypatch.setattr("coord_core.client.resources.group.clock_ms", client.lease_deadline_ms)
+        assert not member.is_member_locally()
+
+
 @pytest.mark.quick(1)
 @pytest.mark.parametrize(
     "program",

@@ -173,6 +173,20 @@ async def test_consumer_group_is_kept_until_a_plain_listener_has_ended(shell: Sh
     assert (await shell.go(other.topic("/x").info)).groups[0].committed == 1
 
 
+async def test_member_finishes_a_call_before_its_client_closes(shell: Shell, node: list[str]) -> None:
+    work, other = Work(shell.connect(node)), shell.connect(node)
+    group = work.client.group("/x")
+    group.callback("work")(work.plain)
+    member = await shell.go(group.join)
+    call = shell.start(other.group("/x").member(member.member).execute, "work")
+    await until(work.started.is_set)
+    await shell.go(work.client.close, grace=0)
+    assert await shell.go(other.group("/x").members)
+    work.may_end.set()
+    assert await call is None
+    await until(lambda: work.client.session.state is SessionState.CLOSED)
+
+
 @pytest.mark.parametrize("way", ["close", "resign"])
 async def test_work_that_never_ends_loses_its_leadership_after_a_ttl(
     way: str, shell: Shell, node: list[str], caplog: pytest.LogCaptureFixture

@@ -181,7 +181,7 @@ async def test_caller_does_not_know_what_a_member_did_that_ended_after_it_began(
     member = await shell.go(group.join)
     call = shell.start(caller(shell, node, member).execute, "hang")
     assert await asyncio.to_thread(began.wait, 10)
-    await shell.go(client.close)
+    await shell.go(shell.connect(node).end_session, client.session.session_id, force=True)
     may_end.set()
     with pytest.raises(OutcomeUnknown):
         await call
@@ -203,7 +203,7 @@ async def test_what_may_be_done_twice_is_done_by_the_next_member(shell: Shell, n
     remote = caller(shell, node, member)
     call = shell.start(remote.execute, "where", retry=True)
     assert await asyncio.to_thread(began.wait, 10)
-    await shell.go(client.close)
+    await shell.go(shell.connect(node).end_session, client.session.session_id, force=True)
     may_end.set()
     assert await call == "second"
 

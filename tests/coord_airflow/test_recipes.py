@@ -1,5 +1,6 @@
 """The recipes for a DAG and for a leader in FastAPI, which Airflow brings along."""
 
+import json
 import os
 import signal
 import socket
@@ -9,18 +10,31 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
+from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
 from coord_core.server.ports import reserve
 from coord_core.testing.real_cluster import RealCluster
 from tests.cli.running import until
+from tests.cli.test_nights import production_node
 from tests.coord_airflow.releases import DagBag
 from tests.docs.pages import blocks_of
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "recipes.md"
 FILES = {block.title: block.text for block in blocks_of(PAGE.read_text()) if block.title}
+#: In place of the pause of the leader's work: a step that takes some time to end, and then looks whether another leader works.
+SLOW_STEP = """\
+        try:
+            await asyncio.sleep(1)
+        except asyncio.CancelledError:
+            await asyncio.sleep(1)
+            logs = [open(f"{os.path.dirname(__file__)}/server{number}").read() for number in (0, 1)]
+            print("leaders:", sum("working" in log for log in logs), flush=True)
+            raise
+"""
 
 
 def test_dag_runs(tmp_path: Path, client: coord_core.Client, run: Any):
@@ -28,6 +42,26 @@ def test_dag_runs(tmp_path: Path, client: coord_core.Client, run: Any):
     bag = DagBag(dag_folder=str(tmp_path))
     assert bag.import_errors == {}
     assert run(bag.dags["load_orders"]).states == {"load": "success"}
+
+
+@pytest.fixture
+def wrong_token(tmp_path: Path) -> Iterator[str]:
+    """The URL of a node with TLS, with a token that it refuses."""
+    (tmp_path / "wrong").write_text("0123456789abcdef" * 3)
+    with production_node(tmp_path) as url:
+        yield url.replace("secrets/token", "wrong")
+
+
+@pytest.mark.more
+def test_dag_fails_with_a_wrong_token(tmp_path: Path, wrong_token: str, run: Any, monkeypatch: pytest.MonkeyPatch):
+    url = urlsplit(wrong_token)
+    extra = {"tls": True, "ca": str(tmp_path / "secrets/ca.pem")}
+    connection = {"conn_type": "coord", "host": url.netloc, "password": "outdated", "extra": extra}
+    monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
+    (tmp_path / "load_orders.py").write_text(FILES["load_orders.py"])
+    with pytest.raises(coord_core.AuthenticationFailed):
+        CoordHook().get_conn().wait_connected(30)
+    assert run(DagBag(dag_folder=str(tmp_path)).dags["load_orders"]).states == {"load": "failed"}
 
 
 class Server:
@@ -59,7 +93,7 @@ class Server:
 
 @contextmanager
 def servers(directory: Path, *urls: str) -> Iterator[list[Server]]:
-    (directory / "web.py").write_text(FILES["web.py"])
+    (directory / "web.py").write_text(FILES["web.py"].replace("        await asyncio.sleep(1)\n", SLOW_STEP))
     with ExitStack() as ending:
         started = []
         for number, url in enumerate(urls):
@@ -80,10 +114,16 @@ def test_one_web_server_leads_and_another_takes_over(tmp_path: Path, cluster: Re
         leader.process.send_signal(signal.SIGTERM)
         assert leader.process.wait(30) in (0, -signal.SIGTERM)
         until(other.works, 30, "the next leader")
+        assert "leaders: 1" in leader.log.read_text()
 
 
 @pytest.mark.more
-def test_web_server_starts_without_the_cluster(tmp_path: Path, nobody: str):
-    with servers(tmp_path, f"coord://{nobody}/web?timeout=2s") as (server,):
-        until(server.answers, what="the server")
-        assert not server.works()
+def test_web_server_starts_without_the_cluster_or_with_a_wrong_token_and_says_so(tmp_path: Path, nobody: str, wrong_token: str):
+    with servers(tmp_path, f"coord://{nobody}/web?timeout=2s", wrong_token) as both:
+        for server, reason in zip(both, (nobody, "token"), strict=True):
+            until(server.answers, what="the server")
+            until(lambda: "is no candidate in /scheduler" in server.log.read_text(), what="the reason")  # noqa: B023
+            server.process.send_signal(signal.SIGTERM)
+            assert server.process.wait(30) in (0, -signal.SIGTERM)
+            said = server.log.read_text()
+            assert (reason in said, "Traceback" in said, server.works()) == (True, False, False), said

@@ -107,6 +107,25 @@ def test_container_whose_migration_fails_does_not_serve(start: Start, tmp_path: 
     assert answers(start("sh", "start.sh")) == ([4], "")
 
 
+@pytest.mark.more
+def test_container_reports_a_wrong_token_a_missing_cluster_and_a_shutdown(start: Start, tmp_path: Path):
+    script = FILES["start.sh"].replace("exec gunicorn shop.wsgi", "exec echo serving")
+    (tmp_path / "start.sh").write_text(script)
+    (tmp_path / "impatient.sh").write_text(script.replace("--wait 10m", "--wait 1s"))
+    (tmp_path / "manage.py").write_text("import os\nprint(os.getppid())\nos.read(os.pipe()[0], 1)\n")
+    with production_node(tmp_path) as url, reserve("127.0.0.1") as nobody:
+        (tmp_path / "wrong").write_text("0123456789abcdef" * 3)
+        refused = start("env", f"COORD_URL={url.replace('secrets/token', 'wrong')}", "sh", "start.sh")
+        alone = start("env", f"COORD_URL=coord://127.0.0.1:{nobody.getsockname()[1]}?timeout=1s", "sh", "impatient.sh")
+        for process, code, word in ((refused, 4, "token"), (alone, 3, "127.0.0.1")):
+            codes, said = answers(process)
+            assert (codes, word in said, "serving" in said) == ([code], True, False), said
+    migrating = start("sh", "start.sh")
+    os.kill(int(migrating.stdout.readline()), signal.SIGTERM)
+    codes, said = answers(migrating)
+    assert (codes, "serving" in said) == ([128 + signal.SIGTERM], False), said
+
+
 def test_tests_without_a_cluster_pass(start: Start, tmp_path: Path):
     for name in ("jobs.py", "test_jobs.py"):
         (tmp_path / name).write_text(FILES[name])

@@ -43,7 +43,7 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
     def is_member_locally(self) -> bool:
         """Return whether this process may assume that it is a member.
 
-        True until it leaves or its session is lost. Sends nothing.
+        True until it leaves or its session's lease ends. Sends nothing.
         """
         return self._inner.is_member_locally()
 

@@ -18,6 +18,7 @@ from coord_core.client.resources.feed import Feed, end
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, Callbacks, Callee
 from coord_core.client.resources.watch import AsyncWatch
+from coord_core.client.runtime.clocks import clock_ms
 from coord_core.client.runtime.nested_calls import announce
 from coord_core.errors import CoordError, InvalidRequest, LostError, NotFound, NotHolder, SubscriptionLost, UnsupportedVersion
 from coord_core.protocol.base import Owner
@@ -110,9 +111,10 @@ class AsyncJoinedMember:
     def is_member_locally(self) -> bool:
         """Return whether this process may assume that it is a member.
 
-        True until it leaves or its session is lost. Sends nothing.
+        True until it leaves or its session's lease ends. Sends nothing.
         """
-        return not self._left and self._feed.ended is None
+        deadline_ms = self._client.lease_deadline_ms()
+        return not self._left and self._feed.ended is None and deadline_ms is not None and clock_ms() < deadline_ms
 
     async def wait_gone(self) -> None:
         """Wait until this process is not a member any more."""
@@ -127,7 +129,7 @@ class AsyncJoinedMember:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
-        if not self.is_member_locally():
+        if self._left or self._feed.ended is not None:
             return
         self._client.check_loop()
         self._stop()

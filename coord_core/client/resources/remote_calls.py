@@ -249,9 +249,10 @@ class Callee:
 
     def _start_some(self) -> None:
         """Start calls while there is room.  A nested call also gets the room of one that waits, perhaps for it."""
-        while self._backlog and len(self._running) < RUNNING_MAX and not self._client.is_over():
+        is_open = not self._client.is_over()
+        while is_open and self._backlog and len(self._running) < RUNNING_MAX and not self._client.driver().work.is_stopping:
             self._start(next(iter(self._backlog.values())))
-        while self._nested and sum(map(_works, self._running.values())) < RUNNING_MAX and not self._client.is_over():
+        while is_open and self._nested and sum(map(_works, self._running.values())) < RUNNING_MAX:
             self._start(next(iter(self._nested.values())))
         self._has_room.set()
 
@@ -262,6 +263,7 @@ class Callee:
         activity.on_wait.append(partial(driver.run_soon, self._start_some))
         task = asyncio.get_running_loop().create_task(self._do(due, activity), context=self._context.copy())
         self._running[due.work] = activity, task
+        driver.work.add_until(task, self._full_path, task)  # with `retry`, another member would start it again
         task.add_done_callback(lambda _: self._done(due.work))
 
     def _done(self, work: WorkId) -> None:
