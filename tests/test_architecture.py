@@ -1,6 +1,5 @@
 """The house keeps its walls: import contracts, and a few rules that no linter knows."""
 
-import ast
 import re
 import subprocess
 import sys
@@ -37,7 +36,7 @@ def test_pure_rooms_ask_no_clock_and_draw_no_luck():
 
 def test_every_module_opens_with_its_purpose():
     sources = {path: path.read_text() for path in SOURCES}
-    assert [path for path, source in sources.items() if source.strip() and not ast.get_docstring(ast.parse(source))] == []
+    assert [path for path, source in sources.items() if source.strip() and not re.match(r'(#.*\n)*r?"""\S', source)] == []
 
 
 def test_no_room_is_called_utils_or_manager():

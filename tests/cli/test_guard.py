@@ -256,6 +256,7 @@ echo $! > $0.pid; echo up; wait
 """
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize(
     ("end_of_keeper", "script"),
     [("killed", STUBBORN_SCRIPT), ("killed", SCATTERED_SCRIPT), ("stood down", STUBBORN_SCRIPT)],

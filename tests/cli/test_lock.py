@@ -181,6 +181,7 @@ def test_lock_of_a_killed_process_is_free_when_its_command_has_ended(cluster: De
             assert not any(map(is_running, group))
 
 
+@pytest.mark.more
 def test_stopped_lock_has_its_command_killed_before_another_can_have_the_lock(cluster: Dev) -> None:
     """SIGSTOP: it can neither renew nor kill; the guard does."""
     with locking(cluster, "/stopped", "sh", "-c", STUBBORN, ttl="3s") as process:
@@ -193,6 +194,7 @@ def test_stopped_lock_has_its_command_killed_before_another_can_have_the_lock(cl
         assert process.wait(PATIENCE_S) == Exit.LEASE_LOST
 
 
+@pytest.mark.more
 def test_command_is_killed_when_the_cluster_stands_still(start_dev: StartDev) -> None:
     """Before the lease ends: test_lease_times.py has the times."""
     dev = start_dev("--nodes", "3")

@@ -219,6 +219,7 @@ EXCLUSIVE = {
 }
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("kind", EXCLUSIVE)
 async def test_session_that_an_operator_ends_keeps_all_until_its_process_has_stopped(kind, shell, node):
     holder, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)

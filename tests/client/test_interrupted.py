@@ -163,7 +163,7 @@ def enter(manager: Any) -> None:
         pass
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("kind", HELD)
 async def test_exception_from_a_signal_handler_at_any_moment_leaves_nothing_held(
     kind: str, node: list[str], shell: SyncShell

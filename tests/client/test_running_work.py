@@ -119,7 +119,7 @@ def _short_wait_for_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consuming, "LISTENER_S", 0.02)
 
 
-@pytest.mark.parametrize("way", ["waits", "returns early", "twice"])
+@pytest.mark.parametrize("way", ["waits", "returns early", pytest.param("twice", marks=pytest.mark.more)])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_close_gives_up_nothing_before_the_work_has_ended(
     kind: str, way: str, shell: Shell, node: list[str], caplog: pytest.LogCaptureFixture

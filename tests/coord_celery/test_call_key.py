@@ -82,6 +82,7 @@ def test_key_is_the_same_after_the_serializer(value):
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
 
 
+@pytest.mark.more
 @given(st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)))
 def test_key_survives_any_json_round_trip(value):
     assert key_of(json.loads(json.dumps(value))) == key_of(value)

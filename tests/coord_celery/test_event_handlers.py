@@ -214,7 +214,7 @@ class DrawnHandler:
 STEPS = 20
 
 
-@pytest.mark.quick(8)
+@pytest.mark.quick(3)
 @pytest.mark.parametrize("seed", range(40))
 def test_each_handler_gets_each_event_or_it_is_a_dead_letter(app, client, topic, seed):
     """Between the events, the process stops and starts, and the topic is deleted."""

@@ -106,6 +106,7 @@ def test_broken_lock_is_raised_in_its_task_only(shop, name):
     other.get(timeout=60)
 
 
+@pytest.mark.more
 def test_lost_lock_is_raised_in_the_task_that_asks_for_it(shop, name, cluster):
     """And in no other one: they are greenlets of one thread.  The session of the worker has not ended yet."""
     gate = shop.gate()

@@ -337,6 +337,7 @@ IMPATIENT = {
 }
 
 
+@pytest.mark.quick(5)
 @pytest.mark.parametrize("policy", IMPATIENT)
 @pytest.mark.parametrize("follows", ["chain", "link", "result"])
 def test_task_that_follows_a_run_waits_for_its_hooks(app, policy, follows):

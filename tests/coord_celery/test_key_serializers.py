@@ -158,6 +158,7 @@ def outcome(function, *args, **kwargs):
         return None
 
 
+@pytest.mark.more
 @settings(max_examples=100, deadline=None)
 @given(VALUES, st.booleans(), st.dictionaries(st.sampled_from("zw"), st.integers(0, 1)))
 def test_publisher_and_workers_of_both_releases_have_one_key(value, by_name, others):

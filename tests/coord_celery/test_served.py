@@ -416,6 +416,7 @@ def test_replaced_call_runs_if_the_newest_one_may_not(app, declare, ran, fate):
     assert ran == ["older"]
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("seed", range(12))
 def test_replaced_calls_never_run_after_a_newer_one_and_the_last_one_runs(app, declare, ran, seed):
     """Workers get the messages in any order."""

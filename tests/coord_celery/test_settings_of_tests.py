@@ -44,6 +44,7 @@ def real(tmp_path):
 def work(account): ...
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("namespace", NAMESPACES)
 @pytest.mark.parametrize("variable", ["OTHER", "CELERY_BROKER_URL", "CELERY_BROKER_WRITE_URL"])
 def test_without_servers_leaves_the_projects_servers_alone(real, tmp_path, namespace, variable, monkeypatch):

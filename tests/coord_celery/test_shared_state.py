@@ -232,6 +232,7 @@ os.setsid = before_the_first_step
 """
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("when", ["before its first step", "later"])
 def test_watchdog_guards_on_during_a_warm_shutdown(main_with_child, when):
     """What asks a worker to wind down may reach the watchdog too; tasks go on running, and so must their guard."""

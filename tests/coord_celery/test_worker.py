@@ -187,6 +187,7 @@ def test_pool_process_that_is_killed_before_its_release_is_sent_frees_its_lock(s
     until(lambda: lock.holder() is None, "the lock is free")
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("task", ["guarded_and_redelivered", "skipped_acknowledged_late", "strict_acknowledged_late"])
 def test_redelivered_task_runs_again_with_a_greater_token(shop, name, task):
     """`reject_on_worker_lost`: the task is delivered again with the same id, and is not its own duplicate."""

@@ -33,6 +33,7 @@ def test_child_that_connects_for_itself_reaches_its_parents_node(url: str, direc
         assert user.do("lock.check()") == "None"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("how", ["killed", pytest.param("closed", marks=pytest.mark.more)])
 def test_child_that_outlives_its_parents_node_does_not_keep_the_directory(url: str, directory: Path, how: str):
     """It has a copy of every descriptor: of the lock on the directory, of the sockets that others were connected to."""

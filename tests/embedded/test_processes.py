@@ -38,6 +38,7 @@ def test_two_processes_exclude_each_other(url: str, directory: Path):
         assert who_serves(directory) == first.pid
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("how", ["killed", pytest.param("closed", marks=pytest.mark.more)])
 def test_another_process_serves_on_and_sessions_survive(url: str, short: str, directory: Path, how: str):
     """Its own session, and that of a third that neither served nor serves."""

@@ -219,6 +219,7 @@ def test_a_lower_burst_does_not_let_the_first_waiter_go_early(log: Log) -> None:
     assert log.limiter().level == 0
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("rates", [[(1, 20, 1), (3, 100, 1)], [(1, 30, 1), (333_333_333, 9_999_999_967, 1)]])
 def test_clients_that_disagree_about_the_rate_do_not_round_permits_away(log: Log, rates: list[tuple[int, int, int]]) -> None:
     """Both ask every millisecond, in which less than one unit of the other rate comes; also where no unit fits both rates."""
@@ -264,6 +265,7 @@ steps = st.tuples(
 )
 
 
+@pytest.mark.more
 @given(st.tuples(st.sampled_from(RATES), st.sampled_from(RATES)), st.lists(steps, max_size=30))
 def test_permits_stay_within_the_largest_burst_and_the_highest_rate(
     rates: tuple[tuple[int, int], ...], sequence: list[tuple[int, int, int, int, int | None, str]]

@@ -37,6 +37,7 @@ def parts(log: Log, prefix: str = "", rows_max: int = 500) -> list[LockRows]:
         cursor = answer.next
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("rows_max", [-5, 1, 7, 500])
 def test_every_lock_and_semaphore_is_told_once_however_small_the_parts(rows_max: int) -> None:
     """And nothing else: values and rate limiters hold nothing for anybody."""
@@ -157,6 +158,7 @@ def in_order(log: Log, prefix: str = "", rows_max: int = 500, order: int = BY_NA
     return rows
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("rows_max", [1, 7, 500])
 def test_names_come_in_order_whatever_their_kind(rows_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a part of the names too; and names that come or go between two parts disturb nothing."""

@@ -725,6 +725,7 @@ def test_whatever_happens_everything_is_run_and_nothing_stays(seed: int) -> None
     assert not world.log.machine.logs
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("seed", range(10))
 def test_where_nobody_overtakes_or_dies_all_run_once_in_the_order_in_which_they_were_parked(seed: int) -> None:
     """Whatever the others do meanwhile."""

@@ -77,6 +77,7 @@ def test_what_the_documentation_shows_runs(project: Path):
     assert "5 passed" in run.stdout
 
 
+@pytest.mark.more
 def test_fixtures_are_listed_with_what_they_are_for(project: Path):
     """`pytest --fixtures` is where people look."""
     said = _pytest(project, "--fixtures", "-q").stdout

@@ -60,6 +60,7 @@ class Forgetters(Healers):
         return last
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize("snapshots", [SMALL, NONE], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize("same_term", [False, True], ids=["another term", "the same term"])
 @pytest.mark.parametrize("later", [1, 100], ids=["fewer entries", "more entries"])
@@ -438,6 +439,7 @@ class Twins(Loss):
         self.settle(20)
 
 
+@pytest.mark.quick(8)
 @pytest.mark.parametrize("snapshots", [SMALL, NONE], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize("alike", [1, 70])
 @pytest.mark.parametrize(

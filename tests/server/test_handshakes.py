@@ -83,6 +83,7 @@ async def answered(server: Server, data: bytes, rng: random.Random) -> list[obje
     return [answer]
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("token", ["gu3ss", TOKEN], ids=["a wrong token", "the right token"])
 async def test_no_handshake_harms_a_node(nodes: Nodes, token: str, caplog: pytest.LogCaptureFixture) -> None:
     servers = await nodes.cluster("n1", "n2", "n3", token=TOKEN)

@@ -76,7 +76,7 @@ def are_equal(nodes: Nodes) -> bool:
     return len({(each.index, each.rolling_hash) for each in map(machine_of, nodes.running.values())}) == 1
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("role", ["follower", "leader"])
 async def test_a_node_whose_state_differs_heals_in_its_process(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture, role: str

@@ -83,6 +83,7 @@ async def refusal(nodes: Nodes, name: str, **fields: Any) -> str:
         await nodes.stop(name)
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("guards", [True, False], ids=["with an access file", "without"])
 async def test_a_worker_cannot_become_a_node(
     nodes: Nodes, company: Company, guards: bool, caplog: pytest.LogCaptureFixture
@@ -116,6 +117,7 @@ async def test_a_nodes_certificate_is_only_good_for_that_node(nodes: Nodes, comp
     assert not third.status().leader
 
 
+@pytest.mark.more
 async def test_a_new_node_joins_when_somebody_has_approved_it(
     nodes: Nodes, company: Company, caplog: pytest.LogCaptureFixture
 ) -> None:

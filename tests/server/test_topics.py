@@ -120,6 +120,7 @@ async def test_a_node_that_was_stopped_in_good_order_has_its_records(nodes: Node
             assert sorted(await read(topic)) == list(range(120 * (life + 1)))
 
 
+@pytest.mark.more
 async def test_reading_a_long_history_does_not_hold_up_who_publishes(nodes: Nodes) -> None:
     """It is read beside what is written; both go on."""
     await nodes.cluster("n1", snapshots=SHORT_LOG)

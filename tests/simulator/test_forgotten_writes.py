@@ -116,7 +116,7 @@ class Numbers:
 
 
 @pytest.mark.usefixtures("replaced")
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(1, 17))
 def test_a_reported_loss_survives_crashes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Nodes crash at random steps before the first report, and at the report.  The node that had the writes then stays down."""

@@ -47,6 +47,7 @@ def causes(seeds: int, mix: Mix) -> list[BaseException]:
     return found
 
 
+@pytest.mark.more
 def test_a_node_whose_disk_forgets_what_it_acknowledged_is_stopped_in_some_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Not in every one: after a change of leader nobody knows any more what it had said."""
     disks_forget_their_last_entry(monkeypatch)
@@ -203,6 +204,7 @@ def disks_fill_up(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Node, "_tick", crowded)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seeds", [(1,), pytest.param((2, 3, 4), marks=pytest.mark.more)], ids=["one seed", "others"])
 @pytest.mark.parametrize(
     "mix",

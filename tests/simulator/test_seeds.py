@@ -94,6 +94,7 @@ def test_what_happens_is_told_and_announced() -> None:
     assert told["failover"] > 3
 
 
+@pytest.mark.more
 def test_members_come_and_go() -> None:
     """An operator that never gets anything done would prove nothing about changing members."""
     reports = [run(seed, mix=MEMBERSHIP) for seed in (1, 2)]

@@ -14,6 +14,7 @@ from tests.simulator.run import run
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("seeds", [(1,), pytest.param(range(2, 7), marks=pytest.mark.more)], ids=["one seed", "others"])
 @pytest.mark.parametrize("name", ["slow disks", "slow network", "slow database"])
 def test_a_slow_majority_elects_a_leader(name: str, seeds: range) -> None:
@@ -44,6 +45,7 @@ def wait(cluster: Cluster, seconds: float) -> None:
     cluster.simulator.run_until(cluster.simulator.now_us + int(seconds * SECOND))
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("nodes", [1, 3, 5])
 def test_a_cluster_starts_on_slow_disks_and_its_leader_knows_them(nodes: int) -> None:
     cluster = started(1, nodes, write_ms=800)
@@ -56,6 +58,7 @@ def test_a_cluster_starts_on_slow_disks_and_its_leader_knows_them(nodes: int) ->
     assert not cluster.leader().replica.status().slow_disks
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.more), pytest.param(3, marks=pytest.mark.more)])
 def test_disks_that_seem_to_hang_with_every_write_keep_their_leader(seed: int) -> None:
     """Until they have finished two writes, the nodes cannot know that.  A hand-over that starts then takes some more writes."""
@@ -71,6 +74,7 @@ def test_disks_that_seem_to_hang_with_every_write_keep_their_leader(seed: int) -
     assert len(cluster.watchers.consensus.committed) > entries
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("write_ms", [400, 2_500])
 def test_a_busy_leader_hands_over_to_a_node_with_a_slow_disk(write_ms: int) -> None:
     """If it took commands again before that node has stored its vote, the node's log would be too short to win."""
@@ -85,6 +89,7 @@ def test_a_busy_leader_hands_over_to_a_node_with_a_slow_disk(write_ms: int) -> N
         assert (cluster.leader(), successor.replica.status().term) == (successor, term + 1)
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.more) for seed in range(2, 6))])
 @pytest.mark.parametrize("before", ["nothing", "slowness", "partition", "outage"])
 def test_failover_on_fast_disks_takes_a_tenth_of_a_second(before: str, seed: int) -> None:

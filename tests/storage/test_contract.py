@@ -79,6 +79,7 @@ def test_entries_at_or_below_the_last_index_replace_the_rest_of_the_log(formed_p
     assert content(formed_place.restart()) == (FOUNDING_STATE, expected + entries(first + 2, 1, term=2))
 
 
+@pytest.mark.quick(6)
 @pytest.mark.parametrize("seed", range(8))
 def test_any_row_of_writes_leaves_what_it_says(formed_place: Place, seed: int) -> None:
     """Appends, replacements and hard states in any order, with restarts between them."""

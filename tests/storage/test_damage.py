@@ -167,6 +167,7 @@ def test_a_damaged_row_is_not_cut_to_a_sound_one(formed: SqliteStorage) -> None:
 class TestMark:
     """The mark knows outside the database what was acknowledged."""
 
+    @pytest.mark.quick(12)
     @pytest.mark.parametrize("position", range(36))
     def test_a_flipped_bit_is_found(self, stopped: Path, open_sqlite: Open, position: int) -> None:
         """In the number it would hide a loss or claim one."""
@@ -252,6 +253,7 @@ class TestMark:
         assert (crashed / "mark").read_bytes() == (tmp_path / "node" / "mark").read_bytes()
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("file", ["coord.db", "coord.db-wal", "mark"])
 def test_a_flipped_bit_anywhere_is_found_or_harmless(tmp_path: Path, open_sqlite: Open, file: str) -> None:
     """No single bit of any file makes the node load something else than what was written."""

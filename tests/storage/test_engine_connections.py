@@ -115,6 +115,7 @@ def _loaded(storage: SqlStorage) -> object:
         return None
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("batch", [Batch(), Batch(entries(2, 1)), Batch((), state(2), records=records(0, 1))])
 def test_close_ends_a_write_that_waits(owner: SqlStorage, url: str, postgresql_server: PostgreSQL, batch: Batch) -> None:
     """Rule 8.  Here somebody else has locked the table."""
@@ -480,6 +481,7 @@ def test_an_owner_beats_while_a_synchronous_standby_server_is_away(owner: SqlSto
     assert owner.observe().beat == before + 1
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("batch", [Batch(), Batch(entries(2, 1)), Batch(entries(2, 1), records=records(0, 1))])
 def test_a_write_is_not_durable_when_somebody_cancels_its_wait(
     owner: SqlStorage, postgresql_server: PostgreSQL, batch: Batch
@@ -500,6 +502,7 @@ def test_a_write_is_not_durable_when_somebody_cancels_its_wait(
     writing.join()
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("step", ["take", "load", "form", "give back"])
 def test_each_step_is_durable_whatever_the_default_of_the_role_is(step: str, url: str, postgresql_server: PostgreSQL) -> None:
     """If a crash of the server lost a takeover, another node could take the same epoch."""

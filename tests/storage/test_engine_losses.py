@@ -60,6 +60,7 @@ class LostAnswers:
         return getattr(self._link, name)
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("lost", [1, 2])
 def test_a_write_whose_answer_is_lost_is_made_once(owner: SqlStorage, lost: int) -> None:
     """The same rows are there already."""
@@ -86,6 +87,7 @@ WRITES = {
 }
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("what", WRITES)
 def test_lost_rows_are_noticed_and_written_again(
     owner: SqlStorage, options: EngineOptions, postgresql_server: PostgreSQL, what: str

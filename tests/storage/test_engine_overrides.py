@@ -112,6 +112,7 @@ def test_postgresql_works_with_any_settings(hostile_url: str) -> None:
     check_takeover(hostile_url)
 
 
+@pytest.mark.more
 def test_canceled_wait_is_no_success_with_any_settings(hostile_url: str, postgresql_server: PostgreSQL) -> None:
     """PostgreSQL reports success.  Only a warning says that no standby server has the write."""
     with owned(hostile_url) as owner, ThreadPoolExecutor(1) as thread:

@@ -107,6 +107,7 @@ def test_a_copy_has_all_that_was_acknowledged_and_nothing_half_done(
     assert not (tmp_path / "node" / "moved").exists()
 
 
+@pytest.mark.quick(10)
 @pytest.mark.parametrize("read", range(14))
 @pytest.mark.parametrize("was_running", [True, False])
 def test_a_node_may_stop_or_live_a_whole_life_while_it_is_copied(

@@ -175,7 +175,7 @@ WRITES = {
 }
 
 
-@pytest.mark.quick(6)
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("what", WRITES)
 def test_a_former_owner_writes_nothing(open_shared: Open, what: str) -> None:
     """Rule 2, and rule 3: an empty batch proves that the caller still owned it."""
@@ -218,6 +218,7 @@ def test_takeover_that_a_failover_has_lost_is_over(postgresql_server: PostgreSQL
         owner.write(Batch(entries(2, 1)))
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("portable", [False, True], ids=["fast path", "portable"])
 def test_a_takeover_waits_for_the_write_under_way(postgresql_server: PostgreSQL, portable: bool) -> None:
     """Rule 2.  Otherwise the write would land after the next owner has read the log."""
@@ -249,6 +250,7 @@ def test_a_takeover_waits_for_the_write_under_way(postgresql_server: PostgreSQL,
         assert content(successor)[1] == entries(2, 1)
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("portable", [False, True], ids=["fast path", "portable"])
 @pytest.mark.parametrize("batch", [Batch(entries(4, 1)), Batch()], ids=["entries", "a read barrier"])
 def test_no_write_follows_one_that_is_missing(postgresql_server: PostgreSQL, batch: Batch, portable: bool) -> None:
@@ -278,6 +280,7 @@ def test_a_former_owner_deletes_nothing(open_shared: Open) -> None:
     assert list(restored.snapshot.chunks) == data
 
 
+@pytest.mark.quick(1)
 def test_a_successor_has_everything_that_was_acknowledged(open_shared: Open) -> None:
     """Rule 4, for all that a batch may have."""
     first, second = own(open_shared()), open_shared()
@@ -295,7 +298,7 @@ def test_a_successor_has_everything_that_was_acknowledged(open_shared: Open) -> 
     )
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 def test_owners_that_take_it_from_each_other_lose_nothing(open_shared: Open) -> None:
     """All promises at once: no gap, nothing acknowledged is missing, and terms never fall."""
     own(open_shared()).write(Batch())
@@ -344,6 +347,7 @@ def test_owners_that_take_it_from_each_other_lose_nothing(open_shared: Open) -> 
     assert len({data.partition(b"@")[0] for data in acknowledged}) == len(acknowledged), "no index was acknowledged twice"
 
 
+@pytest.mark.quick(1)
 def test_nodes_that_start_together_make_one_cluster(open_shared: Open) -> None:
     """On a database without tables.  A node sees which one, and loads that."""
     clusters: list[str] = []

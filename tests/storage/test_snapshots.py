@@ -263,6 +263,7 @@ class Random:
         return found
 
 
+@pytest.mark.quick(7)
 @pytest.mark.parametrize("seed", range(10))
 def test_any_row_of_writes_with_snapshots_leaves_what_it_says(formed_place: Place, seed: int) -> None:
     """Appends, cuts, stagings, publishings, installs and discards in any order, with restarts between them."""
@@ -308,6 +309,7 @@ def test_an_undamaged_snapshot_loads(stopped: Path, open_sqlite: Open) -> None:
 COLUMNS = ["last_index", "term", "chunks", "size", "log_index", "log_term", "row_index", "crc", "staging"]
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize("column", COLUMNS)
 def test_a_changed_snapshot_row_is_found(stopped: Path, open_sqlite: Open, column: str) -> None:
     """It says what the node has applied and where its log begins."""
@@ -439,6 +441,7 @@ def test_the_file_does_not_grow_with_what_was_written_but_with_what_is_kept(form
     assert max(sizes[10:]) <= 1.3 * sizes[9]
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("file", ["coord.db", "coord.db-wal", "mark"])
 def test_a_flipped_bit_anywhere_is_found_or_harmless(tmp_path: Path, open_sqlite: Open, file: str) -> None:
     """No single bit of any file makes the node load something else than what was written."""

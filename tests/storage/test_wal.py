@@ -16,7 +16,7 @@ def wal_size(directory: Path) -> int:
     return (directory / "coord.db-wal").stat().st_size
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(("count", "size"), [(1, 100), (64, 128), (8, 20_000)])
 def test_the_write_ahead_log_is_bounded_under_load(formed: SqliteStorage, tmp_path: Path, count: int, size: int) -> None:
     """Without a quiet moment for it the copy is made before a write; the file is reused from its start then."""

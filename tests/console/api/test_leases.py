@@ -51,7 +51,7 @@ def test_refusal_says_who_holds_it(consoles: Consoles, name: str, client: coord_
         assert consoles[0].ask("GET", f"locks/{name}")["holder"]["since"] >= 0
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_second_program_gets_it_after_the_first(consoles: Consoles, name: str, kind: str):
     one, other = consoles
