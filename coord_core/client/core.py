@@ -167,10 +167,8 @@ class Core:
             return
         work = driver.work
         work.add_cancelled(driver.session.holders())
-        for key in work.of_caller():  # it lets go by this call
-            work.discard(key)
-        # The work may be this listener or callback, or wait for its thread.
-        can_wait = nested_calls.current() is None
+        work.discard_own()  # it lets go by this call
+        can_wait = not self._may_be_awaited_by_work(driver)
         try:
             await self._close_consumers(None if timeout is None else timeout / 2)
             left_s = None if timeout is None else max(0, started_s + timeout - time.monotonic())
@@ -189,6 +187,10 @@ class Core:
                 *(grace_s, work.paths(), self.session.ttl),
             )
         await self._close_in_background(driver)
+
+    def _may_be_awaited_by_work(self, driver: Driver) -> bool:
+        """Return whether the caller is a listener or a callback, or was started by work, as by `asyncio.wait_for`."""
+        return nested_calls.current() is not None or driver.work.includes_caller()
 
     def _stop_work(self, driver: Driver) -> None:
         """If work runs, tell it that it holds nothing any more.  The session keeps everything."""
@@ -242,14 +244,19 @@ class Core:
 
     def check_caller_works(self) -> None:
         """While `close` waits for work to end, only this work may acquire more.  Raises `SessionClosed` for other callers."""
-        if nested_calls.current() is None and not self.driver().work.of_caller():
+        if not self._may_be_awaited_by_work(self.driver()):
             raise SessionClosed("this client is closing: make a new one")
 
     def start_work(self, path: str, token: FencingToken, holder: Hashable) -> None:
-        """A `with` statement starts to work under a grant, until that is released.  `path`: of its handle."""
+        """A `with` statement starts to work under a grant.  `path`: of its handle."""
         driver, full_path = self._driver, self._url.namespace + path
         if driver is not None and driver.session.holds(full_path, token):
-            driver.work.add((full_path, token), full_path, holder)
+            driver.work.enter((full_path, token), full_path, holder)
+
+    def leave_work(self, path: str, token: FencingToken, holder: Hashable) -> None:
+        """The body of one `with` statement has ended."""
+        if self._driver is not None:
+            self._driver.work.leave((self._url.namespace + path, token), holder)
 
     def end_work(self, path: str, token: FencingToken) -> None:
         """The work under a grant has ended."""
@@ -308,15 +315,18 @@ class Core:
         self._driver.refresh_lease()
         return self._driver.session.lease_deadline_ms
 
-    def believes_held(self, path: str, token: FencingToken) -> bool:
-        """Return whether this process may assume that it still has a grant.  `path`: of its handle, which has checked it."""
+    def believes_held(self, path: str, token: FencingToken, *, while_closing: bool = False) -> bool:
+        """Return whether this process may assume that it still has a grant.  `path`: of its handle, which has checked it.
+
+        `while_closing`: also after `close` has asked the work to stop.
+        """
         forks.check(self._born)
         driver = self._driver
         if driver is None:
             return False
         driver.refresh_lease()
-        full_path = self._url.namespace + path
-        return (full_path, token) not in self._given_up and driver.session.believes_held(full_path, token, clock_ms())
+        key = self._url.namespace + path, token
+        return (while_closing or key not in self._given_up) and driver.session.believes_held(*key, clock_ms())
 
     def why_lost(self, session_id: SessionId | None) -> str:
         """Return why this process holds nothing of a session any more; empty if it still may."""
@@ -395,6 +405,8 @@ class Core:
     def _announce(self, change: StateChange) -> None:
         if change.state is SessionState.LOST:
             self.reads_writes.clear()
+            if self._driver is not None:
+                self._driver.work.discard_lost()
         for listener in self.session.listeners():
             self.callbacks.submit(functools.partial(listener, change.state))
 

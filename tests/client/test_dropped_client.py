@@ -120,6 +120,19 @@ async def test_dropped_exit_stack_does_not_release_in_silence(fake: FakeCluster,
     await shell.close_all()
 
 
+async def test_client_that_is_dropped_with_its_exit_stack_closes(fake: FakeCluster) -> None:
+    def program() -> Any:
+        stack = ExitStack()
+        client = stack.enter_context(coord_core.connect(f"coord://{fake.addresses[0]}"))
+        client.lock("/x").acquire()
+        return client.session
+
+    session = await asyncio.to_thread(program)
+    gc.collect()
+    fake.lose(session.session_id)
+    await until(lambda: session.state is SessionState.CLOSED)
+
+
 async def test_dropped_client_holds_until_the_last_atexit_function_and_no_longer(fake: FakeCluster) -> None:
     """Also one that was registered before coord was imported, as `multiprocessing` does to wait for its children."""
     script = f"""

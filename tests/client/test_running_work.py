@@ -318,11 +318,73 @@ async def test_close_in_the_body_of_its_own_statement_does_not_wait(shell: Shell
 
     async def in_task() -> None:
         async with client.lock("/x"):
-            await asyncio.wait_for(client.close(grace=float("inf")), PATIENCE_S)
+            await client.close(grace=float("inf"))
 
     with pytest.raises(SessionClosed):
         await asyncio.wait_for(shell.start(in_task if isinstance(shell, AsyncShell) else in_thread), PATIENCE_S)
     assert not await shell.go(other.lock("/x").locked)
+
+
+@ASYNC_ONLY
+async def test_close_in_a_task_that_the_work_has_started_keeps_the_lock(shell: Shell, node: list[str]) -> None:
+    """Such as the task of a signal handler.  It cannot wait for the work, because the work may wait for it."""
+    client, other = shell.connect(node), shell.connect(node)
+    async with client.lock("/x") as grant:
+        await asyncio.wait_for(asyncio.ensure_future(client.close(grace=float("inf"))), PATIENCE_S)
+        assert not grant.is_held_locally()
+        assert await other.lock("/x").locked()
+    await until(lambda: client.session.state is SessionState.CLOSED)
+
+
+@pytest.mark.parametrize("reentrant", [True, False])
+async def test_work_that_acquires_its_lock_again_during_close_keeps_it(reentrant: bool, shell: Shell, node: list[str]) -> None:
+    client, other = shell.connect(node), shell.connect(node)
+    work, lock = Work(client), getattr(client, "_inner", client).lock("/x", reentrant=reentrant)
+
+    async def lead(_: int) -> None:
+        async with lock:
+            work.started.set()
+            with contextlib.suppress(asyncio.CancelledError):
+                await until(lambda: False)
+            assert bool(await lock.try_acquire()) == reentrant
+            assert not lock.is_held_locally(), "it is the same grant"
+            await work.coroutine(goes_on=lambda: False)
+
+    await shell.go(client.election("/leader").on_election, lead)
+    await until(work.started.is_set)
+    await shell.go(client.close, grace=0)
+    await until(work.stopping.is_set)
+    assert await shell.go(other.lock("/x").locked)
+    work.may_end.set()
+    await until(lambda: client.session.state is SessionState.CLOSED)
+
+
+async def test_close_waits_for_the_statements_that_share_a_reentrant_handle(shell: Shell, node: list[str]) -> None:
+    """Not for the handle's last release, and not only for the latest statement."""
+    client, other = shell.connect(node, "/test?ttl=5m"), shell.connect(node)
+    lock, long, short = client.lock("/x", reentrant=True), Work(client), Work(client)
+    await shell.go(lock.acquire)
+    working = asyncio.ensure_future(long.statement(shell, lambda: lock, "is_held_locally"))
+    await until(long.started.is_set)
+    short.may_end.set()
+    await asyncio.ensure_future(short.statement(shell, lambda: lock, "broken"))
+    await shell.start(client.close, grace=0)
+    assert await shell.go(other.lock("/x").locked)
+    long.may_end.set()
+    await working
+    await until(lambda: client.session.state is SessionState.CLOSED)
+
+
+async def test_close_does_not_wait_for_work_whose_session_is_lost(shell: Shell, fake: FakeCluster) -> None:
+    """A worker closes such a client before it opens the next one."""
+    work = Work(shell.connect(fake.addresses))
+    started, _ = await start("lock", shell, work)
+    fake.lose(work.client.session.session_id)
+    await until(lambda: work.client.session.loss is not None)
+    await shell.go(work.client.close, grace=0)
+    assert work.client.is_over() if isinstance(shell, AsyncShell) else work.client._inner.is_over()
+    work.may_end.set()
+    await started
 
 
 @ASYNC_ONLY

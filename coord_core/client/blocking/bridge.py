@@ -214,6 +214,7 @@ class _Engine:
         self._threads: dict[str, LoopThread | None] = {}
         # Refuses calls. Until then, work that ends can still make calls.
         self._closed = False
+        self._awaits_disuse = False
         client.on_closed = self._stop
 
     def thread(self) -> LoopThread:
@@ -250,7 +251,9 @@ class _Engine:
 
     async def close_when_unused(self) -> None:
         """Close a client that the program has dropped, as soon as that takes nothing away from the program."""
-        pause_s = _UNUSED_POLL_S_MIN
+        if self._awaits_disuse:  # two such tasks would wait for each other
+            return
+        self._awaits_disuse, pause_s = True, _UNUSED_POLL_S_MIN
         # The loop is the client's own. So each other task serves a candidacy, a membership or a listener, or ends soon.
         while self._client.holds_anything() or len(asyncio.all_tasks()) > 1:
             await asyncio.sleep(pause_s)

@@ -105,7 +105,7 @@ class Grant:
         hold.leave(self._client, lambda: self._inner.__aexit__(kind, error, trace), error)
 
     async def _give_back(self) -> None:
-        if self._inner.is_held_locally():  # Else the caller has released it already.
+        if self._inner._is_kept():  # Else the caller has released it already.
             await self._inner.__aexit__(None, None, None)
 
 

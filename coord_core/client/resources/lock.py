@@ -133,13 +133,16 @@ class AsyncDistributedLock(AsyncLockHandle):
         """
         delay_ms = self._delay_ms if lock_delay is None else arguments.closed_ms("lock_delay", lock_delay)
         if self._depth:
-            if not self.is_held_locally():
+            grant = self.grant
+            if grant is None or not grant._is_kept():
                 raise LockLost(
                     f"this handle has lost {self.path}: release it as often as it was acquired, then acquire it again",
                     token=self.token,
                 )
+            if self._client.driver().work.is_stopping:
+                self._client.check_caller_works()
             self._depth += 1
-            return self.grant
+            return grant
         wait_ms = arguments.acquire_wait_ms(timeout, blocking=blocking)
         key = self._order if order is None else sort_key(order)
         request = LockAcquire(self._full_path, wait_ms, self._owner, delay_ms, self._fences, self._after_parked, key)

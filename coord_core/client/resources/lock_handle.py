@@ -144,6 +144,10 @@ class AsyncGrant:
         """The body of a `with` statement starts: the client's `close` waits for it."""
         self._client.start_work(self.path, self.token, holder)
 
+    def _is_kept(self) -> bool:
+        """Like `is_held_locally`, but also true while the client's `close` waits for the work."""
+        return self._client.believes_held(self.path, self.token, while_closing=True)
+
     def _check_locally(self) -> None:
         if not self.is_held_locally():
             if (broken := self.broken()) is not None:
@@ -576,6 +580,8 @@ class AsyncLockHandle(ABC):
         if present is None:  # It was released in the body, and what others hold is not to be released.
             raise NotHolder(f"this handle does not hold {self.path}")
         present.is_in_statement = False
+        if self._reentrant:  # otherwise the release ends the work
+            self._client.leave_work(self.path, present.grant.token, callers.caller())
         with callers.ActingFor(present.holder):
             await self._release_at_end(error)
 
@@ -614,7 +620,7 @@ class AsyncLockHandle(ABC):
         held = self._held.get(holder)
         if held is None:
             return True
-        is_held = held.grant.is_held_locally()
+        is_held = held.grant._is_kept()
         if not is_held and not (held.is_in_statement and held.origin[0] != origin[0]):
             self._forget(held)
             self._release_if_broken(held.grant.token)

@@ -21,8 +21,8 @@ class RunningWork:
     """The work of one client.  Any thread may add and discard work."""
 
     def __init__(self) -> None:
-        # By a key of its resource: the path, and `callers.note_of` the task or thread that works, if that is known.
-        self._running: dict[Hashable, tuple[str, Hashable]] = {}
+        # By a key of its resource: the path, and `callers.note_of` each task or thread that works; None if it is not known.
+        self._running: dict[Hashable, tuple[str, list[Hashable]]] = {}
         #: Each is called when the client starts to close while work runs.
         self.on_stop: list[Callable[[], object]] = []
         #: The client is closing: no new work starts.
@@ -33,7 +33,17 @@ class RunningWork:
 
     def add(self, key: Hashable, path: str, holder: Hashable = None) -> None:
         """Count work as running until `discard`, or until its task or thread `holder` has ended."""
-        self._running[key] = path, callers.note_of(holder)
+        self._running[key] = path, [callers.note_of(holder)]
+
+    def enter(self, key: Hashable, path: str, holder: Hashable) -> None:
+        """Like `add`, for a `with` statement.  Several of them can share the grant of a reentrant handle."""
+        self._running.setdefault(key, (path, []))[1].append(callers.note_of(holder))
+
+    def leave(self, key: Hashable, holder: Hashable) -> None:
+        """The statement that `holder` has entered ends.  Another task or thread may end it."""
+        if notes := self._running.get(key, ("", []))[1]:
+            noted = callers.note_of(holder)
+            notes.remove(noted if noted in notes else notes[0])
 
     def add_until(self, key: Hashable, path: str, end: "asyncio.Future[Any]") -> None:
         """Count work as running until a future is done."""
@@ -45,19 +55,34 @@ class RunningWork:
         for key, noted in holders.items():
             holder = None if noted is None else callers.holder_of(noted)
             if isinstance(holder, asyncio.Task) and holder.cancelling():
-                self.add(key, key[0], holder)
+                self.enter(key, key[0], holder)
 
     def discard(self, key: Hashable) -> None:
         self._running.pop(key, None)
 
-    def of_caller(self) -> list[Hashable]:
-        """Return the keys of the work of the present task or thread, and of those that have started it."""
+    def discard_own(self) -> None:
+        """The work of the present task or thread has ended."""
+        own = callers.note_of(callers.caller())
+        for key, (_, notes) in self._running.copy().items():
+            if own in notes:
+                notes[:] = [noted for noted in notes if noted != own]
+                if not notes:
+                    self.discard(key)
+
+    def discard_lost(self) -> None:
+        """The session is lost, and protects nothing any more.  Only listeners and calls remain: the client has to run them."""
+        for key, (_, notes) in self._running.copy().items():
+            if None not in notes:
+                self.discard(key)
+
+    def includes_caller(self) -> bool:
+        """Return whether the present task or thread works, or one that has started it."""
         own = {callers.note_of(holder) for holder in (callers.caller(), *callers.inherited_holders())}
-        return [key for key, (_, noted) in self._running.copy().items() if noted in own]
+        return any(not own.isdisjoint(notes) for _, notes in self._running.copy().values())
 
     def paths(self) -> str:
         """Return the paths that running work needs, for a message; empty if no work runs."""
-        paths = sorted({path for path, noted in self._running.copy().values() if not _has_ended(noted)})
+        paths = sorted({path for path, notes in self._running.copy().values() if not all(map(_has_ended, notes))})
         return ", ".join(paths[:_NAMED_MAX]) + (", ..." if len(paths) > _NAMED_MAX else "")
 
     def stop(self) -> None:
