@@ -227,6 +227,7 @@ class Core:
         driver, self._driver = self._driver, None
         try:
             if driver is not None:
+                driver.work.stop()  # a candidate must not start to lead while the last calls are answered
                 await driver.close(timeout, remotely=remotely)
         finally:  # The caller may be cancelled.
             self.callbacks.stop()
@@ -248,9 +249,9 @@ class Core:
             raise SessionClosed("this client is closing: make a new one")
 
     def start_work(self, path: str, token: FencingToken, holder: Hashable) -> None:
-        """A `with` statement starts to work under a grant.  `path`: of its handle."""
-        driver, full_path = self._driver, self._url.namespace + path
-        if driver is not None and driver.session.holds(full_path, token):
+        """A `with` statement starts to work under a grant.  `path`: of its handle.  Raises `SessionClosed`."""
+        driver, full_path = self.driver(), self._url.namespace + path
+        if driver.session.holds(full_path, token):
             driver.work.enter((full_path, token), full_path, holder)
 
     def leave_work(self, path: str, token: FencingToken, holder: Hashable) -> None:

@@ -22,6 +22,7 @@ INSIDE = {
         "check_caller_works",
         "check_loop",
         "end_work",
+        "leave_work",
         "holds_anything",
         "on_closed",
         "start_work",

@@ -375,6 +375,26 @@ async def test_close_waits_for_the_statements_that_share_a_reentrant_handle(shel
     await until(lambda: client.session.state is SessionState.CLOSED)
 
 
+@ASYNC_ONLY
+async def test_no_work_starts_while_close_waits_for_an_answer(shell: Shell, node: list[str]) -> None:
+    client, other, epochs = shell.connect(node), shell.connect(node), list[int]()
+    first, grant, listener = await other.election("/x").enter(), await client.lock("/lock").acquire(), Work(other)
+    await client.election("/x").on_election(epochs.append)
+    await other.group("/g").on_join(listener.plain)
+    joining = shell.start(client.group("/g").join)
+    await until(listener.started.is_set)
+    closing = shell.start(client.close, PATIENCE_S)
+    await until(client.is_over)
+    await first.resign()
+    for _ in range(3):
+        assert await leads(shell, other)
+    listener.may_end.set()
+    await asyncio.gather(joining, closing, return_exceptions=True)
+    assert epochs == []
+    with pytest.raises(SessionClosed):
+        await grant.__aenter__()
+
+
 async def test_close_does_not_wait_for_work_whose_session_is_lost(shell: Shell, fake: FakeCluster) -> None:
     """A worker closes such a client before it opens the next one."""
     work = Work(shell.connect(fake.addresses))

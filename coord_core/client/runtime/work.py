@@ -23,7 +23,7 @@ class RunningWork:
     def __init__(self) -> None:
         # By a key of its resource: the path, and `callers.note_of` each task or thread that works; None if it is not known.
         self._running: dict[Hashable, tuple[str, list[Hashable]]] = {}
-        #: Each is called when the client starts to close while work runs.
+        #: Each is called when the client starts to close.
         self.on_stop: list[Callable[[], object]] = []
         #: The client is closing: no new work starts.
         self.is_stopping = False
