@@ -1,20 +1,20 @@
-"""Ends the processes that a command has left in its group, such as the filter of `exec > >(gzip > log)`.
+"""Ends the processes that a command has left behind, such as the filter of `exec > >(gzip > log)`.
 
 They get some time to end by themselves, under the lease.  After that they get SIGTERM and SIGKILL, because they must not outlive
-the lease, and a message says so.  A daemon leaves the group (setsid), and is left alone.
+the lease, and a message says so.  A daemon leaves the Unix session (setsid), and is left alone.
 """
 
 import contextlib
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
 
 from coord_core.cli.durations import DURATION, show_duration
-from coord_core.cli.processes import signal_group
+from coord_core.cli.processes import groups_of_command, signal_command
 from coord_core.cli.settings import print_to_stderr
 
 LINGER_SECONDS = 10.0
@@ -32,30 +32,33 @@ linger_option = click.option(
 )
 
 
-def end_background(group: int, command: str, linger: float, kill_after: float) -> Iterator[float]:
-    """Yield seconds for the caller to sleep, until the group is empty.  Its leader does not count."""
-    yield from _until_empty(group, linger)
-    if not (left := _running_in(group)):
+def end_background(group: int, guard: int, command: str, linger: float, kill_after: float) -> Iterator[float]:
+    """Yield seconds for the caller to sleep, until all `groups_of_command` are empty.  The leader of `group` does not count."""
+
+    def running() -> list[str]:
+        return [name for each in sorted(groups_of_command(group, guard)) for name in _running_in(each, group)]
+
+    yield from _until_empty(running, linger)
+    if not (left := running()):
         return
-    signal_group(group, signal.SIGTERM)
-    signal_group(group, signal.SIGCONT)  # a stopped process cannot react to SIGTERM
+    signal_command(group, guard, signal.SIGTERM, signal.SIGCONT)  # a stopped process cannot react to SIGTERM
     names = ", ".join(left[:_NAMED_MAX]) + (f" and {len(left) - _NAMED_MAX} more" if len(left) > _NAMED_MAX else "")
     print_to_stderr(
         f"coord: terminating {names}, still running {show_duration(linger)} after the end of {command}."
         "  Let the command wait for its background processes, or start them with setsid"
     )
-    yield from _until_empty(group, kill_after)
-    signal_group(group, signal.SIGKILL)
-    yield from _until_empty(group, _KILLED_SECONDS_MAX)
+    yield from _until_empty(running, kill_after)
+    signal_command(group, guard, signal.SIGKILL)
+    yield from _until_empty(running, _KILLED_SECONDS_MAX)
 
 
-def _until_empty(group: int, seconds: float) -> Iterator[float]:
+def _until_empty(running: Callable[[], list[str]], seconds: float) -> Iterator[float]:
     start = time.monotonic()
-    while (waited := time.monotonic() - start) < seconds and _running_in(group):
+    while (waited := time.monotonic() - start) < seconds and running():
         yield min(0.01 + waited / 4, _POLL_INTERVAL_SECONDS_MAX, seconds - waited)
 
 
-def _running_in(group: int) -> list[str]:
+def _running_in(group: int, ignored: int) -> list[str]:
     """Return the names of the group's processes.  Zombies don't count: in a container, nothing may reap them."""
     for _ in range(2):  # a process may start another one and end while the list is read
         try:
@@ -64,14 +67,14 @@ def _running_in(group: int) -> list[str]:
             return []
         except PermissionError:  # they have changed their user
             pass
-        members = dict(_members(group))
+        members = dict(_members(group, ignored))
         if running := [name for name, is_running in members.items() if is_running]:
             return running
     return [] if members else [f"process group {group}"]  # the system does not list them
 
 
-def _members(group: int) -> Iterator[tuple[str, bool]]:
-    """Yield the name of each process, and whether it runs (proc_pid_stat(5))."""
+def _members(group: int, ignored: int) -> Iterator[tuple[str, bool]]:
+    """Yield the name of each process, and whether it runs (proc_pid_stat(5)).  `ignored`: a pid that does not count."""
     with contextlib.suppress(FileNotFoundError):
         for pid in filter(str.isdigit, os.listdir("/proc")):
             with contextlib.suppress(OSError):  # it has ended
@@ -79,4 +82,4 @@ def _members(group: int) -> Iterator[tuple[str, bool]]:
                     name, _, rest = Path(f"/proc/{pid}/stat").read_text(errors="replace").partition("(")[2].rpartition(")")
                     fields = rest.split()
                     state, threads = fields[0], int(fields[17])
-                    yield f"{name} (pid {pid})", int(pid) != group and (state not in "ZX" or threads > 1)
+                    yield f"{name} (pid {pid})", int(pid) != ignored and (state not in "ZX" or threads > 1)

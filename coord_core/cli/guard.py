@@ -3,7 +3,7 @@
 The keeper, the process that renews the lease, cannot do this itself: it may be stopped (SIGSTOP, a debugger), starved or killed
 just when the lease runs out.  The command would then continue although it no longer holds the lock.  So the guard is forked
 before anything else is loaded.  It watches a deadline in shared memory, which the keeper extends with each renewal, and signals
-the command's group:
+the command's group, and the groups that its processes have made, as timeout(1) does:
 
     lease at risk   deadline - grace      SIGTERM to the group
     lease ends      deadline              SIGKILL to the group
@@ -15,7 +15,7 @@ virtual machine.  The deadline has passed if it has passed on either clock.
 
 The guard cannot help against:
 
-- processes that have left the group (setsid, timeout in a script, a container runtime).  But if it finds one of them after the
+- processes that have left the Unix session (setsid, a container runtime).  But if it finds one of them after the
   keeper was killed, it does not end the session before its lease ends;
 - a pause of the guard together with the command (a frozen cgroup, a paused virtual machine, a suspended laptop): it kills the
   command up to `LOOK_SECONDS` after the pause;
@@ -35,10 +35,9 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from coord_core.cli.processes import FORWARDED, ForkedProcess, close_inherited, signal_group
+from coord_core.cli.processes import FORWARDED, MARK, ForkedProcess, close_inherited, marked_processes, signal_command
 from coord_core.client.runtime.clocks import clock, moved_forward_ns, on_wall_clock_ns, read_together
 
 if TYPE_CHECKING:
@@ -46,8 +45,6 @@ if TYPE_CHECKING:
 
 #: How long to wait for the end of a killed command.
 END_SECONDS_MAX: Final = 5.0
-#: A variable in the environment of the command: the pid of its guard.  By it, the guard finds processes that have left the group.
-MARK: Final = "COORD_GUARD"
 
 #: The longest sleep of the guard.  poll(2) does not count suspended time, so this limits the delay after a resume.
 LOOK_SECONDS: Final = 0.1
@@ -123,8 +120,9 @@ class CommandGuard:
         if self.pid == 0:
             _guard(self._shared, os.getpid() if group is None else group, read_end, end_session)
         self._process = ForkedProcess(self.pid)
-        with contextlib.suppress(PermissionError, ProcessLookupError):  # the guard has already done it
-            os.setpgid(self.pid, self.pid)
+        if group is None:
+            with contextlib.suppress(PermissionError, ProcessLookupError):  # the guard has already done it
+                os.setpgid(self.pid, self.pid)
         os.close(read_end)
 
     @property
@@ -180,7 +178,7 @@ class CommandGuard:
 def _guard(shared: _Shared, group: int, pipe: int, end_session: Callable[[int], None] | None) -> NoReturn:
     """Run the guard process.  It ends with `os._exit`, so that no exit handler of the keeper runs here."""
     try:
-        _detach_from_keeper(pipe)
+        _detach_from_keeper(pipe, leads_group=group == os.getpid())
         is_orphaned = _watch(shared, group, pipe)
         if is_orphaned and end_session is not None and shared.session and _has_ended(group):
             end_session(int(shared.session))
@@ -188,9 +186,12 @@ def _guard(shared: _Shared, group: int, pipe: int, end_session: Callable[[int], 
         os._exit(0)
 
 
-def _detach_from_keeper(pipe: int) -> None:
+def _detach_from_keeper(pipe: int, *, leads_group: bool) -> None:
     """Ignore signals that are meant for the command, and close all inherited files: others may wait until they are closed."""
-    os.setpgid(0, 0)
+    if leads_group:
+        os.setpgid(0, 0)
+    else:
+        os.setsid()  # if the keeper is itself the command of a `coord lock`, that one's guard must not kill this one
     for signum in _IGNORED:
         signal.signal(signum, signal.SIG_IGN)
     null = os.open(os.devnull, os.O_RDWR)
@@ -202,28 +203,19 @@ def _detach_from_keeper(pipe: int) -> None:
 def _has_ended(group: int) -> bool:
     """Wait until no process of the command is left, and return whether that is so.  Not if nobody reaps orphans here.
 
-    Those that have left the killed group may still run, such as a timeout(1) in a script.
+    Those that have left the Unix session may still run.
     """
     end = clock() + END_SECONDS_MAX
     while clock() < end:
         try:
             os.killpg(group, 0)
         except ProcessLookupError:
-            if not _is_marked_left(f"{MARK}={os.getpid()}".encode()):
+            if not any(marked_processes(os.getpid())):
                 return True
         except PermissionError:  # a process that has changed its user may still run
             if sys.platform != "darwin":  # there, this also means that nobody has reaped the last one yet
                 return False
         time.sleep(0.05)
-    return False
-
-
-def _is_marked_left(mark: bytes) -> bool:
-    """Return whether a process has this variable, as far as the system tells (Linux; processes of the same user)."""
-    for environment in Path("/proc").glob("[0-9]*/environ"):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
-            if mark in environment.read_bytes().split(b"\0"):
-                return True
     return False
 
 
@@ -236,18 +228,17 @@ def _watch(shared: _Shared, group: int, pipe: int) -> bool:
         deadline = shared.end()
         if now >= deadline:
             shared.act = Act.KILLED
-            signal_group(group, signal.SIGKILL)
+            signal_command(group, os.getpid(), signal.SIGKILL)
             return False
         if now >= deadline - shared.grace and shared.act == Act.NOTHING:
             shared.act = Act.TERMINATED
-            signal_group(group, signal.SIGTERM)
-            signal_group(group, signal.SIGCONT)  # a stopped process cannot react to SIGTERM
+            signal_command(group, os.getpid(), signal.SIGTERM, signal.SIGCONT)  # a stopped process cannot react to SIGTERM
         next_look = deadline if shared.act else deadline - shared.grace
         if poll.poll(1000 * min(LOOK_SECONDS, max(0.0, next_look - now))):
             word = os.read(pipe, 1)
             if word == b"":
                 shared.act = Act.KILLED
-                signal_group(group, signal.SIGKILL)
+                signal_command(group, os.getpid(), signal.SIGKILL)
                 return True
             if word == _STAND_DOWN:
                 return False

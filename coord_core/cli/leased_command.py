@@ -20,7 +20,7 @@ from coord_core.cli.client import client_and_target, run
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.guard import Act, CommandGuard
 from coord_core.cli.lease_times import EndTimes, OutageNotes
-from coord_core.cli.processes import ENDING, FORWARDED, exit_code_of, not_ignored, signal_group
+from coord_core.cli.processes import ENDING, FORWARDED, exit_code_of, not_ignored, signal_command, signal_group
 from coord_core.cli.settings import Settings
 from coord_core.client.runtime.clocks import clock
 
@@ -82,7 +82,7 @@ def guard_of_many(command: str) -> Iterator[CommandGuard]:
     finally:
         try:
             guard.leave_group()
-            for pause in end_background(guard.pid, command, linger, STOP_SECONDS):
+            for pause in end_background(guard.pid, guard.pid, command, linger, STOP_SECONDS):
                 time.sleep(pause)
         finally:
             signal_group(guard.pid, signal.SIGKILL)
@@ -169,7 +169,7 @@ async def run_under_lease(lease: "CommandLease", child: Child, environment: dict
         code = exit_code_of(child.reap())
         if signals.ending is not None:  # the whole group was asked to end
             linger = min(linger, lease.kill_after)
-        for pause in end_background(child.pid, child.words[0], linger, lease.kill_after):
+        for pause in end_background(child.pid, guard.pid, child.words[0], linger, lease.kill_after):
             lease.move_deadline()
             await asyncio.sleep(min(pause, lease.interval))
         child.end()
@@ -264,7 +264,7 @@ def _watched(child: Child, guard: CommandGuard) -> Iterator[asyncio.Event]:
 
     def look() -> None:
         if not guard.is_alive() and guard.act is Act.NOTHING:
-            signal_group(child.pid, signal.SIGKILL)  # it must not run without its guard
+            signal_command(child.pid, guard.pid, signal.SIGKILL)  # it must not run without its guard
         if child.poll():
             ended.set()
 

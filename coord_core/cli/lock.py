@@ -117,10 +117,10 @@ def lock(
     COORD_LOCK_NAME, COORD_FENCING_TOKEN and COORD_URL.
 
     If the lease cannot be renewed, the group gets SIGTERM and then SIGKILL, before another process can get the lock.  The group
-    is also killed if this process itself is killed or stopped.  If COMMAND leaves processes in its group, the lock is held until
-    they have ended; after --linger, they are terminated.
+    is also killed if this process itself is killed, or is stopped until the lease ends.  If COMMAND leaves processes behind, the
+    lock is held until they have ended; after --linger, they are terminated.
 
-    This cannot stop processes that have left the group, requests that were already sent, or a machine that is paused as a whole.
+    This cannot stop daemons that have called setsid, requests that were already sent, or a machine that is paused as a whole.
     Let the systems that COMMAND writes to check the fencing token.
 
     With --once-per, start the same command on several machines.  One runs it.  The others wait, print nothing, and exit with 0;

@@ -7,7 +7,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 from coord_core.client.runtime.descriptors import open_files
 
@@ -19,6 +20,11 @@ _FOR_GROUP = (*ENDING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH)
 _OWN = "KILL STOP CHLD PIPE XFSZ TTIN TTOU SEGV BUS FPE ILL TRAP SYS"
 #: Signals that are passed on to a command.
 FORWARDED = tuple(sorted(signal.valid_signals() - {signal.Signals[f"SIG{name}"] for name in _OWN.split()}))
+
+#: A variable in the environment of a command: the pid of its guard.  It identifies processes that have left the command's group.
+MARK = "COORD_GUARD"
+#: The Unix session of `coord` and its commands.  The guard leaves it.
+_SESSION = os.getsid(0)
 
 _PR_SET_PDEATHSIG = 1
 #: How often a process looks for its parent if the kernel does not tell.
@@ -115,6 +121,37 @@ def signal_group(group: int, signum: int) -> bool:
     except PermissionError:  # the remaining processes have changed their user
         return False
     return True
+
+
+def marked_processes(guard: int) -> Iterator[int]:
+    """Yield the processes that a guard's command has started, as far as the system tells (Linux; those of the same user)."""
+    mark = f"{MARK}={guard}".encode()
+    for environment in Path("/proc").glob("[0-9]*/environ"):
+        with contextlib.suppress(OSError):  # it has ended, or is another user's
+            if mark in environment.read_bytes().split(b"\0"):
+                yield int(environment.parent.name)
+
+
+def groups_of_command(group: int, guard: int) -> set[int]:
+    """Return a command's group, and those that its processes have made, as timeout(1) does.  A daemon has left the session."""
+    groups = {group}
+    for pid in marked_processes(guard):
+        with contextlib.suppress(OSError):  # it has ended
+            if os.getsid(pid) == _SESSION:
+                groups.add(os.getpgid(pid))
+    return groups
+
+
+def signal_command(group: int, guard: int, *signals: int) -> None:
+    """Send signals to all `groups_of_command`.  `group` is first, as the search takes time; last, if the caller is in it."""
+    is_own = group == os.getpgrp()
+    for signum in signals:
+        if not is_own:
+            signal_group(group, signum)
+        for each in groups_of_command(group, guard) - {group}:
+            signal_group(each, signum)
+        if is_own:
+            signal_group(group, signum)
 
 
 def forward(signum: int, group: int, pid: int | None) -> None:

@@ -216,6 +216,7 @@ class _Worker:
         environment = {
             **_without_messages(command_environment({})),
             **self._environment,
+            **guard.mark,
             **environment_of(self._options.path, message),
         }
         with TemporaryFile() as payload:  # not a pipe: a command may leave it unread, or a child may keep it open

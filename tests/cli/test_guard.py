@@ -249,9 +249,9 @@ guard.stand_down()
 
 #: Commands that write down which of their processes is looked at.
 STUBBORN_SCRIPT = "trap '' TERM; echo $$ > $0.pid; echo up; while :; do sleep 0.05; done"
-#: `timeout` makes a process group of its own, so nobody kills it.  It ends half a second after the script.
+#: `setsid` leaves the Unix session, so nobody kills it.  It ends half a second after the script.
 SCATTERED_SCRIPT = """
-timeout 60 sh -c "while kill -0 $$; do sleep 0.05; done; sleep 0.5" 2>/dev/null &
+setsid sh -c "while kill -0 $$; do sleep 0.05; done; sleep 0.5" 2>/dev/null &
 echo $! > $0.pid; echo up; wait
 """
 
@@ -260,7 +260,7 @@ echo $! > $0.pid; echo up; wait
 @pytest.mark.parametrize(
     ("end_of_keeper", "script"),
     [("killed", STUBBORN_SCRIPT), ("killed", SCATTERED_SCRIPT), ("stood down", STUBBORN_SCRIPT)],
-    ids=["killed", "killed, with a part in another group", "stood down"],
+    ids=["killed", "killed, with a part in another session", "stood down"],
 )
 def test_guard_ends_the_session_of_a_killed_keeper_once_its_command_has_ended(
     end_of_keeper: str, script: str, tmp_path: Path

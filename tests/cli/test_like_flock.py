@@ -296,3 +296,20 @@ def test_daemon_is_left_alone(shell: Shell, runner: str) -> None:
     code, out, said = shell.run(runner, "sh", "-c", "setsid sleep 60 >&- 2>&- & echo $!")
     assert (code, said, is_running(int(out))) == (0, "", True)
     os.kill(int(out), signal.SIGKILL)
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("way", ["script ends", "terminated", "killed", "lock broken"])
+def test_timeout_in_a_script_does_not_outlive_the_lock(shell: Shell, way: str) -> None:
+    """timeout(1) makes a process group of its own."""
+    script = "timeout 600 sh -c 'echo $$; : > up; exec sleep 600' & until [ -e up ]; do sleep 0.01; done"
+    script += "" if way == "script ends" else "; wait"
+    words = [*COORD, "lock", "/job", "--linger", "0", "--", "sh", "-c", script]
+    with coord_core.connect(shell.url) as client, shell.started(*words) as process:
+        pid, lock = int(process.stdout.readline()), client.lock("/job")
+        if way == "lock broken":
+            lock.break_(lock.holder().token, "a test", wait=True)
+        elif way != "script ends":
+            process.send_signal(signal.SIGTERM if way == "terminated" else signal.SIGKILL)
+        with lock.acquire(PATIENCE_S):
+            assert not is_running(pid)
