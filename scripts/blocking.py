@@ -48,7 +48,9 @@ FILES |= {"resource_factory": {"resource_factory": classes_of("resource_factory"
 NOTICE = "Written by `scripts/blocking.py`: change the async classes instead."
 BY_HAND = {
     "AsyncDistributedLeaderElection.lead": "return Leadership(self, patience(timeout))",
-    "AsyncDistributedLeaderElection.run": 'plain_function("work", work)\nwith self.lead():\n    return work(*args, **kwargs)',
+    "AsyncDistributedLeaderElection.run": (
+        'plain_function("work", work)\nwith self.lead():\n    return has_run(work, work(*args, **kwargs))'
+    ),
     "AsyncDistributedMembershipGroup.member": (
         "return RemoteMember(self._client, self._inner.member(member.member if isinstance(member, JoinedMember) else member))"
     ),

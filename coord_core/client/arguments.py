@@ -11,8 +11,8 @@ import logging
 import math
 import operator
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -237,6 +237,22 @@ def no_generator_function(field: str, given: Any) -> None:
     if inspect.isgeneratorfunction(given) or inspect.isasyncgenfunction(given):
         message = f"{field} must not be a generator function, because the body of {shown(given)} runs later"
         raise InvalidRequest(message, field=field)
+
+
+def has_run(given: Callable[..., Any], result: T) -> T:
+    """Return the result of a call.  Raise `InvalidRequest` if its work runs later, because a decorator hides what it is."""
+    inner = inspect.unwrap(given)
+    is_generator = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+    is_lazy = is_generator and isinstance(result, Generator | AsyncGenerator | AbstractContextManager | AbstractAsyncContextManager)
+    if inspect.iscoroutine(result):
+        result.close()
+    elif not is_lazy:
+        return result
+    raise InvalidRequest(
+        f"{shown(given)} has returned {shown(result)}, whose work would run later and unprotected: take the lock or the "
+        "leadership inside the function, or use the async client with an `async def` function",
+        field="function",
+    )
 
 
 def shown(given: object) -> str:

@@ -88,8 +88,8 @@ class Core:
         self._closing: asyncio.Future[None] | None = None
         # Closes the client after `close` has returned, or was cancelled.
         self._closing_alone: asyncio.Future[None] | None = None
-        # The grants at the moment when `close` asked the work to stop.
-        self._given_up: frozenset[tuple[str, FencingToken]] = frozenset()
+        # The grants at the moment when `close` asked the work to stop, and whether the program has noticed that.
+        self._given_up: dict[tuple[str, FencingToken], bool] = {}
         #: Called when the client is closed (for the blocking client).
         self.on_closed: Callable[[], object] = lambda: None
         #: Where listeners run that are plain functions (for the resources).
@@ -195,7 +195,7 @@ class Core:
     def _stop_work(self, driver: Driver) -> None:
         """If work runs, tell it that it holds nothing any more.  The session keeps everything."""
         if driver.work.paths() and not driver.work.is_stopping:
-            self._given_up = driver.session.held()
+            self._given_up = dict.fromkeys(driver.session.held(), False)
             driver.session.end_waiting(clock_ms(), withdraw=True)
             driver.work.stop()
             driver.flush()
@@ -327,7 +327,15 @@ class Core:
             return False
         driver.refresh_lease()
         key = self._url.namespace + path, token
-        return (while_closing or key not in self._given_up) and driver.session.believes_held(*key, clock_ms())
+        if key in self._given_up and not while_closing:
+            self._given_up[key] = True
+            return False
+        return driver.session.believes_held(*key, clock_ms())
+
+    def work_returned(self, path: str, token: FencingToken) -> None:
+        """The work under a grant is complete, unless it has noticed that the client closes.  Then its grant counts again."""
+        if self._given_up.get((self._url.namespace + path, token)) is False:
+            del self._given_up[self._url.namespace + path, token]
 
     def why_lost(self, session_id: SessionId | None) -> str:
         """Return why this process holds nothing of a session any more; empty if it still may."""

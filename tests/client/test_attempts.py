@@ -4,7 +4,8 @@ import asyncio
 import random
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from functools import wraps
 from typing import Any
 
 import pytest
@@ -262,3 +263,31 @@ def test_easy_mistakes_are_refused_while_the_lock_is_free(coord: CoordNode) -> N
     for mistake in mistakes:
         with pytest.raises(InvalidRequest):
             mistake()
+
+
+def logged(function):
+    """An ordinary decorator, which hides what kind of function it wraps."""
+    return wraps(function)(lambda *arguments: function(*arguments))
+
+
+async def later() -> None:
+    raise AssertionError("it runs without the lock")
+
+
+def lazily():
+    yield
+
+
+@pytest.mark.parametrize("work", [logged(later), logged(lazily), contextmanager(lazily)], ids=["coroutine", "generator", "manager"])
+def test_work_that_would_run_after_the_release_is_refused(work, coord) -> None:
+    lock, election = coord.client.lock("/x"), coord.client.election("/e")
+    for protected in (lock.guards(work), lock.if_free()(work), lock.once_per(3600)(work), lambda: election.run(work)):
+        with pytest.raises(InvalidRequest, match="would run later and unprotected"):
+            protected()
+    assert lock.once_per(3600)(wraps(lazily)(lambda: list(lazily())))() == [None], "no run was recorded"
+
+
+def test_periodic_run_within_itself_is_refused(coord) -> None:
+    attempt = coord.client.lock("/x").once_per(HOUR)
+    with pytest.raises(InvalidRequest, match="would wait for itself"):
+        attempt(attempt(int))()

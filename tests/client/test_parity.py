@@ -27,6 +27,7 @@ INSIDE = {
         "on_closed",
         "start_work",
         "why_lost",
+        "work_returned",
         "claimed",
         "reads_writes",
         "revocation",

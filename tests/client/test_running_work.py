@@ -41,6 +41,9 @@ class Work:
             await until(self.may_end.is_set)
             self.ended.set()
 
+    async def in_thread(self, _: object = None) -> None:
+        await asyncio.to_thread(self.plain)
+
     async def statement(self, shell: Shell, manager: Callable[[], Any], holds: str) -> None:
         """Work in the body of a `with` statement, for as long as the method `holds` says so."""
 
@@ -54,7 +57,8 @@ class Work:
             else:
                 made = manager()
                 async with await made if asyncio.iscoroutine(made) else made as held:
-                    await self.coroutine(goes_on=getattr(held, holds))
+                    # The body of `lead` is cancelled.  If it also polled, the cancellation could hit its cleanup.
+                    await (self.coroutine() if holds == "is_leader_locally" else self.coroutine(goes_on=getattr(held, holds)))
 
 
 async def leads(shell: Shell, other: Any) -> bool:
@@ -82,13 +86,15 @@ HANDLES: dict[str, Callable[[Any], Any]] = {
     "semaphore": lambda client: client.semaphore("/x", 1),
     "writer": lambda client: client.read_write_lock("/x").write(),
 }
-LISTENERS = ("coroutine leader", "plain leader", "on_lost", "coroutine consumer", "plain consumer")
+LISTENERS = ("coroutine leader", "plain leader", "threaded leader", "on_lost", "coroutine consumer", "plain consumer")
 KINDS = (*LISTENERS, "lead", "grant", *HANDLES)
 
 
 async def start(kind: str, shell: Shell, work: Work) -> tuple[Any, Callable[[Shell, Any], Any]]:
     """Start the work.  Return what has started it, and a function that tells whether the cluster still protects it."""
     client, listener = work.client, work.coroutine if kind.startswith("coroutine") else work.plain
+    if kind.startswith("threaded"):
+        listener = work.in_thread
     started: Any = client.election("/x")
     is_held: Any = leads
     if kind == "on_lost":
@@ -145,7 +151,7 @@ async def test_close_gives_up_nothing_before_the_work_has_ended(
 
 
 @pytest.mark.parametrize("waits", [True, False], ids=["waits", "returns early"])
-@pytest.mark.parametrize("kind", ["coroutine leader", "plain leader"])
+@pytest.mark.parametrize("kind", ["coroutine leader", "plain leader", "threaded leader"])
 async def test_resign_gives_up_nothing_before_the_listener_has_ended(kind: str, waits: bool, shell: Shell, node: list[str]) -> None:
     work, other = Work(shell.connect(node, "/test?ttl=5m")), shell.connect(node)
     election, _ = await start(kind, shell, work)
@@ -161,6 +167,35 @@ async def test_resign_gives_up_nothing_before_the_listener_has_ended(kind: str, 
         await until_free(leads, shell, other)
     assert work.ended.is_set()
     assert not await leads(shell, other)
+
+
+@ASYNC_ONLY
+@pytest.mark.parametrize("way", ["close", "cancel"])
+async def test_cancelled_body_of_lead_leads_until_its_thread_has_ended(way: str, shell: Shell, node: list[str]) -> None:
+    work, other = Work(shell.connect(node, "/test?ttl=5m")), shell.connect(node)
+    body = asyncio.ensure_future(work.client.election("/x").run(work.in_thread))
+    await until(work.started.is_set)
+    await work.client.close(grace=0) if way == "close" else body.cancel()
+    await asyncio.gather(body, return_exceptions=True)
+    for _ in range(10):
+        assert await leads(shell, other)
+    work.may_end.set()
+    await until_free(leads, shell, other)
+
+
+@pytest.mark.parametrize("asks", [False, True], ids=["completes", "stops early"])
+async def test_periodic_run_that_ends_while_its_client_closes_is_done_unless_it_has_stopped_early(
+    asks: bool, shell: Shell, node: list[str]
+) -> None:
+    work, other = Work(shell.connect(node)), shell.connect(node)
+    running = asyncio.ensure_future(
+        work.statement(shell, lambda: work.client.lock("/x").once_per(3600), "is_held_locally" if asks else "broken")
+    )
+    await until(work.started.is_set)
+    await shell.go(work.client.close, grace=0)
+    work.may_end.set()
+    await running
+    assert (await shell.go(other.value("/x/.once").get) is None) == asks
 
 
 async def test_consumer_group_is_kept_until_a_plain_listener_has_ended(shell: Shell, node: list[str]) -> None:

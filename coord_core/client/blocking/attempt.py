@@ -6,7 +6,7 @@ from functools import wraps
 from types import TracebackType
 from typing import NoReturn, ParamSpec, TypeVar
 
-from coord_core.client.arguments import no_generator_function, plain_function
+from coord_core.client.arguments import has_run, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.lock_handle import Grant
 from coord_core.client.resources.attempt import AsyncAttempt
@@ -52,7 +52,7 @@ class Attempt:
                     stack.enter_context(self._running())
                 except Skipped:
                     return None
-                return function(*args, **kwargs)
+                return has_run(function, function(*args, **kwargs))
 
         return attempted
 

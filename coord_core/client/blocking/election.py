@@ -5,7 +5,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 
 from collections.abc import Callable, Sequence
 
-from coord_core.client.arguments import Seconds, Whole, patience, plain_function
+from coord_core.client.arguments import Seconds, Whole, has_run, patience, plain_function
 from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.candidacy import Candidacy
 from coord_core.client.blocking.leadership import Leadership
@@ -105,7 +105,7 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         """
         plain_function("work", work)
         with self.lead():
-            return work(*args, **kwargs)
+            return has_run(work, work(*args, **kwargs))
 
     def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None, *, wait: bool = True) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.

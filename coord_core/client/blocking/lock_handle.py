@@ -6,7 +6,7 @@ from functools import wraps
 from types import TracebackType
 from typing import ParamSpec, TypeVar
 
-from coord_core.client.arguments import no_generator_function, plain_function
+from coord_core.client.arguments import has_run, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle
 from coord_core.client.runtime import callers
@@ -165,7 +165,7 @@ class LockHandle(Blocking[H]):
         @wraps(function)
         def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
             with self:
-                return function(*args, **kwargs)
+                return has_run(function, function(*args, **kwargs))
 
         return guarded
 

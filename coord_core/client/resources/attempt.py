@@ -15,7 +15,7 @@ from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
-from coord_core.client.arguments import coroutine_function, no_generator_function
+from coord_core.client.arguments import coroutine_function, has_run, no_generator_function
 from coord_core.client.resources.lock_handle import AsyncGrant, Job
 from coord_core.client.resources.value import AsyncDistributedValue
 from coord_core.client.runtime.clocks import clock
@@ -80,6 +80,8 @@ class PeriodicRun(Run):
 
     async def take(self) -> AsyncGrant:
         """Waiters poll, because a job cannot wait in the lock's queue.  So only real runs appear as holders."""
+        if self._lock._is_held_by_this_job():
+            raise InvalidRequest(f"this handle already holds {self._lock.path} in this thread or task, and would wait for itself")
         grant = await self._try()
         answered = clock()
         while grant is None:
@@ -122,6 +124,7 @@ class PeriodicRun(Run):
         give_up = clock() + self._lock._client.session.ttl
         while True:
             try:
+                self._lock._client.work_returned(grant.path, grant.token)
                 await grant.check()
                 if (left_s := self._start + self._period_s - clock()) > 0:
                     await self._mark.set(self._description(left_s).encode(), ttl=left_s)
@@ -189,7 +192,7 @@ class AsyncAttempt:
                     await stack.enter_async_context(self._running())
                 except Skipped:
                     return None
-                return await function(*args, **kwargs)
+                return has_run(function, await function(*args, **kwargs))
 
         return attempted
 

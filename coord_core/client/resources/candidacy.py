@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Hashable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from coord_core.client.arguments import Seconds, patience
 from coord_core.client.forms import ends
@@ -186,6 +186,19 @@ class AsyncCandidacy:
             with contextlib.suppress(SessionClosed):
                 _, self._resignation = self._client.driver().submit(ElectionResign(self._full_path, self.candidate))
                 self._resignation.add_done_callback(lambda answer: answer.cancelled() or answer.exception())
+
+    def _resign_after(self, work: "asyncio.Future[Any]") -> None:
+        """Resign when the work has ended, or after one TTL."""
+
+        def give_up() -> None:
+            if self._is_retired:
+                _log.error("this process gives up %s, although its work still runs: another leader may work too", self.path)
+                self._resign_soon()
+
+        self._retire()
+        self._work.add_until(self._work_key, self._full_path, work)
+        asyncio.get_running_loop().call_later(self._client.session.ttl, give_up)
+        work.add_done_callback(lambda _: self._resign_soon())
 
     def _stop(self) -> bool:
         """End the candidacy and its work here.  Return whether the cluster must be told."""

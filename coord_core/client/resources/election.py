@@ -17,6 +17,7 @@ from coord_core.client.arguments import (
     Whole,
     coroutine_function,
     function,
+    has_run,
     is_coroutine_function,
     length,
     listed,
@@ -30,7 +31,7 @@ from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.leadership import AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.watch import AsyncWatch
-from coord_core.client.runtime.work import GRACE_S
+from coord_core.client.runtime.work import GRACE_S, Threads
 from coord_core.errors import (
     CoordError,
     InvalidRequest,
@@ -185,7 +186,7 @@ class AsyncDistributedLeaderElection:
         """
         coroutine_function("work", work)
         async with self.lead():
-            return await work(*args, **kwargs)
+            return has_run(work, await work(*args, **kwargs))
 
     async def on_election(self, listener: Listener[Epoch], on_lost: Listener[Epoch] | None = None, *, wait: bool = True) -> None:
         """Be a candidate until `resign`; call `listener(epoch)` whenever this process is elected.
@@ -263,11 +264,11 @@ class AsyncDistributedLeaderElection:
             try:
                 await asyncio.wait([ended], timeout=grace_s)
             except asyncio.CancelledError:
-                self._resign_after(ended, candidacy)
+                candidacy._resign_after(ended)
                 raise
             if not ended.done():
                 _log.warning("resign() has waited %g s, but a listener of %s still runs: see `grace`", grace_s, self.path)
-                self._resign_after(ended, candidacy)
+                candidacy._resign_after(ended)
                 return
         await candidacy.resign()
 
@@ -406,8 +407,16 @@ class AsyncDistributedLeaderElection:
         candidacy._start_work(None)  # it is no work of the caller of `on_election`
         listeners = self._listeners = {}
 
+        async def run(function: Listener[Epoch]) -> bool:
+            threads, task = Threads(), asyncio.current_task()
+            try:
+                return await call_listener(self._client.callbacks, function, epoch)
+            finally:
+                if task is not None and task.cancelling():
+                    await threads.wait()
+
         def call(function: Listener[Epoch]) -> asyncio.Task[bool]:
-            task = asyncio.create_task(call_listener(self._client.callbacks, function, epoch))
+            task = asyncio.create_task(run(function))
             listeners[task] = not is_coroutine_function(function)
             return task
 
@@ -431,7 +440,7 @@ class AsyncDistributedLeaderElection:
             cancel_once()
             last = leading if on_lost is None else call(on_lost)
             if not works:
-                self._resign_after(last, candidacy)
+                candidacy._resign_after(last)
             if (await asyncio.wait(listeners, timeout=GRACE_S))[1]:
                 _log.warning("this process does not lead %s any more, but a listener of on_election still runs", self.path)
                 await asyncio.wait(listeners)
@@ -443,17 +452,6 @@ class AsyncDistributedLeaderElection:
         finally:
             cancel_once()
             deposed.cancel()
-
-    def _resign_after(self, work: "asyncio.Future[Any]", candidacy: AsyncCandidacy) -> None:
-        """Resign when the work has ended, or after one TTL."""
-
-        def give_up() -> None:
-            if candidacy._is_retired:
-                _log.error("this process gives up %s, although its listener still runs: another leader may work too", self.path)
-                candidacy._resign_soon()
-
-        asyncio.get_running_loop().call_later(self._client.session.ttl, give_up)
-        work.add_done_callback(lambda _: candidacy._resign_soon())
 
     async def _enter_until_accepted(self) -> AsyncCandidacy:
         """Raises `LostError` if the client takes no more calls."""

@@ -5,6 +5,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
+from coord_core.client.runtime.work import Threads
 from coord_core.errors import InvalidRequest, LeadershipLost, LostError
 from coord_core.types import Epoch
 
@@ -96,6 +97,7 @@ class AsyncLeadership:
         self._body = asyncio.current_task()
         assert self._body is not None
         self._cancelling = self._body.cancelling()
+        self._threads = Threads()
         self._guard = asyncio.get_running_loop().create_task(self._watch(candidacy))
         return self
 
@@ -117,7 +119,11 @@ class AsyncLeadership:
             is_lost = not is_cancelled_by_others and (error is None or kind is asyncio.CancelledError)
         self._use.is_over = True
         lost = lost_error(self._candidacy, self._epoch) if is_lost else None
-        await leave(self._candidacy, error)
+        self._threads.leave()
+        if error is not None and self._threads.are_running():
+            self._candidacy._resign_after(asyncio.ensure_future(self._threads.wait()))
+        else:
+            await leave(self._candidacy, error)
         if lost is not None:
             raise lost from deposed
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TypeAlias, TypeVar
 
-from coord_core.client.arguments import is_coroutine_function
+from coord_core.client.arguments import has_run, is_coroutine_function
 from coord_core.client.runtime.callbacks import CallbackThread
 from coord_core.client.runtime.nested_calls import Activity, Blocked
 
@@ -61,7 +61,7 @@ async def _run(thread: CallbackThread, activity: Activity, listener: Callable[..
         nonlocal has_returned
         token = _inside.set(True)
         try:
-            listener(*arguments)
+            has_run(listener, listener(*arguments))
             has_returned = True
         finally:
             _inside.reset(token)

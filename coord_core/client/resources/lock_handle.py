@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeAlias, TypeVar
 import msgspec
 
 from coord_core.client import arguments
-from coord_core.client.arguments import Seconds, coroutine_function, no_generator_function, shown, switch
+from coord_core.client.arguments import Seconds, coroutine_function, has_run, no_generator_function, shown, switch
 from coord_core.client.runtime import callers
 from coord_core.client.runtime.driver import Driver, Turn
 from coord_core.client.runtime.with_statement import INTERRUPTIONS, Hold, always_released, entering
@@ -335,7 +335,7 @@ class AsyncLockHandle(ABC):
         @wraps(function)
         async def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
             async with self:
-                return await function(*args, **kwargs)
+                return has_run(function, await function(*args, **kwargs))
 
         return guarded
 
@@ -359,6 +359,12 @@ class AsyncLockHandle(ABC):
         """Return what the present task has acquired, or else the latest that was acquired for the same caller."""
         holder = self._this_holder()
         return self._held.get(holder) or self._held.latest_of_caller(callers.maker(holder))
+
+    def _is_held_by_this_job(self) -> bool:
+        """Return whether the present task or thread would certainly wait for itself."""
+        caller = callers.caller(self._client.running_loop())
+        held = self._held.get(caller)
+        return held is not None and held.grant._is_kept() and callers.is_same_job(held.origin, callers.origin_of(caller))
 
     def _held_by(self, holder: Hashable) -> HeldGrant | None:
         """Return what `holder` has acquired, or else the latest that other tasks have acquired for it."""

@@ -6,6 +6,7 @@ import functools
 import inspect
 import sys
 import threading
+import traceback
 import weakref
 from asyncio import Task
 from collections.abc import Callable, Coroutine, Hashable, Iterator
@@ -223,6 +224,16 @@ class EarlierJob:
 
     __slots__ = ("__weakref__",)
     dead = True
+
+
+def contexts_of_threads() -> Iterator[contextvars.Context]:
+    """Yield the context of each function that `asyncio.to_thread` runs now."""
+    for innermost in sys._current_frames().values():
+        for frame, _ in traceback.walk_stack(innermost):
+            if frame.f_code.co_qualname == _RUN_JOB:
+                job = getattr(frame.f_locals.get("self"), "fn", None)  # `partial(context.run, function)`
+                if isinstance(context := getattr(getattr(job, "func", None), "__self__", None), contextvars.Context):
+                    yield context
 
 
 def is_only_thread(holder: tuple[int, ...]) -> bool:

@@ -5,6 +5,7 @@ Work is the body of a `with` statement, a listener of a leader or a consumer gro
 
 import asyncio
 from collections.abc import Callable, Hashable, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 from coord_core.client.runtime import callers
@@ -13,8 +14,32 @@ from coord_core.types import FencingToken
 #: How long `close` and `resign` wait for work to end, by default.
 GRACE_S = 10.0
 _POLL_INTERVAL_S = 0.005
+_THREAD_POLL_INTERVAL_S = 0.05
 #: Maximum number of paths in a message.
 _NAMED_MAX = 3
+
+
+#: What the present task, and the threads that it starts, are work of.
+_part_of: ContextVar["Threads | None"] = ContextVar("coord_threads", default=None)
+
+
+class Threads:
+    """The functions that the present task starts with `asyncio.to_thread` from now on.  They go on when it is cancelled."""
+
+    def __init__(self) -> None:
+        self._outer = _part_of.get()
+        _part_of.set(self)
+
+    def leave(self) -> None:
+        """Later functions do not count."""
+        _part_of.set(self._outer)
+
+    def are_running(self) -> bool:
+        return any(context.get(_part_of) is self for context in callers.contexts_of_threads())
+
+    async def wait(self) -> None:
+        while self.are_running():  # noqa: ASYNC110 - nothing announces their end
+            await asyncio.sleep(_THREAD_POLL_INTERVAL_S)
 
 
 class RunningWork:
