@@ -126,10 +126,11 @@ def signal_group(group: int, signum: int) -> bool:
 def marked_processes(guard: int) -> Iterator[int]:
     """Yield the processes that a guard's command has started, as far as the system tells (Linux; those of the same user)."""
     mark = f"{MARK}={guard}".encode()
-    for environment in Path("/proc").glob("[0-9]*/environ"):
-        with contextlib.suppress(OSError):  # it has ended, or is another user's
-            if mark in environment.read_bytes().split(b"\0"):
-                yield int(environment.parent.name)
+    with contextlib.suppress(FileNotFoundError):
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):  # it has ended, or is another user's
+                if mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
+                    yield int(pid)
 
 
 def groups_of_command(group: int, guard: int) -> set[int]:

@@ -49,6 +49,7 @@ OTHERS = {
         "bus serve",
         "completion",
         "config check",
+        "locks forget",
         "config show",
         "console",
         "dev",

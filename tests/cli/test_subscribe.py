@@ -49,7 +49,7 @@ def test_command_has_the_message_on_stdin_and_the_rest_in_its_environment(cluste
     found = subscribe(cluster, "told", "--from", "earliest", "--limit", "2", "--", "python3", "-c", show)
     assert found.returncode == 0, found.stderr
     first, second = map(json.loads, found.stdout.splitlines())
-    always = {"COORD_TOPIC": "/told", "COORD_URL": second[1]["COORD_URL"]}
+    always = {"COORD_TOPIC": "/told", **{name: second[1][name] for name in ("COORD_URL", "COORD_GUARD")}}
     headers = {"COORD_HEADER_CONTENT_TYPE": "text", "COORD_HEADER_BY": "a b"}
     assert first == ["one $(id)\n", {**always, "COORD_OFFSET": "0", "COORD_KEY": "k 1", **headers}]
     assert second == ["two\n", {**always, "COORD_OFFSET": "1"}]

@@ -60,3 +60,6 @@ class Participant:
 
     def signal(self, signum: int) -> None:
         os.kill(self.pid, signum)
+        if signum == signal.SIGSTOP:  # the other threads go on until the one that takes the signal has had its turn
+            threads = Path(f"/proc/{self.pid}/task")
+            until(lambda: all(") T " in stat.read_text() for stat in threads.glob("*/stat")), what="the stop")

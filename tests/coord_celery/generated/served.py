@@ -175,6 +175,9 @@ class _Judge:
             allowed.add(Result("FAILURE", "Failure"))
         if any(not each.is_complete for each in self.attempt.runs):
             allowed |= self._allowed_without_run()  # the broker has delivered it again
+        lines = self.attempt.lines
+        if position(lines, "success") < position(lines, "body") and first(self.history.of(self.call), "copy"):
+            allowed.add(SKIPPED)  # a copy has run after the first delivery was skipped, and Celery never overwrites SUCCESS
         if self.result in allowed or (run.outcome and self._is_result_uncertain()):
             return None
         return f"has run, and {run.outcome or 'has not ended'}, but its result is {tuple(self.result)}"
