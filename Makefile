@@ -24,6 +24,8 @@ ON_DATABASE := tests/client/test_cluster.py tests/client/test_topics.py tests/cl
 OF_DATABASES := tests/engines tests/fencing $(wildcard $(addprefix tests/storage/test_,engine_* etcd* database_failover.py shared.py))
 
 ENGINES ?= postgresql pgbouncer mariadb etcd
+# The one of them for `make test-more`.  CI runs it as a step of its own.
+MORE_ENGINE ?= pgbouncer
 
 SEED  ?= 1
 SEEDS ?= 1
@@ -95,7 +97,7 @@ test-more: setup deps-more $(VENV)/.browser $(DEPLOY_TOOLS)/.installed $(AIRFLOW
 
 longer-tests:
 	$(BIN)/python -m pytest -q $(PARALLEL) -m 'more and not slow'
-	@$(MAKE) --no-print-directory programs-on-engines ENGINES=pgbouncer
+	@$(MAKE) --no-print-directory programs-on-engines ENGINES=$(MORE_ENGINE)
 
 # A whole Airflow mostly waits, so its tests run beside the others.
 longer-airflow-tests:

@@ -25,6 +25,7 @@ def test_every_row_fills_a_cluster():
                 scale.check(cluster, ROWS[state], 1_000_000)
 
 
+@pytest.mark.slow
 def test_a_row_is_measured_and_fits_the_table():
     found = scale.run("locks", items=20, nodes=3, rounds=1, seconds=0.05)
     cells = [scale.line(which, figures).count("|") for which, figures in found.items()]

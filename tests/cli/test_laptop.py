@@ -73,7 +73,8 @@ def test_command_runs_under_a_lock(url: str) -> None:
     """It is ended with its lock, and its exit code is passed on."""
     words = [*COORD, "--url", url, "lock", "/jobs/nightly", "--", "sh", "-c"]
     assert run(*words, "echo token $COORD_FENCING_TOKEN", env=LAPTOP).startswith("token ")
-    assert subprocess.run([*words[:-3], "--linger", "0", *words[-3:], "sleep 100 & exit 7"], env=LAPTOP, timeout=50, check=False).returncode == 7
+    leaves_one = [*words[:-3], "--linger", "0", *words[-3:], "sleep 100 & exit 7"]
+    assert subprocess.run(leaves_one, env=LAPTOP, timeout=50, check=False).returncode == 7
     assert subprocess.run([*words, "kill -TERM $$"], env=LAPTOP, timeout=50, check=False).returncode == 128 + 15
 
 

@@ -193,6 +193,7 @@ async def test_periodic_run_that_ends_while_its_client_closes_is_done_unless_it_
     )
     await until(work.started.is_set)
     await shell.go(work.client.close, grace=0)
+    await until(work.stopping.is_set)
     work.may_end.set()
     await running
     assert (await shell.go(other.value("/x/.once").get) is None) == asks

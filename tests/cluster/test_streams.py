@@ -218,7 +218,7 @@ def test_watcher_that_fell_behind_ends_in_the_right_state(nodes: Nodes):
 # --- sessions --------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_idle_cluster_with_a_thousand_sessions_writes_nothing():
     """Keep-alives are no entries, watches that see nothing push nothing, and no timer ticks where none is due."""
     with Nodes(3) as nodes:

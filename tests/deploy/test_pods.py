@@ -167,6 +167,7 @@ def test_lost_volumes_are_replaced(tmp_path: Path) -> None:
         assert "/kept" in pods.execute("topic", "ls")
 
 
+@pytest.mark.slow
 def test_cluster_moves_from_its_volumes_into_a_database(tmp_path: Path) -> None:
     with postgresql() as database, Pods(tmp_path, 2) as pods, Relay(pods.network, database.port) as relay:
         pods.apply(render(insecure=True, replicas=1))

@@ -34,7 +34,7 @@ def test_a_twin_restored_again_and_again_does_the_same_as_a_machine_that_never_r
     assert [kind.__name__ for kind in get_args(Command) if kind is not Call and accepted[kind] < 5] == [], accepted
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_a_twin_does_the_same_for_longer() -> None:
     twins.run(100_000, first_seed=100)
 

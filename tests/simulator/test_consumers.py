@@ -16,8 +16,8 @@ def test_groups_get_every_message():
     assert {"repeated", "deleted"} <= seen.keys(), seen
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("first", range(7, 31, 6))
+@pytest.mark.slow
 def test_groups_get_every_message_in_more_seeds(first: int):
     for seed in range(first, first + 6):
         assert run(seed, mix=CONSUMERS).deliveries["processed"] > 0

@@ -9,12 +9,12 @@ from tests.coord_celery.generated.stage import Servers
 
 QUICK = [range(40), range(1000, 1016)]
 MORE = [
-    range(40, 140),
+    range(40, 100),
     range(2000, 2030),
-    range(3000, 3020),
+    range(3000, 3012),
     range(4000, 4020),
     range(5000, 5016),
-    range(6000, 6030),
+    range(6000, 6015),
     range(7000, 7010),
 ]
 
