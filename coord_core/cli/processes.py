@@ -24,7 +24,7 @@ FORWARDED = tuple(sorted(signal.valid_signals() - {signal.Signals[f"SIG{name}"] 
 #: A variable in the environment of a command: the pid of its guard.  It identifies processes that have left the command's group.
 MARK = "COORD_GUARD"
 #: The Unix session of `coord` and its commands.  The guard leaves it.
-_SESSION = os.getsid(0)
+_UNIX_SESSION = os.getsid(0)
 
 _PR_SET_PDEATHSIG = 1
 #: How often a process looks for its parent if the kernel does not tell.
@@ -138,7 +138,7 @@ def groups_of_command(group: int, guard: int) -> set[int]:
     groups = {group}
     for pid in marked_processes(guard):
         with contextlib.suppress(OSError):  # it has ended
-            if os.getsid(pid) == _SESSION:
+            if os.getsid(pid) == _UNIX_SESSION:
                 groups.add(os.getpgid(pid))
     return groups
 

@@ -31,7 +31,7 @@ from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.leadership import AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.watch import AsyncWatch
-from coord_core.client.runtime.work import GRACE_S, Threads
+from coord_core.client.runtime.work import GRACE_S, ThreadJobs
 from coord_core.errors import (
     CoordError,
     InvalidRequest,
@@ -408,7 +408,7 @@ class AsyncDistributedLeaderElection:
         listeners = self._listeners = {}
 
         async def run(function: Listener[Epoch]) -> bool:
-            threads, task = Threads(), asyncio.current_task()
+            threads, task = ThreadJobs(), asyncio.current_task()
             try:
                 return await call_listener(self._client.callbacks, function, epoch)
             finally:

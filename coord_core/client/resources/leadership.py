@@ -5,7 +5,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
-from coord_core.client.runtime.work import Threads
+from coord_core.client.runtime.work import ThreadJobs
 from coord_core.errors import InvalidRequest, LeadershipLost, LostError
 from coord_core.types import Epoch
 
@@ -97,7 +97,7 @@ class AsyncLeadership:
         self._body = asyncio.current_task()
         assert self._body is not None
         self._cancelling = self._body.cancelling()
-        self._threads = Threads()
+        self._threads = ThreadJobs()
         self._guard = asyncio.get_running_loop().create_task(self._watch(candidacy))
         return self
 

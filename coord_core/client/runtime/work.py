@@ -20,10 +20,10 @@ _NAMED_MAX = 3
 
 
 #: What the present task, and the threads that it starts, are work of.
-_part_of: ContextVar["Threads | None"] = ContextVar("coord_threads", default=None)
+_part_of: ContextVar["ThreadJobs | None"] = ContextVar("coord_threads", default=None)
 
 
-class Threads:
+class ThreadJobs:
     """The functions that the present task starts with `asyncio.to_thread` from now on.  They go on when it is cancelled."""
 
     def __init__(self) -> None:
