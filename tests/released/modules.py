@@ -22,7 +22,8 @@ INTERNAL = {
         setting_names settings signing tasks.* waiting.* worker.* wrapping
     """,
     "coord_airflow": """
-        agreement compat guard hold_limit holding hooks.connection leader_check operators.keeper operators.release plugins.page
+        agreement compat guard hold_limit holding hooks.connection interception leader_check
+        operators.keeper operators.release plugins.page
         run_lock section sensors.base sensors.holding session templates triggers.base triggers.holding
     """,
     "coord_tooz": "errors groups names",

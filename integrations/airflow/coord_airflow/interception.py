@@ -1,0 +1,73 @@
+"""Lets a listener run code before the code of a task, which does not know coord.
+
+Rule: if that is not possible, for example with a future release of Airflow, the task fails.  It must not work unchecked.
+"""
+
+import contextlib
+import inspect
+import logging
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+from coord_core.text import escape_log
+
+_log = logging.getLogger(__name__)
+escape_log(__name__)
+
+
+@contextlib.contextmanager
+def failing_task(ti: Any, what: str) -> Iterator[None]:
+    """Fail the task if the body of the `with` statement raises in a listener.  `what`: what coord wanted to check."""
+    try:
+        yield
+    except Exception as error:
+        message = f"{ti.task_id} does not start, because coord cannot check {what}: {error!r}"
+        _log.exception("%s", message)
+        raise SystemExit(message) from error  # Airflow only logs an `Exception` of a listener
+
+
+def run_first(task: Any, check: Callable[[Any], None]) -> None:
+    """Let Airflow call `check` with the context before the task's hooks.  Of several checks, the one given last is called first.
+
+    The attribute for that is not public.  If Airflow does not call it, `check` is called directly before the task's code.
+    """
+    hook, is_checked = task._pre_execute_hook, False
+
+    def once(context: Any) -> None:
+        nonlocal is_checked
+        if not is_checked:
+            check(context)
+            is_checked = True
+
+    def calls(context: Any) -> Any:
+        once(context)
+        task._pre_execute_hook = None  # some operators pickle their task
+        return None if hook is None else hook(context)
+
+    def yields(context: Any) -> Generator[Any, Any, Any]:
+        """Airflow goes through hooks that are generators."""
+        return (yield from calls(context))
+
+    @contextlib.contextmanager
+    def checked(context: Any) -> Iterator[None]:
+        once(context)
+        yield
+
+    task._pre_execute_hook = yields if inspect.isgeneratorfunction(hook) else calls
+    run_around(task, checked)
+
+
+def run_around(task: Any, manager: Callable[[Any], contextlib.AbstractContextManager[None]]) -> None:
+    """Run the task's code in `with manager(context)`: its start, or its continuation after a deferral."""
+    methods = {name: getattr(task, name) for name in ("execute", "resume_execution")}
+
+    def wrapped(method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(context: Any, **arguments: Any) -> Any:
+            for name in methods:  # A continuation may call `execute`.
+                vars(task).pop(name, None)
+            with manager(context):
+                return method(context=context, **arguments)
+
+        return call
+
+    vars(task).update({name: wrapped(method) for name, method in methods.items()})
