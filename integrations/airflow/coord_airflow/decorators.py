@@ -17,7 +17,7 @@ from coord_airflow.compat import AirflowException, get_current_context
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import Seconds, label_of, one_of
-from coord_airflow.templates import template, text
+from coord_airflow.templates import path_template, template, text
 from coord_core.text import escape_log
 
 _T = TypeVar("_T")
@@ -73,7 +73,7 @@ def locked(
     """
 
     one_of("on_busy", on_busy, "wait", "skip")
-    template("name", name)
+    path_template("name", name)
     template("order", order)
 
     def decorate(function: Callable[..., _T]) -> Callable[..., _T]:

@@ -1,9 +1,12 @@
-"""Checks arguments that Airflow renders as templates: `template` when a DAG's file is parsed, `text` when the task runs.
+"""Checks arguments that are templates: `template` and `path_template` when a DAG's file is parsed, `text` when the task runs.
 
 An argument must name the same lock in each run of a task, and for all tasks that mean the same thing.  Two things can prevent that:
 
 - An f-string contains the text of an Airflow object, such as `MappedArgument(...)`: its value is known only when the task runs.
 - With `render_template_as_native_obj`, Airflow turns the text "20260101" into a number.  So `text` turns numbers and dates back.
+
+Rule: a path is refused early only if the client would refuse it in every run.  DAG files don't import the client, so `_path_fault`
+repeats its rules; a test compares the two.
 """
 
 import re
@@ -14,7 +17,11 @@ from pathlib import PurePath
 from typing import Any, TypeVar
 from uuid import UUID
 
+import jinja2
+from jinja2.nodes import Output, TemplateData
+
 from coord_core.errors import InvalidRequest
+from coord_core.protocol.base import PATH_BYTES_MAX
 
 _T = TypeVar("_T")
 
@@ -26,6 +33,10 @@ _OBJECT = re.compile(
 _OUTPUT = re.compile(r"\{\{ task_instance\.xcom_pull\(task_ids='([^']+)', dag_id='[^']*'(?:, key='[^']*')?\) \}\}")
 #: Values that are written in a name as templates write them.
 _AS_TEXT = (str, int, float, Decimal, date, time, UUID, PurePath)
+#: Stands for a part of a template that is known only when the task runs.  It may be empty.
+_UNKNOWN = "\ufffc"
+#: Text from where a DAG's options may give it a meaning: delimiters of its own, or quotes around a native object.
+_OTHER_SYNTAX = re.compile(r"""[\[<($%@#'"].*""", re.DOTALL)
 
 
 def template(argument: str, given: _T, task: Any = None) -> _T:
@@ -49,6 +60,28 @@ def template(argument: str, given: _T, task: Any = None) -> _T:
     return given
 
 
+def path_template(argument: str, given: _T, task: Any = None, *, below: str = "") -> _T:
+    """`template` for the path of a lock, a semaphore, an election or a topic.  Also refuses what can't become a valid path.
+
+    `below`: the argument is a name below this path, which ends with a slash.  It may be None, and slashes at its ends are ignored.
+    """
+    template(argument, given, task)
+    is_resolved = hasattr(given, "resolve") and not isinstance(given, PurePath)  # such as the output of a task
+    if is_resolved or (callable(given) and task is not None) or (below and given is None):
+        return given
+    path = _fixed_parts(argument, given, task) if isinstance(given, str) else optional_text(argument, given) or ""
+    if below:
+        path = below + (path.strip("/" + _UNKNOWN) or _UNKNOWN * (_UNKNOWN in path))
+    require_path(argument, given, path)
+    return given
+
+
+def require_path(argument: str, given: Any, path: str) -> None:
+    """Raise `InvalidRequest` if the client would refuse `path`, which was made from the argument `given`."""
+    if fault := _path_fault(path):
+        raise InvalidRequest(f"{argument} is {given!r:.120}, but a path {fault}", field=argument)
+
+
 def text(argument: str, given: Any) -> str:
     """Return the text of a rendered argument.  Raises `InvalidRequest` if it has none."""
     found = optional_text(argument, given)
@@ -62,6 +95,33 @@ def optional_text(argument: str, given: Any) -> str | None:
     if given is None or isinstance(given, _AS_TEXT):
         return None if given is None else str(given)
     raise InvalidRequest(f"{argument} must be one text, number or date, not {given!r:.200}", field=argument)
+
+
+def _fixed_parts(argument: str, given: str, task: Any) -> str:
+    """Return the text that a template has in every run, with `_UNKNOWN` for its other parts."""
+    dag = None if task is None else task.get_dag()
+    if task is not None and given.endswith(tuple(task.template_ext)):  # the name of a file with the template
+        return _UNKNOWN
+    try:
+        parsed = (jinja2.Environment() if dag is None else dag.get_template_env()).parse(given)
+    except jinja2.TemplateSyntaxError as error:
+        if dag is None:
+            return _UNKNOWN
+        raise InvalidRequest(f"{argument} is {given!r:.120}, which is not a valid template: {error}", field=argument) from None
+    parts = [part for node in parsed.body for part in (node.nodes if isinstance(node, Output) else [node])]
+    fixed = "".join(part.data if isinstance(part, TemplateData) else _UNKNOWN for part in parts)
+    is_plain = dag is not None and not any(getattr(each, "render_template_as_native_obj", False) for each in (dag, task))
+    return fixed if is_plain else _OTHER_SYNTAX.sub(_UNKNOWN, fixed)
+
+
+def _path_fault(path: str) -> str:
+    if not path.startswith(("/", _UNKNOWN)) or path == "/":
+        return "must start with '/' and have a name, such as '/warehouse/orders'"
+    if path.endswith("/") or "//" in path:
+        return "must not end with '/' or have an empty part"
+    if re.search("[\ud800-\udfff]", path) or len(path.replace(_UNKNOWN, "").encode()) > PATH_BYTES_MAX:
+        return f"must be UTF-8 text of at most {PATH_BYTES_MAX} bytes"
+    return ""
 
 
 def _texts(given: Any) -> Iterator[str]:

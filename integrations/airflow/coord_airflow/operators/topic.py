@@ -12,7 +12,7 @@ from airflow.sdk import BaseOperator
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import TaskSession
-from coord_airflow.templates import optional_text, template, text
+from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class TopicPublishOperator(BaseOperator):
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        self.topic = template("topic", topic, self)
+        self.topic = path_template("topic", topic, self)
         self.value = template("value", value, self)
         self.key = template("key", key, self)
         self.headers = template("headers", headers, self)

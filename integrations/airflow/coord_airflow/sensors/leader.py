@@ -23,7 +23,7 @@ from coord_airflow.leader_check import LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
-from coord_airflow.templates import optional_text, template, text
+from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import CoordError, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
 
@@ -89,13 +89,13 @@ class LeaderSensor(HoldLimit, Interruptible):
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        self.election = template("election", election, self)
+        self.election = path_template("election", election, self)
         self.scope = one_of("scope", scope, "deployment", "dag_run", "task")
         self.member = template("member", member, self)
         self.on_not_leader = one_of("on_not_leader", on_not_leader, "wait", "skip", "fail")
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
         self.min_remaining = duration("min_remaining", min_remaining)
-        self.claim = template("claim", claim, self)
+        self.claim = path_template("claim", claim, self, below=_CLAIMS)
         self.hold = duration("hold", hold)
         self.ttl = duration("ttl", ttl)
         self.handoff_ttl = duration("handoff_ttl", handoff_ttl)

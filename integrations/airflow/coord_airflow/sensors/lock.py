@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from coord_airflow.holding import held_by_another
 from coord_airflow.links import StatusLink
 from coord_airflow.sensors.holding import HoldingSensor
-from coord_airflow.templates import template, text
+from coord_airflow.templates import path_template, text
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
@@ -44,7 +44,7 @@ class LockSensor(HoldingSensor):
 
     def __init__(self, *, lock: str, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        self.lock = template("lock", lock, self)
+        self.lock = path_template("lock", lock, self)
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)

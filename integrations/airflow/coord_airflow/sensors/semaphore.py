@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.links import StatusLink
 from coord_airflow.sensors.holding import HoldingSensor
-from coord_airflow.templates import template, text
+from coord_airflow.templates import path_template, text
 from coord_core.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class SemaphoreSensor(HoldingSensor):
 
     def __init__(self, *, semaphore: str, limit: int, permits: int = 1, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        self.semaphore = template("semaphore", semaphore, self)
+        self.semaphore = path_template("semaphore", semaphore, self)
         self.limit = _positive("limit", limit)
         self.permits = _positive("permits", permits)
         if permits > limit:

@@ -9,7 +9,7 @@ from airflow.sdk import BaseSensorOperator, PokeReturnValue
 from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sensors.base import defer_until
-from coord_airflow.templates import optional_text, template, text
+from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import InvalidRequest, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.text import escaped
 
@@ -56,7 +56,7 @@ class TopicSensor(BaseSensorOperator):
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        self.topic = template("topic", topic, self)
+        self.topic = path_template("topic", topic, self)
         self.start = template("start", start, self)
         self.group = template("group", group, self)
         self.key = template("key", key, self)

@@ -16,6 +16,7 @@ from airflow.triggers.base import BaseEventTrigger, TriggerEvent
 
 from coord_airflow.compat import AdvanceItem, AirflowNotFoundException, SharedStreamProducer
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.templates import require_path
 from coord_core.errors import CoordError, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -50,6 +51,7 @@ class TopicEventTrigger(BaseEventTrigger):
 
     def __init__(self, *, topic: str, group: str, coord_conn_id: str = CoordHook.default_conn_name, **kwargs: Any) -> None:
         super().__init__(**kwargs)  # type: ignore[no-untyped-call]
+        require_path("topic", topic, str(topic))
         self.topic = topic
         self.group = group
         self.coord_conn_id = coord_conn_id
