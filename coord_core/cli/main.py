@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 #: Command -> what it does.  Module and function of a command have its name, with _ for -.
 NOUNS = {
     "airflow-agent": "Let one of several Airflow deployments run the DAGs.",
+    "airflow-claims": "List which Airflow DAG run owns which interval, and free a claim.",
     "backup": "Back up a node while it runs, and verify backups.",
     "bus": "Send messages on a message bus, answer them, and list the consumers.",
     "completion": "Print the script for shell completion.",

@@ -43,6 +43,8 @@ RUNNING = {
 OTHERS = {
     *(
         "airflow-agent",
+        "airflow-claims free",
+        "airflow-claims ls",
         "backup save",
         "backup verify",
         "bus send",

@@ -23,6 +23,7 @@ INTERNAL = {
     """,
     "coord_airflow": """
         agreement compat guard hold_limit holding hooks.connection interception leader_check
+        intervals plugins.standby standby
         operators.keeper operators.release plugins.page
         run_lock section sensors.base sensors.holding session templates triggers.base triggers.holding
     """,

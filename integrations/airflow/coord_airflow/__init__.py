@@ -14,6 +14,9 @@
     holding             names the lock or the permits that a task has taken for the next tasks
     hold_limit          limits how long a DAG run keeps a lock after the task that took it
     leader_check        decides whether a DAG run may continue
+    policy              `leader_only`: a cluster policy that gives each DAG a `LeaderSensor`
+    standby             stops the tasks after a `LeaderSensor` that has not passed
+    intervals           names the interval that a DAG run claims
     get_provider_info   describes this package to Airflow
     compat              names of Airflow that moved between its releases
 

@@ -22,6 +22,8 @@ class MustNotRun:
     """This run must not continue, because another one does the work."""
 
     why: str
+    #: True: another run has claimed the interval.  False: another candidate leads.
+    is_claimed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,10 @@ class LeaderCheck:
             await value.compare_and_set(0, self.claimant.encode(), CLAIM_TTL_S)
         return None if claimed.value.decode() == self.claimant else self._claimed_by(claimed.value)
 
+    async def owns_claim(self, client: "AsyncClient") -> bool:
+        claimed = await client.value(self.claim).get() if self.claim else None
+        return claimed is not None and claimed.value.decode() == self.claimant
+
     def plain(self) -> dict[str, Any]:
         return asdict(self)
 
@@ -106,7 +112,8 @@ class LeaderCheck:
         return leader, leader is not None and leader.candidate == candidacy.candidate
 
     def _claimed_by(self, by: bytes) -> MustNotRun:
-        return MustNotRun(f"another DAG run has claimed this interval: {self.claim} belongs to {by.decode()}")
+        why = f"another DAG run has claimed this interval: {self.claim} belongs to {by.decode()}"
+        return MustNotRun(f"{why}; to repeat it, use `coord airflow-claims free`", is_claimed=True)
 
 
 async def _ttl_s(client: "AsyncClient", session: int) -> float | None:

@@ -14,6 +14,7 @@ from typing import Any
 from airflow.listeners import hookimpl
 
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
+from coord_airflow.plugins.standby import StandbyListener
 from coord_core.text import escape_log
 
 _log = logging.getLogger(__name__)
@@ -76,4 +77,4 @@ def _in_section(task_instance: Any, call: Callable[[Any], Any]) -> Any:
 
 class SectionsPlugin(AirflowPlugin):
     name = "coord_sections"
-    listeners = [SectionListener()] if AIRFLOW >= OPERATORS else []
+    listeners = [SectionListener(), StandbyListener()] if AIRFLOW >= OPERATORS else []

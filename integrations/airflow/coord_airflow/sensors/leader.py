@@ -5,24 +5,38 @@ reads who leads.  With the other scopes, the run or the task is a candidate itse
 worker to the triggerer and back.
 
 `coord_airflow.leader_check` decides whether a run waits, continues, or leaves the work to another one.
+`coord_airflow.standby` stops the tasks after a sensor that has not passed.
+
+Rule: a standby skips a run only if another deployment can do its work.  If none can, the run fails.
 """
 
 import asyncio
 import contextlib
 import json
+import math
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from airflow.sdk import PokeReturnValue
 
-from coord_airflow.compat import AirflowRescheduleException, AirflowSkipException, TaskDeferred, conf
+from coord_airflow.compat import (
+    AirflowFailException,
+    AirflowRescheduleException,
+    AirflowSensorTimeout,
+    AirflowSkipException,
+    TaskDeferred,
+    conf,
+)
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.intervals import claim_name
 from coord_airflow.leader_check import LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
+from coord_airflow.standby import STARTED, note_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import CoordError, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
@@ -32,21 +46,21 @@ if TYPE_CHECKING:
     from airflow.triggers.base import BaseTrigger
 
     from coord_core import AsyncClient
-    from coord_core.protocol.elections import Candidate
 
 _CLAIMS = "/airflow/claims/"
+#: The name that `dag.test()` gives as that of its user.  Its run stands for a scheduled one.
+_DAG_TEST = "dag_test"
 
 
 class LeaderSensor(HoldLimit, Interruptible):
     """Lets a DAG run continue only in the Airflow deployment that leads an election.
 
-        our_turn = LeaderSensor(
-            task_id="our_turn", election="/airflow/leader", claim="{{ dag.dag_id }}/{{ run_id }}", deferrable=True
-        )
+        our_turn = LeaderSensor(task_id="our_turn", election="/airflow/leader", claim=True, deferrable=True)
         our_turn >> load()
 
     Each deployment needs an agent beside its scheduler: `coord airflow-agent --election /airflow/leader`.  The result is
-    `{"election", "member", "epoch", "session", "coord_conn_id"}`; pass it to a `Fence`.
+    `{"election", "member", "epoch", "session", "coord_conn_id"}`; pass it to a `Fence`.  No task after the sensor works unless
+    the sensor has passed, whatever its trigger rule is.
 
     `scope`: what must lead.  "deployment": the deployment, through its agent.  "dag_run": this DAG run; all its sensors on the
     election pass.  "task": this task; its next try leads at once, in a new epoch.  Runs and tasks lead for `hold` seconds at most,
@@ -60,12 +74,17 @@ class LeaderSensor(HoldLimit, Interruptible):
     `on_unavailable`: what to do if the cluster does not answer: "fail", so that the task's retries ask again, or "wait".  A run or
     a task that waits in the triggerer to lead always continues to wait.
 
-    `claim`: name of the interval.  The first DAG run that passes owns it for 90 days, in all deployments.  Its retries pass again.
-    Other runs are skipped, or fail with `on_not_leader="fail"`.
+    `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for 90 days,
+    in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
+
+    `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
+    have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
+    had passed its own sensor continues instead.
 
     `ttl`, `handoff_ttl`: for a run or a task that leads, as in `LockSensor`.
 
-    Raises `LeadershipLost` with `on_not_leader="fail"`, and `AirflowSensorTimeout` after `timeout`.
+    Raises `LeadershipLost` with `on_not_leader="fail"` or if no other deployment can do the run, and `AirflowSensorTimeout`
+    after `timeout`.
     """
 
     template_fields: Sequence[str] = ("election", "member", "claim")
@@ -80,7 +99,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         on_not_leader: Literal["wait", "skip", "fail"] = "wait",
         on_unavailable: Literal["fail", "wait"] = "fail",
         min_remaining: Seconds = 30.0,
-        claim: str | None = None,
+        claim: str | bool | None = None,
+        unscheduled_timeout: Seconds | None = 30.0,
         hold: Seconds = HOLD_S,
         ttl: Seconds = TTL_S,
         handoff_ttl: Seconds = HANDOFF_TTL_S,
@@ -95,7 +115,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.on_not_leader = one_of("on_not_leader", on_not_leader, "wait", "skip", "fail")
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
         self.min_remaining = duration("min_remaining", min_remaining)
-        self.claim = path_template("claim", claim, self, below=_CLAIMS)
+        self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=_CLAIMS)
+        self.unscheduled_timeout = None if unscheduled_timeout is None else duration("unscheduled_timeout", unscheduled_timeout)
         self.hold = duration("hold", hold)
         self.ttl = duration("ttl", ttl)
         self.handoff_ttl = duration("handoff_ttl", handoff_ttl)
@@ -103,28 +124,75 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.deferrable = deferrable
         # The session that is a candidate between two checks, and the hook, which has read the connection.
         self._candidate: tuple[CoordHook, TaskSession] | None = None
+        # When the sensor started to wait, in Unix time.
+        self._started = 0.0
+        # Whether the other deployments may not have this run, or have skipped it already.
+        self._is_only_run = False
+        # The DAG run, if a task of this deployment may have started it.
+        self._unscheduled_run: Any = None
+        # The path of the claim as its template has it.  Earlier releases stored that.
+        self._literal_claim: str | None = None
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
+        self.do_xcom_push = True  # the next tasks read the output
+        self._read_run(context)
+
+    def _read_run(self, context: "Context") -> None:
+        """Check the rendered arguments, and find out what kind of run this is."""
+        run: Any = context["dag_run"]
         self.election = text("election", self.election)
         self.member = optional_text("member", self.member or None)
-        self.claim = optional_text("claim", self.claim)
+        claim = self.claim or None if isinstance(self.claim, bool) else optional_text("claim", self.claim)
+        self.claim = None if claim is None else claim_name(claim, context["dag"], run)
+        if self.claim is not None:
+            self._literal_claim = _CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
+        if run.run_type != "scheduled" and getattr(run, "triggering_user_name", "") != _DAG_TEST:
+            self._unscheduled_run = run
+            self._is_only_run = self.unscheduled_timeout is not None
+        earlier = [task for task in self.get_flat_relatives(upstream=True) if isinstance(task, LeaderSensor)]
+        self._is_only_run |= any(sensor.claim for sensor in earlier)
 
     def execute(self, context: "Context") -> Any:
-        with self.interruptible(), self._withdrawing():
+        first = context["ti"].get_first_reschedule_date(context) if self.reschedule else None
+        self._started = time.time() if first is None else first.timestamp()
+        context["ti"].xcom_push(STARTED, self._started)
+        if self._is_only_run and self.scope == "deployment" and self.unscheduled_timeout:
+            self.poke_interval = min(self.poke_interval, self.unscheduled_timeout)
+        with self.interruptible(), self._skipping_next_tasks(context), self._withdrawing():
             if not self.deferrable:
                 show_links(self, context)
                 return super().execute(context)
-            return self._pass_or_defer(context, time.time() + self.timeout)
+            return self._pass_or_defer(context, self._started + self.timeout)
 
     def execute_complete(self, context: "Context", event: dict[str, Any]) -> Any:
         """Check again after the trigger's event, which may be late."""
-        with self.interruptible(), self._withdrawing():
-            return self._pass_or_defer(context, event["deadline"])
+        ti: Any = context["ti"]
+        # The trigger's deadline can be earlier than the sensor's.  An earlier release has stored no start.
+        self._started = ti.xcom_pull(ti.task_id, key=STARTED, map_indexes=ti.map_index) or event["deadline"] - self.timeout
+        with self.interruptible(), self._skipping_next_tasks(context), self._withdrawing():
+            return self._pass_or_defer(context, self._started + self.timeout)
 
     def poke(self, context: "Context") -> PokeReturnValue:
         passed = self._check(self._leader_check(context), self._session(context), self.ttl + self.poke_interval)
         return PokeReturnValue(passed is not None, passed)
+
+    @contextlib.contextmanager
+    def _skipping_next_tasks(self, context: "Context") -> Iterator[None]:
+        """Let Airflow skip the next tasks if the sensor ends without passing, and has no retry."""
+        ti: Any = context["ti"]
+        try:
+            yield
+        except (TaskDeferred, AirflowRescheduleException):
+            raise
+        except (Exception, AirflowSensorTimeout) as error:
+            is_skipped = isinstance(error, AirflowSkipException)
+            try:
+                if is_skipped or isinstance(error, AirflowSensorTimeout | AirflowFailException) or ti.try_number > ti.max_tries:
+                    skip_guarded(ti, only_without_process=not is_skipped)
+            except Exception as other:  # noqa: BLE001 -- each task checks for itself, too
+                self.log.warning("could not let Airflow skip the next tasks: %r", other)
+            raise
 
     @contextlib.contextmanager
     def _withdrawing(self) -> Iterator[None]:
@@ -151,7 +219,10 @@ class LeaderSensor(HoldLimit, Interruptible):
 
         if session is None:
             outlasts = self.on_unavailable == "wait"
-            return LeaderTrigger(coord_conn_id=self.coord_conn_id, question=check.plain(), outlasts=outlasts, deadline=deadline)
+            patient = time.time() < self._waits_until()
+            question = replace(check, patient=patient).plain()
+            deadline = min(deadline, self._waits_until()) if patient else deadline
+            return LeaderTrigger(coord_conn_id=self.coord_conn_id, question=question, outlasts=outlasts, deadline=deadline)
         return CandidateTrigger(
             election=self.election,
             shared=self.scope == "dag_run",
@@ -169,11 +240,19 @@ class LeaderSensor(HoldLimit, Interruptible):
             election=self.election,
             member=member,
             stands=self.scope != "deployment",
-            patient=self.on_not_leader == "wait",
+            patient=self.on_not_leader == "wait" and self.scope != "deployment",  # for a deployment, see `_waits_until`
             min_remaining=self.min_remaining,
-            claim=None if self.claim is None else _CLAIMS + self.claim.strip("/"),
+            claim=None if self.claim is None else _CLAIMS + str(self.claim).strip("/"),
             claimant=json.dumps([member, run.dag_id, run.run_id]),
         )
+
+    def _waits_until(self) -> float:
+        """Return the Unix time until which the sensor waits while another deployment leads."""
+        if not self._is_only_run:
+            return math.inf if self.on_not_leader == "wait" else 0.0
+        # A claim can still show that the leader has the same run.
+        waits = self.on_not_leader == "wait" or (self.on_not_leader == "skip" and self.claim is not None)
+        return self._started + (self.unscheduled_timeout or 0.0) if waits else 0.0
 
     def _session(self, context: "Context") -> TaskSession | None:
         """Return the session that is the candidate, or None if the agent is."""
@@ -209,18 +288,75 @@ class LeaderSensor(HoldLimit, Interruptible):
                 self.outlast_cleared_tasks()
                 self._candidate = None
             return answer
-        if self.on_not_leader == "fail":
-            raise LeadershipLost(escaped(answer.why))
-        raise AirflowSkipException(escaped(answer.why))
+        if session is None and not answer.is_claimed and time.time() < self._waits_until():
+            self.log.info("%s; waiting", escaped(answer.why))
+            return None
+        raise self._refusal(answer)
+
+    def _refusal(self, answer: MustNotRun) -> BaseException:
+        if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
+            return LeadershipLost(
+                f"{escaped(answer.why)}, and no other deployment is known to do this run.  Start it in the deployment that leads,"
+                " or run `coord elections transfer` and clear it here"
+            )
+        return (LeadershipLost if self.on_not_leader == "fail" else AirflowSkipException)(escaped(answer.why))
+
+    def _check_for_task(self, context: "Context", state: str) -> None:
+        """Raise unless a later task may work, although this sensor has its `state` without having run.  `context`: of that task."""
+        if self.scope != "deployment":
+            return  # the run is no candidate, so there is nothing to ask
+        self.render_template_fields(context)
+        self._read_run(context)
+        hook = CoordHook(self.coord_conn_id)
+        _ = hook.url
+
+        async def ask(check: LeaderCheck) -> int | MustNotRun | None:
+            async with await hook.aopen(label=check.member) as client:
+                check = await self._with_stored_claim(client, check)
+                return 0 if await check.owns_claim(client) else await self._epoch(client, check, claims=state == "success")
+
+        answer = asyncio.run(ask(self._leader_check(context)))
+        if answer is None:
+            raise LeadershipLost(f"{self.task_id} has not run, and no deployment surely leads {escaped(self.election)}")
+        if isinstance(answer, MustNotRun):
+            raise LeadershipLost(escaped(answer.why)) if state == "upstream_failed" else self._refusal(answer)
+
+    async def _with_stored_claim(self, client: "AsyncClient", check: LeaderCheck) -> LeaderCheck:
+        literal = self._literal_claim
+        is_backfill = self._unscheduled_run is not None and self._unscheduled_run.run_type == "backfill"
+        if literal in (None, check.claim) or is_backfill or await client.value(str(literal)).get() is None:
+            return check
+        return replace(check, claim=literal)
+
+    async def _epoch(self, client: "AsyncClient", check: LeaderCheck, *, claims: bool = True) -> int | MustNotRun | None:
+        """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate surely leads."""
+        answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
+        if answer is not None and not isinstance(answer, MustNotRun):
+            epoch: int | None = answer.epoch
+        elif check.stands or (answer is not None and answer.is_claimed):
+            return answer
+        else:
+            self._is_only_run |= await check.owns_claim(client)
+            epoch = await self._epoch_of_starter(client, check)
+            if epoch is None:
+                return answer
+        return (await check.claim_interval(client) if claims else None) or epoch
+
+    async def _epoch_of_starter(self, client: "AsyncClient", check: LeaderCheck) -> int | None:
+        """Return the epoch of the task that has started this run, if that task had passed a sensor."""
+        if self._unscheduled_run is not None and self.on_not_leader != "fail":
+            for path in note_paths(check.election, check.member, self._unscheduled_run):
+                if (note := await client.value(path).get()) is not None:
+                    self.log.info("this run continues work that %s started when it led", escaped(check.member))
+                    return int(note.value)
+        return None
 
     async def _answer(
         self, hook: CoordHook, check: LeaderCheck, session: TaskSession | None, keep_s: float
     ) -> dict[str, Any] | MustNotRun | None:
         client = await (hook.aopen(label=check.member) if session is None else self._resume_session(hook, session))
         async with client:
-            answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
-            if answer is not None and not isinstance(answer, MustNotRun):
-                answer = await check.claim_interval(client) or answer
+            answer = await self._epoch(client, await self._with_stored_claim(client, check))
             if session is not None:
                 await self._finish_session(client, session, answer, keep_s)
         if answer is None or isinstance(answer, MustNotRun):
@@ -228,13 +364,13 @@ class LeaderSensor(HoldLimit, Interruptible):
         return {
             "election": check.election,
             "member": check.member,
-            "epoch": answer.epoch,
+            "epoch": answer,
             "session": session and session.plain(),
             "coord_conn_id": self.coord_conn_id,
         }
 
     async def _finish_session(
-        self, client: "AsyncClient", session: TaskSession, answer: "Candidate | MustNotRun | None", keep_s: float
+        self, client: "AsyncClient", session: TaskSession, answer: int | MustNotRun | None, keep_s: float
     ) -> None:
         """Keep the session for the next check or for the next tasks, or end it, depending on the answer."""
         if answer is None:
@@ -258,3 +394,8 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _resume_session(self, hook: CoordHook, session: TaskSession) -> "AsyncClient":
         return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
+
+
+def _is_leader_sensor(task: Any) -> bool:
+    """Return whether a task of a DAG is a `LeaderSensor`, which can be mapped."""
+    return isinstance(task.operator_class, type) and issubclass(task.operator_class, LeaderSensor)

@@ -1,0 +1,84 @@
+"""`coord airflow-claims`: lists which DAG run owns which interval, and frees a claim."""
+
+from dataclasses import asdict
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+import click
+
+from coord_core.cli.client import client_of, run
+from coord_core.cli.exits import CommandFailed, Exit
+from coord_core.cli.lists import RowPrinter, limit_option, print_pages
+from coord_core.cli.output import write_json
+from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.client.operators.airflow_claims import CLAIMS, Claim, claim_of, list_claims
+
+if TYPE_CHECKING:
+    from coord_core.client.client import AsyncClient
+
+
+@click.group(
+    "airflow-claims",
+    epilog="""\b
+Examples:
+  coord airflow-claims ls nightly/
+  coord airflow-claims free nightly/scheduled__2026-01-01T00:00:00+00:00""",
+)
+def airflow_claims() -> None:
+    """List which Airflow DAG run owns which interval, and free a claim.
+
+    Use the namespace of Airflow's connection.
+    """
+
+
+@airflow_claims.command(epilog="Example:  coord airflow-claims ls nightly/ -o json")
+@click.argument("prefix", default="")
+@limit_option
+@output_option
+@pass_settings
+def ls(settings: Settings, prefix: str, limit: int | None) -> None:
+    """List the claims whose names begin with PREFIX."""
+    client = client_of(settings)
+    fields = {"name": "name", "deployment": "deployment", "dag": "dag_id", "run": "run_id"}
+    printer = RowPrinter(settings, "claims", {column: itemgetter(field) for column, field in fields.items()})
+    pages = print_pages(
+        lambda rows, after: list_claims(client, _name(prefix), limit=rows, after=after),
+        lambda claims: printer.page([asdict(claim) for claim in claims]),
+        limit,
+    )
+    following = run(client, pages)
+    printer.end()
+    if following is not None:
+        settings.note("there are more: use a greater --limit or a longer PREFIX")
+
+
+@airflow_claims.command(epilog="Example:  coord airflow-claims free nightly/scheduled__2026-01-01T00:00:00+00:00")
+@click.argument("name")
+@output_option
+@pass_settings
+def free(settings: Settings, name: str) -> None:
+    """Free the claim NAME, so that another DAG run can do its interval.
+
+    Then clear that run in the deployment that leads.  This does not stop the run that had the claim.
+
+    Exit code 5: there is no such claim.
+    """
+    client = client_of(settings)
+    claim = run(client, _free(client, _name(name)))
+    if claim is None:
+        raise CommandFailed(Exit.NOT_FOUND, f"there is no claim {name}: `coord airflow-claims ls` lists them")
+    if settings.output in ("json", "jsonl"):
+        write_json(asdict(claim))
+    else:
+        settings.note(f"freed {claim.name}" + (claim.deployment and f", which belonged to {claim.deployment}"))
+
+
+async def _free(client: "AsyncClient", name: str) -> Claim | None:
+    value = client.value(CLAIMS + name)
+    found = await value.get()
+    return claim_of(name, found.value) if found is not None and await value.delete(found.version) else None
+
+
+def _name(given: str) -> str:
+    """Return the name of a claim, also for its whole path."""
+    return given.removeprefix(CLAIMS).lstrip("/")

@@ -1,0 +1,45 @@
+"""`leader_only`: a cluster policy that makes a whole Airflow deployment active or standby, without a change to its DAGs."""
+
+from collections.abc import Callable
+from typing import Any
+
+#: The id of the sensor that the policy adds.
+TASK_ID = "coord_leader"
+
+#: A waiting sensor needs neither a slot nor a triggerer.
+_DEFAULTS = {"claim": True, "on_unavailable": "wait", "mode": "reschedule", "deferrable": False, "poke_interval": 30, "retries": 3}
+#: The `default_args` that say where a task runs.  The others could change when the sensor passes, or call the DAG's callbacks.
+_INHERITED = ("queue", "executor", "executor_config")
+
+
+def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
+    """Return a DAG policy that puts a `LeaderSensor` before all tasks of each DAG.  In `airflow_local_settings.py`:
+
+        dag_policy = leader_only("/airflow/leader")
+
+    `options`: arguments of `LeaderSensor`.  By default it has `claim=True`, and waits in the mode "reschedule", also while the
+    cluster does not answer.
+
+    A DAG that starts with its own sensor for `election` keeps it.  Only its other first tasks get the new one.
+    """
+
+    def dag_policy(dag: Any) -> None:
+        # Airflow reads its local settings while it is being imported, so this cannot be imported earlier.
+        from coord_airflow.sensors.leader import LeaderSensor
+
+        def is_gate(task: Any) -> bool:
+            return isinstance(task, LeaderSensor) and (task.election, task.scope) == (election, "deployment")
+
+        roots = [task for task in dag.roots if not is_gate(task)]
+        if not roots:
+            return
+        inherited = {name: dag.default_args[name] for name in _INHERITED if name in dag.default_args}
+        arguments: dict[str, Any] = {"task_id": TASK_ID, "owner": roots[0].owner, **inherited, **_DEFAULTS, **options}
+        sensor = LeaderSensor(election=election, **arguments)
+        dag.add_task(sensor)  # with `dag=dag`, it would get all `default_args`
+        for root in roots:
+            if not root.is_teardown:
+                root.trigger_rule = type(sensor.trigger_rule)("all_success")  # its own rule had no effect without a task before it
+            sensor.set_downstream(root)
+
+    return dag_policy

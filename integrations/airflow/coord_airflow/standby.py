@@ -1,0 +1,160 @@
+"""Keeps the tasks after a `LeaderSensor` from working in a run that has not passed it.
+
+Airflow starts such a task if its trigger rule allows that, or if a user clears it or marks the sensor.  So the task first looks at
+each sensor before it (`coord_airflow.plugins.standby` arranges that):
+
+    the sensor has passed                      the task works, also after a take-over
+    it has skipped the run                     the task is skipped
+    it has failed                              the task fails; if it were skipped, the run could end as a success
+    it has not ended                           the task waits, without a slot
+    it was marked, or Airflow did not run it   the task asks the cluster in its place
+
+A task that works can start other runs, through an asset or a `TriggerDagRunOperator`.  Only this deployment has those, so the task
+leaves a note in the cluster that lets them pass their sensors after a take-over.
+
+Rule: a teardown whose setup is before the sensor is not checked, because the setup has worked.
+"""
+
+import contextlib
+import hashlib
+import json
+import logging
+from collections.abc import Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.interception import run_around, run_first
+from coord_core.errors import CoordError
+from coord_core.text import escape_log
+
+_log = logging.getLogger(__name__)
+escape_log(__name__)
+
+#: Key of the XCom with the Unix time at which a sensor started.  A skipped sensor without it was skipped by Airflow.
+STARTED = "coord_started"
+#: Seconds for which runs that a task has started can pass their sensors.
+_NOTE_TTL_S = 7 * 86_400.0
+#: Airflow fails a task that is queued again before the scheduler has heard that its previous process has ended.
+_START_AGAIN_AFTER = timedelta(seconds=15)
+_ENDED = ("success", "skipped", "failed", "upstream_failed", "removed")
+
+
+def guard(ti: Any, sensors: list[Any]) -> None:
+    """Let the task of this process check those of the DAG's `sensors` that are before it."""
+    earlier = ti.task.get_flat_relative_ids(upstream=True)
+    before = [sensor for sensor in sensors if sensor.task_id in earlier and not _cleans_up_before(sensor, ti.task)]
+    if before:
+        passed: list[Mapping[str, Any]] = []
+        run_around(ti.task, partial(_noting_started_runs, passed))
+        run_first(ti.task, lambda context: passed.extend(_check(before, context)))
+
+
+def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
+    """Let Airflow skip those tasks after the running sensor that their trigger rules would start.
+
+    That saves their processes.  A task with `start_from_trigger` has none in which it could check before its trigger runs.
+    """
+    tasks = [
+        task for task in ti.task.get_flat_relatives() if task.trigger_rule != "all_success" and not _cleans_up_before(ti.task, task)
+    ]
+    tasks = [task for task in tasks if task.start_from_trigger or not only_without_process]
+    if not tasks or ti.map_index >= 0:  # other instances of the sensor may pass
+        return
+    states = _states(ti, tasks)
+    instances = [
+        (task.task_id, index) for task in tasks for index, state in _instances(task, states).items() if state in (None, "scheduled")
+    ]
+    if instances:
+        runner = import_module("airflow.sdk.execution_time.task_runner")
+        runner.SUPERVISOR_COMMS.send(runner.SkipDownstreamTasks(tasks=instances))
+
+
+def note_paths(election: str, member: str, run: Any) -> list[str]:
+    """Return the values that have an epoch if a task started this run after it had passed a sensor."""
+    sources = [(each.source_dag_id, each.source_run_id, each.source_task_id) for each in run.consumed_asset_events]
+    return [_note_path(election, member, source) for source in dict.fromkeys([(run.dag_id, run.run_id), *sources])]
+
+
+def _note_path(election: str, member: str, source: tuple[str, ...]) -> str:
+    return f"/airflow/started/{hashlib.sha256(json.dumps([election, member, *source]).encode()).hexdigest()[:40]}"
+
+
+def _cleans_up_before(sensor: Any, task: Any) -> bool:
+    """Return whether the task is the teardown of a setup that does not depend on the sensor."""
+    setups = [each for each in task.upstream_list if each.is_setup] if task.is_teardown else []
+    return any(sensor.task_id not in {setup.task_id, *setup.get_flat_relative_ids(upstream=True)} for setup in setups)
+
+
+def _states(ti: Any, tasks: list[Any]) -> dict[str, Any]:
+    found = ti.get_task_states(dag_id=ti.dag_id, task_ids=[task.task_id for task in tasks], run_ids=[ti.run_id])
+    return dict(found.get(ti.run_id, {}))
+
+
+def _instances(task: Any, states: Mapping[str, Any]) -> dict[int, Any]:
+    """Return the states of a task's instances by their map indexes."""
+    if task.task_id in states:
+        return {-1: states[task.task_id]}
+    parts = ((*name.rpartition("_"), state) for name, state in states.items())
+    return {int(index): state for name, _, index, state in parts if name == task.task_id and index.isdigit()}
+
+
+def _check(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
+    """Return the outputs of the sensors that have passed if the task may work.  Otherwise raise."""
+    ti = context["ti"]
+    states = _states(ti, sensors)
+    found = []
+    for sensor in sensors:
+        instances = _instances(sensor, states) or {-1: "success"}  # the run is older than the sensor: as if it was marked
+        group = sensor.get_closest_mapped_task_group()
+        if group is not None and group is ti.task.get_closest_mapped_task_group() and ti.map_index in instances:
+            instances = {ti.map_index: instances[ti.map_index]}
+        found += [(sensor, index, state) for index, state in instances.items()]
+    for sensor, _, state in found:
+        if state == "failed":
+            raise AirflowFailException(f"{ti.task_id} does not start, because {sensor.task_id} has failed: another run may work")
+    for sensor, index, state in found:
+        if state == "skipped" and ti.xcom_pull(sensor.task_id, key=STARTED, map_indexes=index):
+            raise AirflowSkipException(f"{sensor.task_id} has left the work to another run")
+    for sensor, _, state in found:
+        if state not in _ENDED:
+            _log.info("%s starts again when %s has ended", ti.task_id, sensor.task_id)
+            raise AirflowRescheduleException(datetime.now(UTC) + _START_AGAIN_AFTER)
+    passed = []
+    for sensor, index, state in found:
+        output = ti.xcom_pull(sensor.task_id, map_indexes=index) if state == "success" else None
+        if isinstance(output, Mapping) and "epoch" in output:
+            passed.append(output)
+        elif not sensor.is_mapped:
+            sensor.prepare_for_execution()._check_for_task(context, state)
+        elif sensor.partial_kwargs.get("scope", "deployment") == "deployment":
+            raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
+    return passed
+
+
+@contextlib.contextmanager
+def _noting_started_runs(passed: list[Mapping[str, Any]], context: Any) -> Iterator[None]:
+    ti = context["ti"]
+    if ti.task.outlets:
+        _write_notes(passed, (ti.dag_id, ti.run_id, ti.task_id))
+    try:
+        yield
+    except BaseException as error:
+        if type(error).__name__ == "DagRunTriggerException":  # Airflow creates the run when it gets this exception
+            trigger: Any = error
+            _write_notes(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
+        raise
+
+
+def _write_notes(passed: list[Mapping[str, Any]], source: tuple[str, ...]) -> None:
+    for output in passed:
+        if output["session"] is not None:
+            continue  # a run or a task leads, not the deployment
+        try:
+            with CoordHook(output["coord_conn_id"]).open(label=output["member"]) as client:
+                client.value(_note_path(output["election"], output["member"], source)).set(b"%d" % output["epoch"], _NOTE_TTL_S)
+        except CoordError as error:
+            _log.warning("runs that this task starts will fail if another deployment takes over: %s", error)
