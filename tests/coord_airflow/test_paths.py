@@ -38,6 +38,20 @@ def test_operators_refuse_a_wrong_path(kind: Any, field: str, needed: dict[str, 
             kind(task_id="task", **needed, **{field: wrong})
 
 
+@pytest.mark.parametrize(("kind", "field", "needed"), KINDS)
+def test_mapped_operators_refuse_a_wrong_path(kind: Any, field: str, needed: dict[str, Any]):
+    ways = [
+        lambda path: kind.partial(task_id="task", **needed, **{field: path}).expand(coord_conn_id=["a", "b"]),
+        lambda path: kind.partial(task_id="task", **needed).expand(**{field: ["/a", path]}),
+        lambda path: kind.partial(task_id="task", **needed).expand_kwargs([{field: "/a"}, {field: path}]),
+    ]
+    for way in ways:
+        with DAG("right", schedule=None):
+            assert way("/{{ ds }}").operator_class is kind
+        with DAG("wrong", schedule=None), pytest.raises(InvalidRequest, match=f"^{field} is 'orders'"):
+            way("orders")
+
+
 def test_decorator_refuses_a_wrong_path():
     for wrong in [*WRONG, *WRONG_TEMPLATES, print]:
         with pytest.raises(InvalidRequest, match=r"^name "):
@@ -74,6 +88,8 @@ def test_values_that_are_known_only_in_a_run_are_accepted():
         for number, given in enumerate([name(), f"{name()}", dag.param("lock", "/a"), Path("/a"), lambda **_: "/a"]):
             LockSensor(task_id=f"task{number}", lock=given)
         one.expand(path=["/a"])
+        LockSensor.partial(task_id="expanded").expand(lock=name())
+        LockSensor.partial(task_id="with_kwargs").expand_kwargs(name())
     assert len([each for each in dag.tasks if isinstance(each, LockSensor)]) == 6
 
 

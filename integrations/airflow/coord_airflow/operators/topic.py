@@ -11,6 +11,7 @@ from airflow.sdk import BaseOperator
 
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.mapping import partial_with_path
 from coord_airflow.session import TaskSession
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import OutcomeUnknown
@@ -38,6 +39,7 @@ class TopicPublishOperator(BaseOperator):
     """
 
     template_fields: Sequence[str] = ("topic", "value", "key", "headers", "idempotency_key", "fence")
+    partial = partial_with_path("topic")
 
     def __init__(
         self,

@@ -34,6 +34,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import claim_name
 from coord_airflow.leader_check import LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
+from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
 from coord_airflow.standby import STARTED, note_paths, skip_guarded
@@ -89,6 +90,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     template_fields: Sequence[str] = ("election", "member", "claim")
     operator_extra_links = (StatusLink("election"),)
+    partial = partial_with_path("election")
 
     def __init__(
         self,

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.holding import held_by_another
 from coord_airflow.links import StatusLink
+from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.holding import HoldingSensor
 from coord_airflow.templates import path_template, text
 
@@ -41,6 +42,7 @@ class LockSensor(HoldingSensor):
 
     template_fields: Sequence[str] = ("lock",)
     operator_extra_links = (StatusLink("lock"),)
+    partial = partial_with_path("lock")
 
     def __init__(self, *, lock: str, **kwargs: Any) -> None:
         super().__init__(**kwargs)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.links import StatusLink
+from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.holding import HoldingSensor
 from coord_airflow.templates import path_template, text
 from coord_core.errors import InvalidRequest
@@ -35,6 +36,7 @@ class SemaphoreSensor(HoldingSensor):
 
     template_fields: Sequence[str] = ("semaphore",)
     operator_extra_links = (StatusLink("semaphore"),)
+    partial = partial_with_path("semaphore")
 
     def __init__(self, *, semaphore: str, limit: int, permits: int = 1, **kwargs: Any) -> None:
         super().__init__(**kwargs)

@@ -8,6 +8,7 @@ from airflow.sdk import BaseSensorOperator, PokeReturnValue
 
 from coord_airflow.compat import conf
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.base import defer_until
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.errors import InvalidRequest, LostError, NotFound, NotHolder, OutcomeUnknown, RetryableError
@@ -42,6 +43,7 @@ class TopicSensor(BaseSensorOperator):
     """
 
     template_fields: Sequence[str] = ("topic", "start", "group", "key", "contains")
+    partial = partial_with_path("topic")
 
     def __init__(
         self,

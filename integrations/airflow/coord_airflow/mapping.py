@@ -1,0 +1,49 @@
+"""Checks the paths of a mapped operator when the DAG's file is parsed.  Airflow calls its `__init__` only when a task runs."""
+
+from typing import Any
+
+from airflow.sdk import BaseOperator
+
+from coord_airflow.templates import path_template
+
+
+def partial_with_path(argument: str) -> Any:
+    """Return the method `partial` for an operator whose `argument` is a path: `partial = partial_with_path("lock")`."""
+
+    def partial(cls: type[BaseOperator], /, **kwargs: Any) -> _Partial:
+        return _Partial(BaseOperator.partial.__func__(cls, **kwargs), argument)  # type: ignore[attr-defined]
+
+    return classmethod(partial)
+
+
+class _Partial:
+    """Airflow's `OperatorPartial`, which also checks the paths that are written in the file."""
+
+    def __init__(self, partial: Any, argument: str) -> None:
+        self._partial = partial
+        self._argument = argument
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_partial"), name)
+
+    def __repr__(self) -> str:
+        return repr(self._partial)
+
+    def expand(self, **lists: Any) -> Any:
+        task = self._partial.expand(**lists)
+        return self._checked(task, [task.partial_kwargs, *({self._argument: path} for path in _items(lists.get(self._argument)))])
+
+    def expand_kwargs(self, kwargs: Any, **options: Any) -> Any:
+        task = self._partial.expand_kwargs(kwargs, **options)
+        return self._checked(task, [task.partial_kwargs | each for each in _items(kwargs) if isinstance(each, dict)])
+
+    def _checked(self, task: Any, instances: list[dict[str, Any]]) -> Any:
+        for arguments in instances:
+            if self._argument in arguments:
+                path_template(self._argument, arguments[self._argument], task)
+        return task
+
+
+def _items(given: Any) -> list[Any]:
+    """Return nothing for the output of a task."""
+    return list(given) if isinstance(given, list | tuple) else []
