@@ -1,6 +1,9 @@
 """The methods of `CoordHook`."""
 
 import json
+import logging
+import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from airflow.providers_manager import ProvidersManager
@@ -8,6 +11,7 @@ from coord_airflow.compat import AirflowSkipException
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
+from tests.cli.running import until
 
 
 def test_lock_is_held_while_the_body_runs(client: coord_core.Client):
@@ -18,6 +22,22 @@ def test_lock_is_held_while_the_body_runs(client: coord_core.Client):
             pass
     with pytest.raises(coord_core.LockLost):
         CoordHook().check("/orders", held.token)
+
+
+def test_task_that_waits_logs_the_holder(
+    client: coord_core.Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    def work() -> None:
+        with CoordHook().lock("/orders", timeout=60):
+            pass
+
+    monkeypatch.setattr(CoordHook, "log", logging.getLogger("hook"))
+    with caplog.at_level(logging.INFO, "hook"), ThreadPoolExecutor() as pool:
+        with client.lock("/orders", label="the import"):
+            waiting = pool.submit(work)
+            until(client.lock("/orders").waiters, what="a waiter")
+            assert re.search(r"/orders is held by \S+ the import; waiting", caplog.text)
+        waiting.result(60)
 
 
 def test_body_that_lost_its_lock_does_not_end_as_if_nothing_had_been(client: coord_core.Client):

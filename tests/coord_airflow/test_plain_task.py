@@ -25,13 +25,14 @@ def test_task_holds_its_lock_while_it_runs(client: coord_core.Client, run: Any):
         @task
         def load():
             with CoordHook().lock("/orders") as held:
-                found.append((held.token, client.lock("/orders").holder().token))
+                found.append((held.token, client.lock("/orders").holder()))
             found.append(client.lock("/orders").holder())
 
         load()
     assert run(dag).states == {"load": "success"}
     [(token, holder), after] = found
-    assert (token, after) == (holder, None)
+    assert (token, after) == (holder.token, None)
+    assert holder.owner.label.startswith("tests: plain.load manual__")
 
 
 def test_decorator_holds_the_lock_that_its_template_names(client: coord_core.Client, run: Any):

@@ -1,12 +1,14 @@
 """The recipes for a DAG and for a leader in FastAPI, which Airflow brings along."""
 
 import json
+import logging
 import os
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -42,6 +44,27 @@ def test_dag_runs(tmp_path: Path, client: coord_core.Client, run: Any):
     bag = DagBag(dag_folder=str(tmp_path))
     assert bag.import_errors == {}
     assert run(bag.dags["load_orders"]).states == {"load": "success"}
+
+
+@pytest.mark.parametrize(
+    "start", ["no connection to node", pytest.param("cannot take /warehouse/orders yet", marks=pytest.mark.more)]
+)
+def test_dag_waits_without_a_cluster_and_says_why(
+    start: str, tmp_path: Path, nobody: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    connection = {"conn_type": "coord", "host": nobody, "extra": {"timeout": "100ms"}}
+    monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
+    (tmp_path / "load_orders.py").write_text(FILES["load_orders.py"])
+    load = DagBag(dag_folder=str(tmp_path)).dags["load_orders"].get_task("load")
+    opened = CoordHook().open()  # closing it ends the wait
+    monkeypatch.setattr(CoordHook, "open", lambda *_, **__: opened)
+    monkeypatch.setattr(CoordHook, "log", logging.getLogger("hook"))
+    with ThreadPoolExecutor() as pool, opened:
+        waiting = pool.submit(load.python_callable)
+        said = until(lambda: [line for line in caplog.messages if line.startswith(start)], what="the reason")
+        assert not waiting.done()
+    assert f"{nobody}: Connection refused" in said[0]
+    assert isinstance(waiting.exception(), coord_core.SessionClosed)
 
 
 @pytest.fixture

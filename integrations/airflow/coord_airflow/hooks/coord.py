@@ -6,16 +6,17 @@ moment may never return.
 
 import contextlib
 import math
+import secrets
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
 import coord_core
-from coord_airflow.compat import AirflowSkipException, BaseHook
+from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHook, get_current_context
 from coord_airflow.holding import held_by_another
 from coord_airflow.hooks.connection import parsed, url_of
-from coord_airflow.session import Seconds, duration, one_of
+from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_core.errors import CoordError, LockLost, OutcomeUnknown, RetryableError
 from coord_core.text import escaped
 
@@ -116,11 +117,11 @@ class CoordHook(BaseHook):
                 held.check()  # raises LockLost if the lock was lost
                 write(rows, fencing_token=held.token)
 
-        The lock is renewed in the background.
+        The lock is renewed in the background.  If the task has to wait, its log says why.
 
         `ttl`: seconds until the lock is free after the task's process is killed.  None: that of the connection.
         `timeout`: seconds to wait for the lock.  None: no limit, also while the cluster does not answer.
-        `label`: text that `coord locks show` prints next to the holder.
+        `label`: text that `coord locks show` prints next to the holder.  Default: the deployment, the task and its run.
         `on_busy`: "wait" for the lock, or "skip" the task if another one has the lock.  A holder with the same `label` counts as an
         earlier try of this task, and the task waits for it.  It never skips because the cluster does not answer: then it waits.
         `order`: a number, a date or a time.  Of the waiting tasks that have one, the smallest gets the lock first.
@@ -128,12 +129,12 @@ class CoordHook(BaseHook):
         Raises `TimeoutError` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
         the block: then another task may have run at the same time.
         """
-        with self.open(ttl=ttl, label=label) as client:
+        with self.open(ttl=ttl, label=label or _label_of_task()) as client:
             handle = client.lock(name, order=order)
             if one_of("on_busy", on_busy, "wait", "skip") == "skip":
                 grant = self._acquire_or_skip(handle, timeout, label)
             else:
-                grant = handle.acquire(timeout)
+                grant = self._acquire(handle, timeout)
             if grant is None:
                 raise TimeoutError(f"the lock {name} was not free within {timeout} s")
             self.log.info("took %s, with token %d", escaped(name), grant.token)
@@ -141,6 +142,24 @@ class CoordHook(BaseHook):
                 leaving.push(handle)
                 yield grant
             self.log.info("released %s", escaped(name))
+
+    def _acquire(self, lock: "DistributedLock", timeout: Seconds | None) -> "Grant | None":
+        """Return None after `timeout`.  If the first try fails, log why the task waits."""
+        from coord_core.client.arguments import acquire_wait_ms
+
+        wait_ms = acquire_wait_ms(timeout)
+        if wait_ms == 0:
+            return lock.acquire(0)
+        deadline_s = time.monotonic() + (math.inf if wait_ms is None else wait_ms / 1000)
+        try:
+            if grant := lock.acquire(0):
+                return grant
+            self.log.info("%s; waiting", escaped(held_by_another(lock, "") or f"{lock.path} is not free yet"))
+        except (RetryableError, OutcomeUnknown) as error:
+            if time.monotonic() >= deadline_s:
+                raise
+            self.log.warning("cannot take %s yet: %s; waiting", escaped(lock.path), error)
+        return lock.acquire(max(0, deadline_s - time.monotonic()))
 
     def _acquire_or_skip(self, lock: "DistributedLock", timeout: Seconds | None, label: str) -> "Grant | None":
         """Return None after `timeout`.  Raises `AirflowSkipException` if another task has the lock."""
@@ -214,14 +233,25 @@ class CoordHook(BaseHook):
         return [message for message in messages if message.offset < end]
 
     def test_connection(self) -> tuple[bool, str]:
-        """Connect to the cluster.  Returns whether that worked, and the names of the nodes or the error."""
+        """Connect, and take a lock that no task uses.  Returns whether that worked, and the names of the nodes or the error."""
         try:
-            with self.open() as client:
+            with self.open(label="Airflow's test of the connection") as client:
                 client.wait_connected(_TEST_TIMEOUT_S)
                 members = client.members()
+                # Its name is like those of the operators' own locks.  Closing the client releases it.
+                if client.lock(f"/airflow/{secrets.token_hex(20)}").acquire(_TEST_TIMEOUT_S) is None:
+                    return False, f"connected, but the cluster has not granted a free lock within {_TEST_TIMEOUT_S:g} s"
         except CoordError as error:
             return False, str(error)
         return True, f"connected to a cluster of {len(members)}: {', '.join(member.name for member in members)}"
+
+
+def _label_of_task() -> str:
+    """Return the label of the task that runs in this process, or "" if there is none."""
+    try:
+        return label_of(get_current_context()["ti"])
+    except (RuntimeError, AirflowException):
+        return ""
 
 
 def _with_ttl(url: "ClientUrl", ttl: Seconds | None) -> "ClientUrl":
