@@ -12,6 +12,10 @@ PINS = {
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
         *("--constraint", "constraints/airflow.in", "--constraint", "constraints/airflow-oldest.in"),
     ],
+    "airflow-celery.txt": [
+        *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
+        *("constraints/airflow-celery.in", "--constraint", "constraints/airflow.in"),
+    ],
     "airflow-2.txt": ["pyproject.toml", "--extra", "dev", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
     "deploy.txt": ["constraints/deploy.in"],
 }

@@ -1,4 +1,4 @@
-"""Runs tests with other versions: `lowest` (the oldest packages), `pythons` (each newer Python here), `airflow` (the oldest)."""
+"""Runs tests with other versions: `lowest` packages, newer `pythons`, the oldest `airflow`, or `airflow-celery` with PostgreSQL."""
 
 import shutil
 import signal
@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from scripts import deps
 from scripts.environment import ROOT, create, install
 
 #: The parts that use most of the packages, apart from Celery.
@@ -66,6 +67,14 @@ def airflow() -> None:
     _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
 
 
+def airflow_celery() -> None:
+    """Run the Airflow demo and a section with the CeleryExecutor, Redis and PostgreSQL; some minutes."""
+    deps.install(deps.TEST)
+    providers = ["--requirement", str(PINS / "airflow-celery.in")]
+    install(BUILD / "airflow-celery", PINS / "airflow-celery.txt", "airflow,dev", providers)
+    _run_tests(BUILD / "airflow-celery", "slow", "--capture=no", "tests/coord_airflow/test_celery_executor.py", *sys.argv[2:])
+
+
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, lambda *_: None)  # After Ctrl-C, pytest still stops its servers, and prints what has failed.
-    {"lowest": lowest, "pythons": pythons, "airflow": airflow}[sys.argv[1]]()
+    {"lowest": lowest, "pythons": pythons, "airflow": airflow, "airflow-celery": airflow_celery}[sys.argv[1]]()

@@ -2,10 +2,13 @@
 
 story.py    the steps              sites.py         starts and stops the deployments
 dags/       the shared DAG         ../demo/play.py  runs a demo
+servers.py  PostgreSQL and Redis, for --celery
 """
 
+import argparse
 import sys
 
+from examples.airflow.servers import Servers
 from examples.airflow.sites import Sites
 from examples.airflow.story import Story
 from examples.demo.play import play
@@ -14,4 +17,8 @@ OPENING = """\
 Two Airflow deployments have the same DAG. With [bold]coord[/], only the active one runs it.
 This demo [red]kills[/] the active deployment, and the other one takes over."""
 
-sys.exit(play(OPENING, Sites, lambda stage, show: Story(stage, show).tell()))
+parser = argparse.ArgumentParser(prog="python -m examples.airflow", description="Runs an active and a standby Airflow deployment.")
+parser.add_argument("--celery", nargs=2, metavar=("POSTGRESQL_URL", "REDIS_URL"), help="use the CeleryExecutor with these servers")
+urls = parser.parse_args().celery
+
+sys.exit(play(OPENING, lambda: Sites(servers=Servers(*urls) if urls else None), lambda stage, show: Story(stage, show).tell()))

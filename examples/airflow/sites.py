@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coord_core.server.ports import reserve
+from examples.airflow.servers import WORKER, Servers
 from examples.demo.stage import Process, Stage
 
 ELECTION = "/airflow/leader"
@@ -66,10 +67,11 @@ class Site:
 
 
 class Sites(Stage):
-    def __init__(self, dags: Path = Path(__file__).parent / "dags") -> None:
-        """`dags`: the DAG folder of all deployments."""
+    def __init__(self, dags: Path = Path(__file__).parent / "dags", servers: Servers | None = None) -> None:
+        """`dags`: the DAG folder of all deployments.  `servers`: use them with the CeleryExecutor."""
         super().__init__()
         self._dags = dags
+        self._servers = servers
         self._sites: list[Site] = []
         #: Sockets that reserve the ports of all deployments.  Airflow needs fixed port numbers.
         self._ports: list[socket.socket] = []
@@ -80,6 +82,8 @@ class Sites(Stage):
     def prepare(self) -> None:
         """Create an Airflow database that contains the DAG.  Each deployment starts with a copy of this database."""
         environment = self._environment("template", self._template, 0)
+        if self._servers:
+            self._servers.create_database("template")
         for number, words in enumerate((["db", "migrate"], ["dags", "reserialize"])):
             process = self.start(f"prepare-{number}", ["-m", "airflow", *words], environment)
             if process.wait(PATIENCE_S):
@@ -90,7 +94,10 @@ class Sites(Stage):
         home = self.directory / name
         if not home.exists():
             home.mkdir()
-            shutil.copy(self._template / "airflow.db", home)
+            if self._servers:
+                self._servers.create_database(name, copy_of="template")
+            else:
+                shutil.copy(self._template / "airflow.db", home)
         port = self._reserve_port()
         site = Site(name, home, port, self._environment(name, home, port))
         self._sites.append(site)
@@ -99,6 +106,7 @@ class Sites(Stage):
             "agent": ["coord_core.cli.main", "--url", self.url, *agent],
             "api": ["airflow", "api-server"],
             "scheduler": ["airflow", "scheduler"],
+            **({"worker": ["airflow", *WORKER]} if self._servers else {}),
         }.items():
             site.processes.append(self.start(f"{name}-{what}", ["-m", *command], site.environment))
         return site
@@ -124,6 +132,8 @@ class Sites(Stage):
             self.kill(self._sites.pop())
         while self._ports:
             self._ports.pop().close()
+        if self._servers:
+            self._servers.drop_databases()
         return super().clear()
 
     def _reserve_port(self) -> int:
@@ -150,4 +160,5 @@ class Sites(Stage):
             "AIRFLOW_HOME": str(home),
             "AIRFLOW_CONN_COORD_DEFAULT": json.dumps({"conn_type": "coord", "host": self.url}),
             **{f"AIRFLOW__{room}__{key}".upper(): str(value) for room, keys in settings.items() for key, value in keys.items()},
+            **(self._servers.environment(name, slots=2) if self._servers else {}),
         }

@@ -15,6 +15,7 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 from coord_core.server.ports import reserve
+from examples.airflow.servers import WORKER, Servers
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
 _AIRFLOW = (sys.executable, "-m", "airflow")
@@ -24,7 +25,8 @@ _HEALTHY_WITHIN_S = 180.0
 class Stack:
     """Runs the DAG files in `home`/dags, with the connections of this process.  Each component has its own process group."""
 
-    def __init__(self, home: Path, parallelism: int = 2) -> None:
+    def __init__(self, home: Path, parallelism: int = 2, servers: Servers | None = None) -> None:
+        """`servers`: use them with the CeleryExecutor, and run the component "worker"."""
         # Airflow cannot use ports that the kernel picks.
         self._ports = [reserve("127.0.0.1") for _ in range(3)]
         port, *log_ports = (each.getsockname()[1] for each in self._ports)
@@ -56,10 +58,14 @@ class Stack:
             "AIRFLOW__TRIGGERER__JOB_HEARTBEAT_SEC": "2",
             "AIRFLOW__TRIGGERER__TRIGGERER_HEALTH_CHECK_THRESHOLD": "8",
         }
+        self._components = (*_COMPONENTS, "worker") if servers else _COMPONENTS
+        if servers:
+            servers.create_database("stack")
+            self.environment |= servers.environment("stack", parallelism)
 
     def __enter__(self) -> "Stack":
         subprocess.run([*_AIRFLOW, "db", "migrate"], env=self.environment, check=True, capture_output=True)
-        for name in _COMPONENTS:
+        for name in self._components:
             self.start(name)
         self._wait_healthy()
         return self
@@ -68,16 +74,17 @@ class Stack:
         try:
             self._check_running()
         finally:
-            for name in reversed(_COMPONENTS):
+            for name in reversed(self._components):
                 self.kill(name)
             for port in self._ports:
                 port.close()
 
     def start(self, name: str) -> None:
         """Start a component; its output goes to `home`/NAME.log."""
+        words = WORKER if name == "worker" else (name,)
         with (self._home / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(
-                [*_AIRFLOW, name], env=self.environment, stdout=log, stderr=log, start_new_session=True
+                [*_AIRFLOW, *words], env=self.environment, stdout=log, stderr=log, start_new_session=True
             )
 
     def kill(self, name: str) -> None:
@@ -108,7 +115,7 @@ class Stack:
     @contextlib.contextmanager
     def only_api(self) -> Iterator[None]:
         """Kill all components but the api-server; then start them again."""
-        others = [name for name in _COMPONENTS if name != "api-server"]
+        others = [name for name in self._components if name != "api-server"]
         for name in others:
             self.kill(name)
         try:
