@@ -52,11 +52,14 @@ EVERYWHERE = {
     "airflow.api_fastapi.auth.managers.models.resource_details",
     "airflow.api_fastapi.core_api.security",
     "airflow.listeners",
+    "airflow.models.dagrun",
+    "airflow.models.taskinstance",
     "airflow.providers.common.messaging.providers.base_provider",
     "airflow.sdk",
     "airflow.sdk.execution_time.task_runner",
     "airflow.sdk.execution_time.xcom",
     "airflow.triggers.base",
+    "airflow.utils.session",
 }
 
 

@@ -7,12 +7,16 @@ import logging
 import re
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from airflow.api_fastapi.app import create_app, get_auth_manager
 from airflow.api_fastapi.auth.managers.simple.user import SimpleAuthManagerUser
-from airflow.sdk import DAG
+from airflow.sdk import DAG, TaskGroup
+from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.plugins.page import show
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.sensors.semaphore import SemaphoreSensor
@@ -22,6 +26,7 @@ import coord_core
 from coord_core.testing.real_cluster import RealCluster
 from tests.cli.running import until
 from tests.coord_airflow.releases import has_form, needs_watchers
+from tests.server.test_access import Cluster
 
 try:
     from airflow.serialization.serialized_objects import DagSerialization
@@ -51,6 +56,78 @@ def test_page_shows_users_who_leads_and_who_holds_what(client: coord_core.Client
     assert '<tr id="/orders"><td>/orders</td><td>&lt;b&gt;load&lt;/b&gt;</td>' in page.text
     assert '<tr id="/loads"><td>/loads</td><td>import</td><td>2 of 3</td>' in page.text
     assert '<tr id="/site"><td>/site</td><td>prod-eu</td>' in page.text
+
+
+def rows_of(browser: TestClient) -> list[list[str]]:
+    """Return the cells of all tables, as HTML."""
+    page = browser.get("/coord/", headers=credentials("VIEWER")).text
+    return [cells for row in page.split("<tr") if (cells := re.findall("<td>(.*?)</td>", row))]
+
+
+@pytest.mark.more
+def test_page_shows_all_holders_and_waiters_and_when_they_expire(client: coord_core.Client, browser: TestClient):
+    with CoordHook().open(label="between tasks", detached=coord_core.Detached("/airflow/" + "a" * 40)) as run:
+        run.semaphore("/loads", 3).acquire()
+        run.hand_off(7_230)
+    closed = client.lock("/closed")
+    closed.acquire()
+    closed.release(quarantine=630)
+    with ThreadPoolExecutor() as pool, CoordHook().open(label="next") as other, client.election("/site", label="eu").lead():
+        client.semaphore("/loads", 3, permits=2, label="working").acquire()
+        other.election("/site").enter()
+        for handle in (other.semaphore("/loads", 3), other.lock("/closed")):
+            pool.submit(handle.acquire, 60)
+            until(handle.waiters, what="a waiter")
+        rows = rows_of(browser)
+    assert [(row[0], row[1], row[3]) for row in rows] == [
+        *[("/site", "eu", "leads"), ("", "next", "waits")],
+        *[("/closed", "nobody", "closed (quarantine)"), ("", "next", "waits")],
+        *[("/loads", "between tasks", "holds"), ("", "working", "holds"), ("", "next", "waits")],
+    ]
+    assert [row[2] for row in rows[-3:]] == ["1 of 3", "2 of 3", "1 of 3"]
+    assert re.fullmatch(r"(2:00|1:5.):..", rows[4][5])
+    assert re.fullmatch(r"0:0[01]:.., unless renewed", rows[5][5])
+
+
+def test_page_hides_internal_locks(client: coord_core.Client, browser: TestClient):
+    session = "/airflow/" + "0f" * 20
+    internal = [session, f"{session}/again", "/airflow/waits/7", "/airflow/published/0f", "/site/eu%20west"]
+    shown = [f"{session}0", "/airflow/orders", "/site/orders"]
+    for path in internal + shown:
+        client.lock(path, label="eu west").acquire()
+    with client.election("/site").lead():
+        assert [row[0] for row in rows_of(browser)] == ["/site", *shown]
+
+
+@pytest.mark.more
+def test_page_links_to_the_tasks_and_runs_of_this_deployment(client: coord_core.Client, browser: TestClient, run: Any):
+    with DAG("sales.daily", schedule=None) as dag, TaskGroup("eu"):
+        LockSensor.partial(task_id="lock").expand(lock=["/orders"])
+    run_id = run(dag).instances["eu.lock"].run_id
+    for name, deployment, its_run in [("1", "tests", "deleted"), ("2", "other", run_id), ("3", "tests", run_id)]:
+        client.value(f"/airflow/claims/sales/{name}").set(json.dumps([deployment, "sales.daily", its_run]).encode())
+    client.lock("/other", label=f"other: sales.daily.eu.lock[0] {run_id}").acquire()
+    address = f"../dags/sales.daily/runs/{quote(run_id, safe='')}"
+    assert {row[0]: row[1] for row in rows_of(browser)} == {
+        "/orders": f'<a href="{address}/tasks/eu.lock/mapped/0">tests: sales.daily.eu.lock[0] {run_id}</a>',
+        "/other": f"other: sales.daily.eu.lock[0] {run_id}",
+        "sales/3": f'<a href="{address}">tests: sales.daily {run_id}</a>',
+        "sales/2": f"other: sales.daily {run_id}",
+        "sales/1": "tests: sales.daily deleted",
+    }
+
+
+@pytest.mark.more
+def test_page_says_what_exceeds_its_bounds(client: coord_core.Client, browser: TestClient, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.plugins.overview._DETAILED_MAX", 1)
+    for name in ("/a", "/b"):
+        client.semaphore(name, 3, permits=2, label="load").acquire()
+    for day in range(7):
+        client.value(f"/airflow/claims/sales/{day}").set(b"written by another program")
+    rows = rows_of(browser)
+    assert [row[:3] for row in rows[:2]] == [["/a", "load", "2 of 3"], ["/b", "others", "2 of 3"]]
+    assert rows[2:] == [[f"sales/{day}", "unknown"] for day in (6, 5, 4, 3, 2)]
+    assert "the last 5 of each DAG" in browser.get("/coord/", headers=credentials("VIEWER")).text
 
 
 def test_page_shows_first_what_is_waited_for(client: coord_core.Client, browser: TestClient, monkeypatch: pytest.MonkeyPatch):
@@ -95,7 +172,6 @@ def test_page_says_that_there_is_no_connection(monkeypatch: pytest.MonkeyPatch):
 
 @has_form
 def test_connection_that_is_made_in_the_form_can_be_tested_there(cluster: RealCluster, browser: TestClient):
-    """Airflow 3.3.2 refuses to test connections without a port.  So the form has one, for nodes that are listed without a port."""
     admin = credentials("ADMIN")
     kinds = browser.get("/ui/connections/hook_meta", headers=admin).json()
     form = next(kind for kind in kinds if kind["connection_type"] == "coord")
@@ -108,6 +184,41 @@ def test_connection_that_is_made_in_the_form_can_be_tested_there(cluster: RealCl
     assert browser.post("/api/v2/connections", headers=admin, json=body).status_code == 201
     tested = browser.post("/api/v2/connections/test", headers=admin, json=body).json()
     assert tested == {"status": True, "message": "connected to a cluster of 3: n1, n2, n3"}
+
+
+def press_test(browser: TestClient, name: str, **fields: Any) -> Any:
+    """Store a connection, and test it with the request that Airflow's web interface sends.  Return the response."""
+    admin = credentials("ADMIN")
+    stored = browser.post("/api/v2/connections", headers=admin, json={"connection_id": name, "conn_type": "coord"} | fields).json()
+    body = {key: stored[key] or "" for key in ("connection_id", "conn_type", "host", "login", "password", "schema")}
+    body |= {"extra": stored["extra"] or "{}", "port": stored["port"] or 0}
+    return browser.post("/api/v2/connections/test", headers=admin, json=body)
+
+
+def test_connection_without_a_port_can_be_tested(cluster: RealCluster, client: coord_core.Client, browser: TestClient):
+    for name, fields in {
+        "nodes": {"host": cluster.address(0), "schema": "probe"},
+        "url": {"host": f"coord://{cluster.address(0)}/probe"},
+    }.items():
+        assert press_test(browser, name, **fields).json()["status"] is True
+    assert all("test of" not in str(row.owner) for row in client.list_sessions().rows)
+    with coord_core.connect(f"coord://{cluster.address(0)}/probe") as probe:
+        assert not probe.list_locks().rows
+    assert browser.post("/api/v2/connections/test", headers=credentials("ADMIN"), json=[0]).status_code == 422
+    assert browser.get("/api/v2/plugins", headers=credentials("ADMIN")).status_code == 200
+
+
+@pytest.mark.more
+def test_connection_fails_its_test_if_its_token_cannot_take_a_lock(browser: TestClient, tmp_path: Path):
+    guarded = Cluster(tmp_path)
+    try:
+        fields = {"host": guarded.addresses, "schema": "shop", "extra": json.dumps({"ca": str(guarded.authority.file)})}
+        said = {token: press_test(browser, token, password=token, **fields).json() for token in ("shop", "read", "mail", "wrong")}
+    finally:
+        guarded.stop()
+    assert {token: each["status"] for token, each in said.items()} == {"shop": True, "read": False, "mail": False, "wrong": False}
+    assert "needs the role use" in said["read"]["message"]
+    assert "/shop/airflow/" in said["mail"]["message"]
 
 
 def test_task_links_to_its_row_on_the_page(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):

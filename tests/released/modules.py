@@ -26,6 +26,7 @@ INTERNAL = {
         intervals plugins.standby standby
         operators.keeper operators.release plugins.page
         run_lock section sensors.base sensors.holding session templates triggers.base triggers.holding
+        mapping plugins.overview plugins.run_links
     """,
     "coord_tooz": "errors groups names",
 }

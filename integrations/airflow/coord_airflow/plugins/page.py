@@ -1,13 +1,15 @@
-"""The page Locks and elections: shows holders and leaders in the namespace of the connection `coord_default`.
+"""The page Locks and elections: shows holders, waiters and claims in the namespace of the connection `coord_default`.
+
+`overview` reads them from the cluster, and `run_links` finds their DAG runs.
 
 Rule: the page only reads, and only for Airflow users who may see the cluster activity.  It escapes names and labels, because any
 client can set them.
 """
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from html import escape
-from typing import TYPE_CHECKING
 
 from airflow.api_fastapi.auth.managers.models.resource_details import AccessView
 from airflow.api_fastapi.core_api.security import requires_access_view
@@ -16,15 +18,22 @@ from fastapi.responses import HTMLResponse
 
 from coord_airflow.compat import AirflowNotFoundException
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.plugins.overview import CLAIMS_PER_FOLDER, Overview, Party, Resource, read_overview
+from coord_airflow.plugins.run_links import links_of
+from coord_core.client.operators.airflow_claims import Claim
 from coord_core.errors import CoordError
+from coord_core.protocol.semaphores import SemaphoreParty
 from coord_core.text import escaped
 
-if TYPE_CHECKING:
-    from coord_core import AsyncClient
-    from coord_core.protocol.locks import ListedLock
-
-#: Rows per table at most.
+#: Locks, semaphores, elections or claims per table at most.
 _ROWS_MAX = 500
+
+#: For each kind: the table's title, the heads of its second and third column, and what a holder does.
+_TABLES = {
+    "election": ("Elections", "Candidate", "Epoch", "leads"),
+    "lock": ("Locks", "Holder or waiter", "Token", "holds"),
+    "semaphore": ("Semaphores", "Holder or waiter", "Permits", "holds"),
+}
 
 _PAGE = """<!doctype html>
 <html lang="en">
@@ -36,6 +45,7 @@ _PAGE = """<!doctype html>
   h2 {{ font-size: 1.25rem; margin: 2rem 0 .5rem }}
   td, th {{ padding: .2rem 1.5rem .2rem .5rem; text-align: left; vertical-align: top }}
   td:nth-child(n + 3) {{ white-space: nowrap }}
+  tr[id] {{ border-top: 1px solid #8884 }}
   :target {{ background: #fb04 }}
 </style>
 <script>
@@ -45,6 +55,14 @@ _PAGE = """<!doctype html>
     const follow = () => {{ document.documentElement.style.colorScheme = outside.style.colorScheme }}
     new MutationObserver(follow).observe(outside, {{ attributeFilter: ["style"] }})
     follow()
+    // Links in the frame can't load another page into the window, so this tells Airflow's router to show it.
+    addEventListener("click", event => {{
+      const link = event.target.closest("a")
+      if (!link) return
+      event.preventDefault()
+      parent.history.pushState(null, "", link.href)
+      parent.dispatchEvent(new PopStateEvent("popstate"))
+    }})
   }}
 </script>
 {body}
@@ -61,41 +79,88 @@ _HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 async def show() -> HTMLResponse:
     try:
         async with await CoordHook().aopen(label="Airflow's status page") as client:
-            elections = await _table(client, "election", "Elections", ("Name", "Leader", "Epoch", "Leading for", "Waiting"))
-            locks = await _table(client, "lock", "Locks", ("Name", "Holder", "Token", "Held for", "Waiting"))
-            semaphores = await _table(client, "semaphore", "Semaphores", ("Name", "First holder", "Permits", "Held for", "Waiting"))
+            overview = await read_overview(client, _ROWS_MAX)
     except (CoordError, AirflowNotFoundException) as error:
         why = f"Cannot read locks and elections through the connection coord_default: {error}"
-        return HTMLResponse(_PAGE.format(body=f"<p>{escape(escaped(why))}</p>"), status_code=503, headers=_HEADERS)
-    return HTMLResponse(_PAGE.format(body=elections + locks + semaphores), headers=_HEADERS)
+        return HTMLResponse(_PAGE.format(body=f"<p>{_text(why)}</p>"), status_code=503, headers=_HEADERS)
+    return HTMLResponse(_PAGE.format(body=await asyncio.to_thread(_body, overview)), headers=_HEADERS)
 
 
-async def _table(client: "AsyncClient", kind: str, title: str, heads: tuple[str, ...]) -> str:
-    # First those that tasks wait for, since links from tasks lead to their rows.
-    contended = await client.list_locks(limit=_ROWS_MAX, kinds=(kind,), contended=True)
-    listing = await client.list_locks(limit=_ROWS_MAX, kinds=(kind,))
-    found = {row.path: row for row in (*contended.rows, *listing.rows)}
-    if not found:
-        return f"<h2>{title}</h2><p>None.</p>"
-    namespace = client.full_path("/x").removesuffix("/x")
-    rows = [_row(row, row.path.removeprefix(namespace)) for row in found.values()]
-    more = "<p>This list is not complete: <code>coord locks ls</code> shows all.</p>" if listing.next is not None else ""
-    return f"<h2>{title}</h2><table><tr>{_cells('th', heads)}</tr>{''.join(rows)}</table>{more}"
+def _body(overview: Overview) -> str:
+    """Blocks while it reads Airflow's database."""
+    labels = {party.owner.label for resource in overview.resources for party in (*resource.holders, *resource.waiters)}
+    links = links_of(labels | {_run_of(claim) for claim in overview.claims})
+    body = ""
+    for kind, (title, who, number, _) in _TABLES.items():
+        rows = [row for each in overview.resources if each.row.kind == kind for row in _rows(each, overview, links)]
+        body += _table(title, ("Name", who, number, "State", "For", "Expires in"), rows)
+        if kind in overview.incomplete:
+            body += "<p>This list is not complete: <code>coord locks ls</code> shows all.</p>"
+    rows = [_row((_text(claim.name), _link(_run_of(claim), links))) for claim in overview.claims]
+    body += _table("Claims", ("Name", "DAG run"), rows)
+    if "value" in overview.incomplete:
+        body += f"<p>At most the last {CLAIMS_PER_FOLDER} of each DAG: <code>coord airflow-claims ls</code> shows all.</p>"
+    return body
 
 
-def _row(row: "ListedLock", name: str) -> str:
-    """Return a row whose id `coord_airflow.links` links to."""
-    return f'<tr id="{escape(name)}">{_cells("td", (name, *_holder_cells(row), str(row.waiters_total)))}</tr>'
+def _rows(resource: Resource, overview: Overview, links: Mapping[str, str]) -> list[str]:
+    """Return a row for each holder and each waiter.  The first one has the id that `coord_airflow.links` links to."""
+    first, *others = list(_cells(resource, overview, links)) or [("nobody",)]
+    return [_row((_text(resource.name), *first), f' id="{escape(resource.name)}"'), *(_row(("", *cells)) for cells in others)]
 
 
-def _holder_cells(row: "ListedLock") -> tuple[str, str, str]:
-    holder = row.holder
-    permits = f"{row.taken} of {row.limit}" if row.kind == "semaphore" else ""
-    if holder is None:
-        return "nobody", permits, ""
-    who = holder.owner.label or f"{holder.owner.host}, process {holder.owner.pid}"
-    return who, permits or str(holder.token), str(timedelta(seconds=holder.since_ms // 1000))
+def _cells(resource: Resource, overview: Overview, links: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
+    row = resource.row
+
+    def of(party: Party, state: str) -> tuple[str, ...]:
+        who = _link(party.owner.label or f"{party.owner.host}, process {party.owner.pid}", links)
+        number = str(getattr(party, "token", 0) or "")
+        if isinstance(party, SemaphoreParty):
+            number = f"{party.permits} of {row.limit}"
+        return who, number, state, _time(party.since_ms), _expiry(party, overview)
+
+    if row.closed is not None:
+        yield "nobody", "", _text(f"closed ({row.closed.reason})"), "", _time(row.closed.left_ms)
+    yield from (of(holder, _TABLES[row.kind][-1]) for holder in resource.holders)
+    if permits := resource.permits_left_out:
+        yield "others", f"{permits} of {row.limit}", "hold"
+    yield from (of(waiter, "waits") for waiter in resource.waiters)
+    if (more := row.waiters_total - len(resource.waiters)) > 0:
+        yield f"{more} more", "", "waiting"
 
 
-def _cells(tag: str, texts: Iterable[str]) -> str:
-    return "".join(f"<{tag}>{escape(escaped(text))}</{tag}>" for text in texts)
+def _expiry(party: Party, overview: Overview) -> str:
+    session = overview.sessions.get(party.session)
+    if session is not None and session.detached is not None and session.detached.held_ms is not None:
+        return _time(session.detached.held_ms)
+    if session is None or session.lease_left_ms is None:
+        return "unknown"
+    return f"{_time(session.lease_left_ms)}, unless renewed"
+
+
+def _run_of(claim: Claim) -> str:
+    """Return the label that the DAG run of a claim has."""
+    return f"{claim.deployment}: {claim.dag_id} {claim.run_id}" if claim.dag_id else "unknown"
+
+
+def _table(title: str, heads: Iterable[str], rows: Sequence[str]) -> str:
+    table = f"<table><tr>{''.join(f'<th>{head}</th>' for head in heads)}</tr>{''.join(rows)}</table>"
+    return f"<h2>{title}</h2>{table if rows else '<p>None.</p>'}"
+
+
+def _row(cells: Iterable[str], attributes: str = "") -> str:
+    """`cells`: HTML."""
+    return f"<tr{attributes}>{''.join(f'<td>{cell}</td>' for cell in cells)}</tr>"
+
+
+def _link(label: str, links: Mapping[str, str]) -> str:
+    # Relative, because Airflow's own address may have a path.
+    return f'<a href="../{escape(links[label])}">{_text(label)}</a>' if label in links else _text(label)
+
+
+def _time(duration_ms: int) -> str:
+    return str(timedelta(seconds=max(0, duration_ms) // 1000))
+
+
+def _text(text: str) -> str:
+    return escape(escaped(text))
