@@ -4,7 +4,8 @@ This process is the candidate, under the deployment's name.  The sensors in the 
 (`coord_airflow.sensors.leader`).  The agent does not need Airflow.
 
 Rule: only a signal, or a cluster that refuses the agent, ends this process.  While the cluster does not answer, the agent tries
-again.  After a lost session, it joins the group and the election again.
+again.  After a lost session, it joins the group and the election again.  While the scheduler is unhealthy, it is no
+candidate (`airflow_health`), but it keeps its name and stays in the group.
 
 The deployment's name is a lock below the election.  The agent is a candidate in the session that holds this lock, so it loses both
 at the same moment.  Two agents with the same name are never candidates at the same time; otherwise the sensors of both deployments
@@ -13,6 +14,7 @@ would pass.
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
@@ -21,6 +23,7 @@ from urllib.parse import quote
 
 import click
 
+from coord_core.cli.airflow_health import FAILURES_MAX, SchedulerHealth, is_http_url, url_from
 from coord_core.cli.client import client_and_target
 from coord_core.cli.durations import DURATION, show_duration
 from coord_core.cli.exits import CommandFailed, Exit
@@ -34,6 +37,7 @@ from coord_core.server.systemd import tell_systemd
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
+    from coord_core.client.resources.election import AsyncElection
     from coord_core.client.resources.lock import AsyncDistributedLock
 
 T = TypeVar("T")
@@ -68,6 +72,18 @@ Examples:
     help="The greatest min_remaining of your LeaderSensors.  The agent does not start with a --ttl that is too short for it."
     "  [default: 30s, and only a warning]",
 )
+@click.option(
+    "--health-url",
+    help="Airflow's /api/v2/monitor/health, or the scheduler's /health; 'none' turns the check off."
+    "  [default: from AIRFLOW__API__BASE_URL or AIRFLOW__CORE__EXECUTION_API_SERVER_URL]",
+)
+@click.option(
+    "--health-interval",
+    type=DURATION,
+    default="10s",
+    show_default=True,
+    help=f"Time between two health checks.  The agent resigns after {FAILURES_MAX} failed checks in a row.",
+)
 @click.option("--on-elected", type=HOOK, help="Command to run, without a shell, each time the deployment starts to lead.")
 @click.option("--on-lost", type=HOOK, help="Command to run, without a shell, each time the deployment no longer leads.")
 @pass_settings
@@ -78,6 +94,8 @@ def airflow_agent(
     group: str,
     ttl: float,
     min_remaining: float | None,
+    health_url: str | None,
+    health_interval: float,
     on_elected: str | None,
     on_lost: str | None,
 ) -> int:
@@ -89,6 +107,8 @@ def airflow_agent(
     On SIGTERM, the agent runs --on-lost to its end and resigns, and another deployment leads at once.  If the agent is killed,
     another one leads after --ttl, and --on-lost does not run.  While the cluster does not answer, the agent tries again.
 
+    While Airflow's scheduler is unhealthy, the agent resigns in the same way.  It is a candidate again afterwards.
+
     Each deployment needs its own name.  If another agent already has the name, this one reports that on stderr and waits.
 
     With systemd, use Type=notify.  The agent reports that it is ready also while it waits for the cluster or for its name.
@@ -96,7 +116,18 @@ def airflow_agent(
     if len(member.encode()) > LABEL_BYTES_MAX:  # the cluster would cut it off, and it could equal another name
         raise click.BadParameter(f"the name is longer than {LABEL_BYTES_MAX} bytes", param_hint="--member")
     _check_ttl(settings, ttl, min_remaining)
-    return asyncio.run(_serve(Participation(settings, election, group, member, ttl), on_elected, on_lost))
+    health = _health(health_url, health_interval)
+    return asyncio.run(_serve(Participation(settings, election, group, member, ttl, health), on_elected, on_lost))
+
+
+def _health(url: str | None, interval: float) -> SchedulerHealth:
+    if not interval:
+        raise click.BadParameter("it must be greater than 0", param_hint="--health-interval")
+    if url is None:
+        return SchedulerHealth(url_from(os.environ), interval, is_given=False)
+    if url != "none" and not is_http_url(url):
+        raise click.BadParameter("use an http:// or https:// URL without a password, or 'none'", param_hint="--health-url")
+    return SchedulerHealth(None if url == "none" else url, interval, is_given=True)
 
 
 def _check_ttl(settings: Settings, ttl: float, min_remaining: float | None) -> None:
@@ -127,6 +158,7 @@ class Participation:
     member: str
     #: Seconds.
     ttl: float
+    health: SchedulerHealth
 
 
 async def _serve(participation: Participation, on_elected: str | None, on_lost: str | None) -> int:
@@ -153,6 +185,18 @@ async def _take_part(participation: Participation, client: "AsyncClient", hooks:
         tell_systemd(f"STATUS={participation.member} does not lead {participation.election}")
         await hooks.lost()
 
+    async def stand_while_healthy(election: "AsyncElection") -> None:
+        report = partial(_wait, participation)
+        while True:
+            await participation.health.wait_healthy(report)
+            tell_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
+            await _retry_until_answered(participation, partial(election.on_election, elected, lost))
+            tell_systemd("READY=1")
+            report(f"{await participation.health.wait_unhealthy(report)}; resigning")
+            await lost()  # before another deployment leads
+            await _retry_until_answered(participation, election.resign)
+            await lost()  # it may have been elected in the meantime
+
     name = client.lock(f"{participation.election}/{quote(participation.member, safe='')}")
     while True:
         election = client.election(participation.election)
@@ -161,14 +205,23 @@ async def _take_part(participation: Participation, client: "AsyncClient", hooks:
                 participation, lambda: client.group(participation.group).join(participation.member.encode(), timeout=0)
             )
             await _retry_until_answered(participation, lambda: _take_name(participation, name))
-            tell_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
-            await _retry_until_answered(participation, partial(election.on_election, elected, lost))
-            tell_systemd("READY=1")
-            await member.wait_gone()
+            await _until_first_ends(member.wait_gone(), stand_while_healthy(election))
         except LostError as error:
             _wait(participation, f"{error.message}; trying again")
         await _retry_until_answered(participation, election.resign)  # otherwise the client would enter again, even without the name
         await lost()
+
+
+async def _until_first_ends(*calls: Coroutine[Any, Any, Any]) -> None:
+    """Return or raise as the first of the calls does, and cancel the others."""
+    tasks = [asyncio.create_task(call) for call in calls]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _take_name(participation: Participation, name: "AsyncDistributedLock") -> None:

@@ -3,6 +3,7 @@
 story.py    the steps              sites.py         starts and stops the deployments
 dags/       the shared DAG         ../demo/play.py  runs a demo
 servers.py  PostgreSQL and Redis, for --celery
+config/     the cluster policy
 """
 
 import argparse

@@ -81,6 +81,7 @@ class Sites(Stage):
 
     def prepare(self) -> None:
         """Create an Airflow database that contains the DAG.  Each deployment starts with a copy of this database."""
+        self._make_home(self._template)
         environment = self._environment("template", self._template, 0)
         if self._servers:
             self._servers.create_database("template")
@@ -93,7 +94,7 @@ class Sites(Stage):
         """Start a deployment.  If it ran before, it uses its old database."""
         home = self.directory / name
         if not home.exists():
-            home.mkdir()
+            self._make_home(home)
             if self._servers:
                 self._servers.create_database(name, copy_of="template")
             else:
@@ -135,6 +136,12 @@ class Sites(Stage):
         if self._servers:
             self._servers.drop_databases()
         return super().clear()
+
+    def _make_home(self, home: Path) -> None:
+        """Create an AIRFLOW_HOME, with the cluster policy of the folder `config` beside the DAG folder."""
+        home.mkdir()
+        if (config := self._dags.with_name("config")).exists():
+            shutil.copytree(config, home / "config")
 
     def _reserve_port(self) -> int:
         self._ports.append(reserve("127.0.0.1"))

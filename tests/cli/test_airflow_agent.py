@@ -1,11 +1,14 @@
 """`coord airflow-agent` with a real cluster: readers find the deployment whose agent leads."""
 
+import json
 import os
 import signal
 import socket
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +16,7 @@ import pytest
 
 import coord_core
 from coord_core import Client
+from coord_core.cli.airflow_health import SchedulerHealth, url_from
 from coord_core.cli.exits import Exit
 from tests.cli.running import PATIENCE_S, Dev, coord, running, until
 
@@ -158,3 +162,93 @@ def test_agent_warns_of_a_ttl_that_is_too_short_for_the_default_of_sensors(clust
 
 def test_agent_without_a_name_is_refused() -> None:
     assert coord("airflow-agent", "--election", "/a").returncode == Exit.USAGE
+
+
+HEALTHY, UNHEALTHY = (json.dumps({"scheduler": {"status": status}}).encode() for status in ("healthy", "unhealthy"))
+
+
+class Airflow(HTTPServer):
+    """Answers each request with the first of `answers`, and keeps the last one."""
+
+    answers: list[tuple[int, bytes]]
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.server_port}"
+
+
+@pytest.fixture
+def airflow() -> Iterator[Airflow]:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            answers = server.answers
+            status, body = answers.pop(0) if len(answers) > 1 else answers[0]
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with Airflow(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.mark.more
+def test_agent_resigns_while_its_scheduler_is_unhealthy(cluster: Dev, client: Client, airflow: Airflow, tmp_path: Path) -> None:
+    said = tmp_path / "said"
+    hooks = ("--on-elected", f"sh -c 'echo up >> {said}'", "--on-lost", f"sh -c 'echo down >> {said}'")
+    airflow.answers = [(200, HEALTHY)]
+    with agent(
+        cluster, "/a/hangs", "eu", "--health-interval", "50ms", *hooks, env={**os.environ, "AIRFLOW__API__BASE_URL": airflow.url}
+    ):
+        until(said.exists, what="the first leading")
+        with agent(cluster, "/a/hangs", "us", "--health-url", "none") as second:
+            until(lambda: client.election("/a/hangs").candidates(), what="the second waiting")
+            airflow.answers = [(200, UNHEALTHY)]
+            until(lambda: leading(client, "/a/hangs") == "us", what="the second leading")
+            assert said.read_text() == "up\ndown\n"
+            assert not client.election("/a/hangs").candidates()
+            airflow.answers = [(200, HEALTHY)]
+            until(lambda: client.election("/a/hangs").candidates(), what="the first waiting")
+            second.terminate()
+            second.wait(PATIENCE_S)
+        until(lambda: said.read_text() == "up\ndown\nup\n", what="the first leading again")
+
+
+@pytest.mark.parametrize("bad", [(200, UNHEALTHY), (503, b""), (200, b"<html>"), (200, b"[]"), (200, b"{}")])
+async def test_only_failed_checks_in_a_row_count(airflow: Airflow, bad: tuple[int, bytes]) -> None:
+    airflow.answers = [bad, bad, (200, b""), bad, bad, bad, (404, b""), (200, HEALTHY)]
+    health = SchedulerHealth(airflow.url, 0, is_given=True)
+    assert airflow.url in await health.wait_unhealthy(print)
+    assert len(airflow.answers) == 2
+
+
+async def test_url_from_the_environment_counts_only_once_it_has_answered(airflow: Airflow) -> None:
+    """It can be that of a login page, and the agents of all deployments would resign."""
+    said: list[str] = []
+    airflow.answers = [*[(403, b"")] * 5, (200, HEALTHY), *[(502, b"")] * 3]
+    health = SchedulerHealth(airflow.url, 0, is_given=False)
+    await health.wait_healthy(said.append)
+    assert "502" in await health.wait_unhealthy(said.append)
+    assert len(said) == 1
+
+
+def test_health_url_follows_the_settings_of_airflow() -> None:
+    execution = {"AIRFLOW__CORE__EXECUTION_API_SERVER_URL": "http://127.0.0.1:1/a/execution/"}
+    assert url_from({**execution, "AIRFLOW__API__BASE_URL": "/a"}) == "http://127.0.0.1:1/a/api/v2/monitor/health"
+    assert url_from({"AIRFLOW__API__BASE_URL": "http://user:secret@127.0.0.1:1"}) is url_from({}) is None
+
+
+@pytest.mark.more
+def test_claims_are_listed_and_freed(cluster: Dev, client: Client) -> None:
+    client.value("/airflow/claims/nightly/monday").set(b'["eu", "nightly", "run"]')
+    client.value("/airflow/claims/nightly/odd").set(b"\xff")
+    words = ("--url", cluster.url, "-o", "json", "airflow-claims")
+    monday = {"name": "nightly/monday", "deployment": "eu", "dag_id": "nightly", "run_id": "run"}
+    odd = {"name": "nightly/odd", "deployment": "", "dag_id": "", "run_id": ""}
+    assert json.loads(coord(*words, "ls", "nightly/").stdout)["claims"] == [monday, odd]
+    assert json.loads(coord(*words, "free", "nightly/monday").stdout).items() >= monday.items()
+    assert coord(*words, "free", "nightly/monday").returncode == Exit.NOT_FOUND

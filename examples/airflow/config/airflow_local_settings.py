@@ -1,0 +1,6 @@
+"""The cluster policy of both deployments: it puts a `LeaderSensor` before each DAG."""
+
+from coord_airflow.policy import leader_only
+
+# A real deployment needs only the first argument.  The demo starts each run by hand in both, and it is in a hurry.
+dag_policy = leader_only("/airflow/leader", unscheduled_timeout=None, min_remaining=5, mode="poke", poke_interval=1)
