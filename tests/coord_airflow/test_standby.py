@@ -110,6 +110,15 @@ def test_marked_sensor_lets_tasks_work_only_in_the_leader(client: coord_core.Cli
 
 
 @pytest.mark.more
+def test_marked_sensor_that_would_have_waited_fails_the_run_of_a_standby(stand: Any):
+    """The leader may still fail before it claims the interval."""
+    stand("elsewhere")
+    dag = nightly("impatient", claim=True)
+    serialize(dag)
+    assert Run(dag.test(mark_success_pattern="leads")).states["work"] == "failed"
+
+
+@pytest.mark.more
 @pytest.mark.parametrize(("leader", "expected"), [("elsewhere", []), ("tests", ["join"])])
 def test_join_after_a_branch_around_the_sensor_works_only_in_the_leader(stand: Any, run: Any, leader: str, expected: list[str]):
     stand(leader)
@@ -156,7 +165,9 @@ def test_run_goes_on_after_a_take_over_but_fails_at_a_second_sensor(stand: Any, 
 @pytest.mark.quick(1)
 @pytest.mark.usefixtures("by_hand")
 @WAYS
-@pytest.mark.parametrize("options", [{"on_not_leader": "skip"}, {"claim": True, "unscheduled_timeout": 0.5}])
+@pytest.mark.parametrize(
+    "options", [{"on_not_leader": "skip", "soft_fail": True}, {"claim": True, "unscheduled_timeout": 0.5, "retries": 1}]
+)
 def test_run_by_hand_fails_in_a_standby(stand: Any, run: Any, how: dict[str, Any], options: dict[str, Any]):
     stand("elsewhere")
     assert run(nightly("by_hand", **options, **how)).states == {"leads": "failed", "work": "upstream_failed"}

@@ -117,7 +117,8 @@ def _check(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
         if state == "failed":
             raise AirflowFailException(f"{ti.task_id} does not start, because {sensor.task_id} has failed: another run may work")
     for sensor, index, state in found:
-        if state == "skipped" and ti.xcom_pull(sensor.task_id, key=STARTED, map_indexes=index):
+        pull = partial(ti.xcom_pull, sensor.task_id, map_indexes=index)
+        if state == "skipped" and pull(key=STARTED) and pull() is None:  # with an output, it passed before the run was cleared
             raise AirflowSkipException(f"{sensor.task_id} has left the work to another run")
     for sensor, _, state in found:
         if state not in _ENDED:

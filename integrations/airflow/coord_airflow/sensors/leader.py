@@ -84,8 +84,8 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     `ttl`, `handoff_ttl`: for a run or a task that leads, as in `LockSensor`.
 
-    Raises `LeadershipLost` with `on_not_leader="fail"` or if no other deployment can do the run, and `AirflowSensorTimeout`
-    after `timeout`.
+    Raises `LeadershipLost` with `on_not_leader="fail"`, `AirflowFailException` if no other deployment can do the run, and
+    `AirflowSensorTimeout` after `timeout`.
     """
 
     template_fields: Sequence[str] = ("election", "member", "claim")
@@ -297,7 +297,8 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     def _refusal(self, answer: MustNotRun) -> BaseException:
         if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
-            return LeadershipLost(
+            # Retries would only delay the failure.  But `soft_fail` turns the exception that prevents them into a skip.
+            return (LeadershipLost if self.on_not_leader == "fail" or self.soft_fail else AirflowFailException)(
                 f"{escaped(answer.why)}, and no other deployment is known to do this run.  Start it in the deployment that leads,"
                 " or run `coord elections transfer` and clear it here"
             )
@@ -321,7 +322,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         if answer is None:
             raise LeadershipLost(f"{self.task_id} has not run, and no deployment surely leads {escaped(self.election)}")
         if isinstance(answer, MustNotRun):
-            raise LeadershipLost(escaped(answer.why)) if state == "upstream_failed" else self._refusal(answer)
+            # A skip would hide the failure, or drop an interval for which the sensor would have waited.
+            fails = state == "upstream_failed" or (state == "success" and self.on_not_leader == "wait" and not answer.is_claimed)
+            raise LeadershipLost(escaped(answer.why)) if fails else self._refusal(answer)
 
     async def _with_stored_claim(self, client: "AsyncClient", check: LeaderCheck) -> LeaderCheck:
         literal = self._literal_claim
