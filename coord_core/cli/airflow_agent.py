@@ -37,7 +37,7 @@ from coord_core.server.systemd import tell_systemd
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
-    from coord_core.client.resources.election import AsyncElection
+    from coord_core.client.resources.election import AsyncDistributedLeaderElection
     from coord_core.client.resources.lock import AsyncDistributedLock
 
 T = TypeVar("T")
@@ -185,7 +185,7 @@ async def _take_part(participation: Participation, client: "AsyncClient", hooks:
         tell_systemd(f"STATUS={participation.member} does not lead {participation.election}")
         await hooks.lost()
 
-    async def stand_while_healthy(election: "AsyncElection") -> None:
+    async def stand_while_healthy(election: "AsyncDistributedLeaderElection") -> None:
         report = partial(_wait, participation)
         while True:
             await participation.health.wait_healthy(report)
