@@ -6,9 +6,11 @@ from typing import Any
 import pytest
 from airflow.sdk import DAG, BaseOperator
 from coord_airflow.agreement import Agreement, can_be_overtaken
-from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException, TaskDeferred
+from coord_airflow.compat import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException, TaskDeferred
+from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.session import TaskSession
+from coord_airflow.shape import section_from
 
 import coord_core
 from coord_core.errors import Unavailable
@@ -19,10 +21,11 @@ def sensor_before(state: str | None = "running", rule: str = "all_success", **op
     """Return a sensor and its context.  The first instance of the task after it has this state and trigger rule."""
     with DAG("d", schedule=None) as dag:
         sensor = LockSensor(task_id="t", lock="/orders", **options)
-        sensor >> BaseOperator(task_id="load", trigger_rule=rule)
+        sensor >> BaseOperator(task_id="load", trigger_rule=rule) >> ReleaseLockOperator(task_id="unlock", held=sensor.output)
     context = instance(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}})
     context |= {"dag": dag, "dag_run": instance(start_date=None)["ti"]}
     sensor.pre_execute(context)
+    sensor.is_guarded = True
     return sensor, context
 
 
@@ -41,7 +44,7 @@ def turn_of(client: coord_core.Client, context: Any) -> coord_core.DistributedLo
 )
 def test_only_a_task_that_can_be_overtaken_needs_the_turn(state: str | None, rule: str, can: bool):
     sensor, context = sensor_before(state, rule)
-    assert can_be_overtaken(sensor, context["ti"]) is can
+    assert can_be_overtaken(section_from(sensor), context["ti"]) is can
 
 
 def test_deferred_task_keeps_the_turn_until_its_time_is_over(client: coord_core.Client):
@@ -56,11 +59,12 @@ def test_deferred_task_keeps_the_turn_until_its_time_is_over(client: coord_core.
     assert not turn_of(client, context).locked()
 
 
-def test_deferred_task_waits_for_the_turn_of_a_later_task(client: coord_core.Client):
+def test_task_waits_for_the_turn_of_a_later_task_without_a_slot(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.sensors.holding._TURN_S", 0)
     sensor, context = sensor_before(deferrable=True)
-    with turn_of(client, context) as turn, pytest.raises(TaskDeferred) as deferral:
+    with turn_of(client, context), pytest.raises(AirflowRescheduleException):
         sensor.execute(context)
-    assert deferral.value.trigger.lock == turn.path
+    assert not client.lock("/orders").locked()
 
 
 def test_task_that_skips_does_not_wait_with_a_later_task(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
@@ -80,3 +84,18 @@ def test_lock_that_later_tasks_can_find_is_kept_if_the_hand_off_fails(client: co
     found = Agreement(client, TaskSession.of(context).name).held_by_another(TaskSession("/airflow/load", 1, "x"))
     assert found is not None
     assert client.lock("/orders").is_held(found["token"])
+
+
+def test_lock_is_kept_if_the_answer_to_a_hand_off_gets_lost(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    hand_off, tokens = coord_core.Client.hand_off, []
+
+    def lose_answer(*arguments: Any) -> None:
+        hand_off(*arguments)
+        tokens.append(client.lock("/orders").holder().token)
+        if len(tokens) == 1:
+            raise coord_core.OutcomeUnknown("the answer got lost")
+
+    monkeypatch.setattr(coord_core.Client, "hand_off", lose_answer)
+    sensor, context = sensor_before()
+    held = sensor.execute(context)
+    assert tokens == [held["token"]] * 2

@@ -2,7 +2,6 @@
 
 import contextlib
 import sqlite3
-import threading
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +10,6 @@ import pytest
 from airflow.sdk import DAG, TaskGroup, chain, task, task_group
 from coord_airflow.compat import TaskDeferred
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
-from coord_airflow.run_lock import RunLock
 from coord_airflow.sensors.lock import LockSensor
 
 import coord_core
@@ -195,9 +193,8 @@ def test_lock_that_was_taken_again_is_kept_for_the_retry_of_the_task(client: coo
     assert_all_free(client, "/orders")
 
 
-def test_task_needs_the_lock_that_was_marked_as_skipped(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    """Airflow kills the process of such a task, so it reports no end.  Nor does a task that a branch has left out."""
-    monkeypatch.setattr("coord_airflow.section.report_end", lambda _: None)
+def test_task_needs_the_lock_that_was_marked_as_skipped(client: coord_core.Client, run: Any):
+    """It has the same state as a task that a branch has left out."""
     with DAG("marked", schedule=None) as dag:
         lock = LockSensor(task_id="lock", lock="/orders", timeout=0, soft_fail=True)
         unlock = ReleaseLockOperator(task_id="unlock", held=lock.output)
@@ -221,6 +218,7 @@ def test_release_waits_for_a_working_task(client: coord_core.Client, run: Any, m
         mark(instances[0], "first", "success")
 
     monkeypatch.setattr("coord_airflow.operators.release.time", SimpleNamespace(sleep=end_first))
+    monkeypatch.setattr("coord_airflow.slots.Slot.is_due", lambda *_: False)
     with DAG("overtaken", schedule=None) as dag:
         lock = AcquireLockOperator(task_id="lock", lock="/orders")
 
@@ -241,25 +239,6 @@ def test_release_waits_for_a_working_task(client: coord_core.Client, run: Any, m
     assert run(dag).state == "success"
     assert seen == [True]
     assert_all_free(client, "/orders")
-
-
-def test_task_renews_the_lock_if_its_keeper_has_ended(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    """A keeper ends after a long pause, and leaves the lock to the run for two more minutes.  In `dag.test()` it ends at once."""
-    renewed = threading.Event()
-    monkeypatch.setattr("coord_airflow.guard._RENEWALS", 3600)
-    with DAG("kept", schedule=None) as dag:
-        lock = AcquireLockOperator(task_id="lock", lock="/orders")
-        LockKeeperOperator(task_id="keep", held=lock.output)
-
-        @task
-        def first() -> None: ...
-
-        @task(pre_execute=lambda _: monkeypatch.setattr(RunLock, "keep", lambda *_: renewed.set()))
-        def second() -> None:
-            assert renewed.wait(30)
-
-        lock >> first() >> second() >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
-    assert set(run(dag).states.values()) == {"success"}
 
 
 @pytest.mark.parametrize("state", ["queued", "running"])

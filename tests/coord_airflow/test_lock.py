@@ -5,7 +5,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -49,7 +49,7 @@ def instance(**other: Any) -> Any:
     return {"ti": SimpleNamespace(**{**ti, **other})}
 
 
-WAYS = pytest.mark.parametrize("options", [{}, {"deferrable": True}], ids=["in the worker", "in the triggerer"])
+WAYS = pytest.mark.parametrize("options", [{}, {"deferrable": True}], ids=["default", "deferrable"])
 
 
 @pytest.mark.quick(1)
@@ -140,11 +140,13 @@ def test_section_that_failed_closes_no_lock_of_those_that_are_mapped_beside_it(c
     assert client.lock("/good").closure() is None
 
 
-def test_lock_is_held_for_no_longer_than_a_dag_run_may_take(client: coord_core.Client, run: Any):
-    """At a run's `dagrun_timeout`, Airflow ends it without running its teardowns."""
-    with DAG("short", schedule=None, dagrun_timeout=timedelta(minutes=5)) as dag:
-        LockSensor(task_id="lock", lock="/orders", ttl=60)
-    run(dag)
+def test_lock_is_held_for_no_longer_than_a_dag_run_may_take(client: coord_core.Client):
+    """At a run's `dagrun_timeout`, Airflow ends it without running its teardowns.  This limit needs no listener."""
+    dag = DAG("short", schedule=None, dagrun_timeout=timedelta(minutes=5))
+    sensor = LockSensor(task_id="lock", lock="/orders", ttl=60, dag=dag)
+    context = instance() | {"dag": dag, "dag_run": SimpleNamespace(start_date=datetime.now(UTC))}
+    sensor.pre_execute(context)
+    sensor.execute(context)
     holder: Any = client.lock("/orders").holder()
     sessions: Any = client.list_sessions().rows
     assert [0 < row.detached.held_ms <= 360_000 for row in sessions if row.session == holder.session] == [True]
@@ -231,7 +233,7 @@ def test_killed_task_gives_back_what_it_waits_for(client: coord_core.Client, mon
 @pytest.mark.more
 def test_lock_is_given_back_though_the_cluster_does_not_always_answer(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """The first release fails, and the answer to the second is lost.  The operator must not report a lost lock."""
-    monkeypatch.setattr("coord_airflow.section._PAUSE_S", 0)
+    monkeypatch.setattr("coord_airflow.section_end._PAUSE_S", 0)
     errors: list[Exception] = [coord_core.OutcomeUnknown("no answer"), coord_core.Unavailable("nobody there")]
     release = DistributedLock.release
 

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 from airflow.sdk import DAG, task
-from coord_airflow import section
 from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException, TaskDeferred
 from coord_airflow.fence import Fence
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator, SemaphoreKeeperOperator
@@ -57,13 +56,9 @@ def test_permit_is_waited_for_and_held_from_setup_to_teardown(client: coord_core
 
 
 @pytest.mark.more
-def test_permit_stays_taken_while_a_process_may_still_be_running(
-    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
-):
-    """Airflow kills the process of a task that a user has marked some seconds later, so it does not report its end."""
-    monkeypatch.setattr(section, "report_end", lambda ti: None)
-    monkeypatch.setattr(section, "_LATE_S", 0)
-    assert set(run(loads(lambda: None)).states.values()) == {"success"}
+def test_permit_stays_taken_while_a_process_may_still_be_running(client: coord_core.Client, run: Any):
+    """A command that a failed task has started may go on."""
+    assert run(loads(lambda: 1 / 0)).states["done"] == "success"
     [holder] = client.semaphore("/loads", 2).holders()
     [held_ms] = [row.detached.held_ms for row in client.list_sessions().rows if row.session == holder.session and row.detached]
     assert held_ms is not None

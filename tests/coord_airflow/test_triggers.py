@@ -71,7 +71,7 @@ def wait_for_lock(session: TaskSession = TASK) -> Triggerer:
 
 def take_lock(session: TaskSession = TASK, **options: Any) -> dict[str, Any]:
     """Do what a worker does."""
-    with CoordHook().open(detached=session.detached()) as client:
+    with CoordHook().open(label=session.label, detached=session.detached()) as client:
         taken = LockSensor(task_id="t", lock="/orders", **options).take(client, session, 0)
     assert taken is not None
     return taken
@@ -221,9 +221,9 @@ async def test_keeper_ends_after_all_tasks_that_are_no_keepers(client: coord_cor
 
     monkeypatch.setattr(RuntimeTaskInstance, "get_task_states", get_task_states)
     monkeypatch.setattr("coord_airflow.triggers.keeper._ASK_S", 0.1)
-    held = await asyncio.to_thread(take_lock, replace(TASK, label="marked"), hold=3600)
+    held = await asyncio.to_thread(take_lock, replace(TASK, label="marked"), hold=30)
     keeper = Triggerer(LockKeeperTrigger(**held, ttl=60, keepers=["keep_2"]), instance(task_id="keep")["ti"])
-    await until(lambda: 0 < kept_s(client, "marked") <= 60, "the keeper renews the lock")
+    await until(lambda: 30 < kept_s(client, "marked") <= 60, "the keeper renews the lock")
     assert keeper.is_silent
     states["load"] = "success"
     event = await keeper.event()

@@ -22,11 +22,10 @@ INTERNAL = {
         setting_names settings signing tasks.* waiting.* worker.* wrapping
     """,
     "coord_airflow": """
-        agreement compat guard hold_limit holding hooks.connection interception leader_check
-        intervals plugins.standby standby
-        operators.keeper operators.release plugins.page
-        run_lock section sensors.base sensors.holding session templates triggers.base triggers.holding
-        mapping plugins.overview plugins.run_links
+        agreement compat deadlock guard hold_limit holding hooks.connection interception intervals leader_check lease mapping
+        operators.keeper operators.release plugins.overview plugins.page plugins.run_links plugins.standby run_end run_lock
+        section_end sensors.base sensors.holding session shape slots standby states templates triggers.base triggers.holding
+        triggers.renewing
     """,
     "coord_tooz": "errors groups names",
 }

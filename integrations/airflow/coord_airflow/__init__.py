@@ -2,15 +2,23 @@
 
     hooks/coord         `CoordHook`: the connection, and calls to the cluster from within one task
     decorators          `@locked` holds a lock while the function of a task runs
+    sections            `locked_section` holds locks while the tasks of a `with` block run
     operators/          take and release locks and permits, resign, publish messages
     sensors/            wait in a worker for a lock, for permits, for leadership or for a message
     triggers/           the same in the triggerer
     fence               checks within a task that its lock or leadership is still valid
-    plugins/            the status page in Airflow's web interface, events for a topic, and reports of tasks that have ended
-    guard, run_lock     let the tasks between a lock and its release work only while their run has the lock
+    plugins/            the status page in Airflow's web interface, events for a topic, and the listener for sections
+    shape               says which tasks of a DAG belong to the section of a lock
+    guard, run_lock     let these tasks work only while their run has the lock
+    agreement           lets the tasks of a run agree which of them takes it
+    lease               renews it
+    slots, deadlock     keep tasks that wait from blocking the holder
+    states              asks Airflow for the states of tasks
+    interception        runs a check before the code of a task
     templates           checks and converts arguments that Airflow renders
     session             the detached session that holds the locks of a task instance
-    section             ends a lock or leadership when the processes of its tasks have ended
+    section_end         ends a lock or leadership when the processes of its tasks have ended
+    run_end             releases the locks of a DAG run that has ended
     holding             names the lock or the permits that a task has taken for the next tasks
     hold_limit          limits how long a DAG run keeps a lock after the task that took it
     leader_check        decides whether a DAG run may continue

@@ -4,7 +4,7 @@ Usually only the task `lock` takes it.  But a later task takes it, too, if it fi
 (`coord_airflow.run_lock`).  If both waited in the lock's queue, the second would wait for its own run.
 
 Rule: while several tasks of a run may want the lock, only the one that has the `turn` waits for it.  It records what it got before
-it gives up the turn.
+it gives up the turn.  The release of the lock is recorded, too.
 """
 
 import contextlib
@@ -14,12 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.holding import handle_of
 from coord_airflow.session import TaskSession
+from coord_airflow.states import states_beside
 from coord_core.errors import LimitExceeded
 
 if TYPE_CHECKING:
-    from coord_core import Client
+    from coord_airflow.shape import Section
+    from coord_core import Client, DistributedValue
 
-#: Seconds for which the record is kept.
+#: Seconds for which a record is kept.
 _RECORDED_S = 24 * 3600.0
 #: Tasks with these trigger rules can start before the tasks before them have ended.
 _EARLY_RULES = ("always", "one_success", "one_failed", "one_done")
@@ -47,31 +49,43 @@ class Agreement:
             self._client.abandon()  # `close` would release the lock, and another task may already work under it
             raise
 
+    def recorded(self) -> dict[str, Any] | None:
+        """Return what a task has taken last.  The run may have lost it."""
+        record = self._record.get()
+        return None if record is None else dict(json.loads(record.value))
+
     def held_by_another(self, session: TaskSession) -> dict[str, Any] | None:
         """Return what another task has recorded, if the run still has it.
 
         What an earlier try in the same `session` holds must be acquired again: this try has taken the session over.
         """
-        record = self._record.get()
-        if record is None:
+        held = self.recorded()
+        if held is None or held["session"]["name"] == session.name or is_end_remembered(self._client, held):
             return None
-        held: dict[str, Any] = json.loads(record.value)
-        is_own = held["session"]["name"] == session.name
-        return held if not is_own and handle_of(self._client, held).is_held(held["token"]) else None
+        return held if handle_of(self._client, held).is_held(held["token"]) else None
 
 
-def can_be_overtaken(taker: Any, ti: Any) -> bool:
-    """Return whether a later task may run at the same time as the instance `ti` of `taker`.
+def can_be_overtaken(section: "Section", ti: Any) -> bool:
+    """Return whether a task of the section may run at the same time as `ti`, which begins it.
 
-    That happens if `taker` was added to the DAG during the run, or a user has cleared only `taker`.
+    That happens if the lock was added to the DAG during the run, or a user has cleared only its task.
     """
-    later = taker.get_flat_relatives()
-    if not later:
-        return False
-    if any(task.trigger_rule in _EARLY_RULES for task in later):
+    later = section.begin.get_flat_relatives()
+    if section.members - {task.task_id for task in later} or any(task.trigger_rule in _EARLY_RULES for task in later):
         return True
-    # Airflow would put the ids of the tasks into a URL, which is too long for large DAGs.  It appends the map index to each name.
-    states = ti.get_task_states(dag_id=ti.dag_id, run_ids=[ti.run_id], map_index=None if ti.map_index < 0 else ti.map_index)
-    started = {name for name, state in states.get(ti.run_id, {}).items() if state is not None}
-    started |= {name.rpartition("_")[0] for name in started}
-    return any(task.task_id in started for task in later)
+    return any(state is not None for state in states_beside(ti, section.members, section.begin, ti.map_index).values())
+
+
+def remember_end(client: "Client", began: Mapping[str, Any]) -> None:
+    """Record in the cluster that the section still held its lock or leadership at its end.  Nothing renews it afterwards."""
+    with contextlib.suppress(LimitExceeded):  # there are too many values, but the lock must become free
+        _end_of(client, began).set(b"", ttl=_RECORDED_S)
+
+
+def is_end_remembered(client: "Client", began: Mapping[str, Any]) -> bool:
+    return _end_of(client, began).get() is not None
+
+
+def _end_of(client: "Client", began: Mapping[str, Any]) -> "DistributedValue":
+    token = began["epoch" if "election" in began else "token"]
+    return client.value(f"{began['session']['name']}/ended/{token}")

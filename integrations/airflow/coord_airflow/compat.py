@@ -11,8 +11,11 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from airflow.sdk import BaseHook, get_current_context
+    from airflow.models.xcom import XComModel
+    from airflow.sdk import BaseHook, TriggerRule, get_current_context
     from airflow.sdk.configuration import conf
+    from airflow.sdk.definitions._internal.contextmanager import DagContext, TaskGroupContext
+    from airflow.sdk.definitions._internal.mixins import DependencyMixin
     from airflow.sdk.exceptions import (
         AirflowException,
         AirflowFailException,
@@ -20,10 +23,12 @@ if TYPE_CHECKING:
         AirflowRescheduleException,
         AirflowSensorTimeout,
         AirflowSkipException,
+        AirflowTaskTimeout,
         TaskDeferred,
     )
     from airflow.sdk.plugins_manager import AirflowPlugin
     from airflow.triggers.shared_stream import AdvanceItem, SharedStreamProducer
+    from airflow.utils.session import create_session
 
 __all__ = [
     "AIRFLOW",
@@ -37,10 +42,17 @@ __all__ = [
     "AirflowRescheduleException",
     "AirflowSensorTimeout",
     "AirflowSkipException",
+    "AirflowTaskTimeout",
     "BaseHook",
+    "DagContext",
+    "DependencyMixin",
+    "TaskGroupContext",
+    "TriggerRule",
+    "XComModel",
     "SharedStreamProducer",
     "TaskDeferred",
     "conf",
+    "create_session",
     "get_current_context",
     "require_operators",
 ]
@@ -73,9 +85,16 @@ _HOMES = {
     "AirflowRescheduleException": _EXCEPTIONS,
     "AirflowSensorTimeout": _EXCEPTIONS,
     "AirflowSkipException": _EXCEPTIONS,
+    "AirflowTaskTimeout": _EXCEPTIONS,
+    "DagContext": ("airflow.sdk.definitions._internal.contextmanager",),
+    "DependencyMixin": ("airflow.sdk.definitions._internal.mixins",),
+    "TaskGroupContext": ("airflow.sdk.definitions._internal.contextmanager",),
+    "TriggerRule": ("airflow.sdk",),
+    "XComModel": ("airflow.models.xcom",),
     "BaseHook": ("airflow.sdk", "airflow.hooks.base"),
     "TaskDeferred": _EXCEPTIONS,
     "conf": ("airflow.sdk.configuration", "airflow.configuration"),
+    "create_session": ("airflow.utils.session",),
     "get_current_context": ("airflow.sdk", "airflow.operators.python"),
 }
 

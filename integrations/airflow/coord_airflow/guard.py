@@ -1,48 +1,59 @@
-"""`SectionGuard`: lets a task between a lock and its release work only while its run has the lock.
+"""`SectionGuard`: lets a task of a section work only while its run has the lock.
 
-Airflow can start such a task when its run no longer has the lock.  For example, a user clears only the failed tasks of the run, or
-the task is retried after a long time.  Then the task first takes the lock again for the run, and waits if another run has it
-(`coord_airflow.run_lock`).  The run keeps the lock for the next tasks, until its release.  If the release has already run, the last
-task releases the lock.
+Airflow can start such a task when its run does not have the lock.  For example, a user clears only the failed tasks of the run, or
+the task starts after a long time.  Then the task first takes the lock again for the run, and waits if another run has it
+(`coord_airflow.run_lock`).  The run keeps the lock for the next tasks, until its release.
 
-While the task works, a thread renews the lock.  So `hold` limits only the time between two tasks.
+While the task works, a thread renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does the same.
 
 The same applies to the permits of a semaphore.  `coord_airflow.plugins.sections` creates the guard in the process of each task.  So
 the tasks need not know coord.
 
-Rule: if the guard fails, the task fails, too.  So everything that can fail is in `enter`.
+Rule: if the guard fails, the task fails, too.
 """
 
 import contextlib
-import inspect
 import logging
+import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
-from typing import TYPE_CHECKING, Any, NoReturn
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from airflow.sdk import XComArg
-
-from coord_airflow.hold_limit import HoldLimit
-from coord_airflow.operators.keeper import KeeperOperator
-from coord_airflow.operators.release import ReleaseOperator
-from coord_airflow.run_lock import START, Retaking, RunLock, indexes_of
-from coord_airflow.section import SectionEnd
-from coord_airflow.sensors.holding import HoldingSensor
+from coord_airflow.agreement import is_end_remembered
+from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
+from coord_airflow.holding import handle_of, locks_of_task, name_of
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.interception import run_around, run_first
+from coord_airflow.lease import Lease
+from coord_airflow.run_lock import RunLock, locks_of, other_locks, patiently
+from coord_airflow.section_end import presence
+from coord_airflow.sensors.holding import Wait
+from coord_airflow.session import TTL_S, TaskSession, label_of
+from coord_airflow.shape import Section, takes
+from coord_airflow.slots import Slot, waiting_since
+from coord_airflow.states import ENDED
 from coord_core.errors import CoordError, LockLost
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
 
+    from coord_core import Client
+
 _log = logging.getLogger(__name__)
 escape_log(__name__)
 
 #: What Airflow calls when a task continues only to fail, because its trigger has failed.
 _FAIL = "__fail__"
-#: Renewals in the time for which a lock is kept without one, and the least seconds between two of them.
-_RENEWALS, _RENEWAL_S_MIN = 3, 1.0
+#: What Airflow should call when a task continues that waited for its lock in the triggerer, followed by the time when it began to
+#: wait.  No task has such a method: the guard lets Airflow start the task from its beginning.
+_START = "coord_start"
+#: Seconds between two checks of the locks at most, and after one that has failed.
+_CHECK_S, _PAUSE_S = 10.0, 1.0
 #: Seconds to wait for a renewal that is under way at the end of the task.
 _LAST_RENEWAL_S = 5.0
 
@@ -50,151 +61,187 @@ _LAST_RENEWAL_S = 5.0
 class SectionGuard:
     """Lets Airflow call `enter` before the code of a task instance.  Call `leave` after it."""
 
-    def __init__(self, ti: Any) -> None:
+    def __init__(self, ti: Any, sections: list[Section]) -> None:
         self._ti = ti
-        self._context: Any = None
+        self._sections = sections
         #: The locks that the run has, and that the task needs.
-        self._locks: list[RunLock] = []
+        self._leases: dict[RunLock, Lease] = {}
+        #: By connection.  They show that this process works (`presence`).
+        self._clients: dict[str, Client] = {}
+        self._present: dict[str, Any] = {}
         self._renewing: threading.Thread | None = None
         self._is_over = threading.Event()
+        #: Why the task must stop.
+        self._lost: str | None = None
+        self._is_working = False
         server = ti._ti_context_from_server
-        #: Whether the task has waited in the triggerer for a lock.
-        self._has_waited = server is not None and server.next_method == START
+        method, _, since = ((server and server.next_method) or "").partition(" ")
+        #: Whether the task has waited in the triggerer for a lock, and since when.
+        self._has_waited, self._since_s = method == _START, float(since) if method == _START and since else None
         if self._has_waited:
             server.next_method = server.next_kwargs = None
-        next_method = None if server is None else server.next_method
-        #: Whether the task itself was deferred.  Then it cannot be deferred for a lock: Airflow would forget where to continue.
-        self._continues = next_method is not None
-        if next_method != _FAIL:
-            ti.task._pre_execute_hook = _followed_by(self.enter, ti.task._pre_execute_hook)
+        #: Whether the task itself was deferred.  Then it must wait in its worker: Airflow would forget where to continue.
+        self._continues = bool(method) and not self._has_waited
+        if method != _FAIL:
+            run_around(ti.task, self._working)
+            run_first(ti.task, self.enter)
 
     def enter(self, context: "Context") -> None:
         """Return when the run has all locks that the task needs."""
-        locks, has_retaken = _locks(self._ti), False
-        with self._interruptible():
+        locks: list[RunLock] = []
+        for section in self._sections:
+            if takes(section.begin) != "election":
+                locks += locks_of(section, context)
+                continue
+            for leads in (each.output() for each in locks_of(section, context)):
+                if leads is not None and leads["session"] is not None:
+                    self._show_presence(leads)
+        has_retaken = False
+        with _handling_termination(lambda *_: _exit(128 + signal.SIGTERM)):  # the task's `on_kill` does not expect this
             # Each turn checks all of them, because the run may lose one lock while the task waits for another.
-            while missing := [lock for lock in locks if not lock.is_held(context) and lock.is_needed()]:
-                # Another run can have this lock, and wait for one that this run has and takes later.
-                may_wait = not any(lock.held for lock in locks[locks.index(missing[0]) :])
-                how = {"may_wait": may_wait, "may_defer": not self._continues, "has_waited": self._has_waited}
-                Retaking(missing[0], context, **how).run()
+            while missing := self._missing(locks):
+                self._retake(min(missing, key=lambda lock: name_of(lock.sensor.wanted())), locks, context)
                 has_retaken = True
-        self._context, self._locks = context, [lock for lock in locks if lock.held]
-        if has_retaken:
+        if has_retaken or self._has_waited:
             _render_again(self._ti, context)
-        self._start_renewing(at_once=has_retaken)
+            if (limit := self._ti.task.execution_timeout) and self._since_s is not None:
+                self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
+        locks_of_task.update(
+            (lease.held["coord_conn_id"], lease.held.get("lock", "").strip("/")) for lease in self._leases.values()
+        )
+        if self._leases:
+            self._renewing = threading.Thread(target=self._renew, name="coord-lock", daemon=True)
+            self._renewing.start()
 
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
         self._is_over.set()
+        locks_of_task.clear()
         if self._renewing is not None:
             self._renewing.join(_LAST_RENEWAL_S)
-        for lock in self._locks:
+        for client in self._clients.values():
+            client.close()
+        # Airflow does not wait for the end of this process to start a retry, which may have found the lock held.
+        for lock, lease in self._leases.items() if self._renewing and self._ti.state in ENDED else ():
             try:
-                if self._ti.state in ("deferred", "up_for_reschedule"):
-                    lock.keep(lock.pause_s())
-                else:
-                    lock.leave(self._context)
+                lock.release_if_idle(lease.held)
             except CoordError as error:  # it is free later
                 _log.warning("%s", error)
 
-    def _start_renewing(self, *, at_once: bool) -> None:
-        locks = [lock for lock in self._locks if lock.is_retaken or lock.have_ended(_keepers(lock.taker))]
-        if not locks:
-            return
-        pause_s = max(_RENEWAL_S_MIN, min(lock.hold_s() for lock in locks) / _RENEWALS)
-        # The run has taken its locks after its start, unless it was cleared.
-        run = self._context["dag_run"]
-        is_new = run.start_date is not None and not run.clear_number and not any(lock.is_retaken for lock in locks)
-        first_s = max(0.0, pause_s - (time.time() - run.start_date.timestamp())) if is_new and not at_once else 0.0
-        self._renewing = threading.Thread(target=self._renew, args=(locks, first_s, pause_s), name="coord-lock", daemon=True)
-        self._renewing.start()
+    # --- before the task's code --------------------------------------------------------------------------------------------------
 
-    def _renew(self, locks: list[RunLock], first_s: float, pause_s: float) -> None:
-        wait_s = first_s
-        locks = list(locks)
-        while locks and not self._is_over.wait(wait_s):
-            wait_s = pause_s
-            for lock in list(locks):
-                try:
-                    lock.keep(lock.hold_s())
-                except LockLost as error:
-                    _log.error("%s works without its lock: %s", self._ti.task_id, error)
-                    locks.remove(lock)
-                except CoordError as error:
-                    _log.warning("could not renew the lock of %s: %s; trying again", self._ti.task_id, error)
-                    wait_s = _RENEWAL_S_MIN
+    def _missing(self, locks: list[RunLock]) -> list[RunLock]:
+        """Return the locks that the task needs, and that the run does not have.  If there are none, the task may work."""
+        leases = {lock: lock.lease() for lock in locks}
+        self._leases = {lock: lease for lock, lease in leases.items() if lease and patiently(partial(self._is_held, lease))}
+        missing = [lock for lock in locks if lock not in self._leases and lock.is_needed()]
+        # Only now: a task that still has to wait must not keep the locks that come later (`coord_airflow.deadlock`).
+        for lock, lease in () if missing else self._leases.items():
+            self._show_presence(lease.held)
+            try:
+                while not lease.until_s:
+                    patiently(partial(lease.renew, self._client(lease.held)))
+                    time.sleep(0 if lease.until_s else _PAUSE_S)
+            except LockLost:
+                return [lock]
+        return missing
+
+    def _is_held(self, lease: Lease) -> bool:
+        client = self._client(lease.held)
+        return handle_of(client, lease.held).is_held(lease.held["token"]) and not is_end_remembered(client, lease.held)
+
+    def _show_presence(self, began: Mapping[str, Any]) -> None:
+        working = presence(self._client(began), began)
+        if working.path not in self._present:
+            self._present[working.path] = patiently(working.read().acquire)
+
+    def _client(self, began: Mapping[str, Any]) -> "Client":
+        name = began["coord_conn_id"]
+        if name not in self._clients:
+            self._clients[name] = CoordHook(name).open(ttl=TTL_S, label=label_of(self._ti))
+        return self._clients[name]
+
+    def _retake(self, lock: RunLock, locks: list[RunLock], context: Any) -> None:
+        """Take a lock for the run, or find that another task of the run has done so.  The task waits as the lock's task does."""
+        task, sensor = self._ti.task, lock.sensor
+        what = f"{task.task_id} works only under {name_of(sensor.wanted())}, but its run does not have it"
+        _log.info("::endgroup::")  # Airflow's web interface hides what a task logs before its code.
+        _log.info("%s: taking it", what)
+        if self._since_s is None:  # A sensor may have been rescheduled for its own reasons.
+            self._since_s = time.time() if getattr(task, "reschedule", False) else waiting_since(context)
+        limit_s = task.execution_timeout.total_seconds() if task.execution_timeout else sensor.timeout
+        others = other_locks((each for each in locks if each is not lock), sensor.coord_conn_id)
+        slot = Slot(context, must_stay=self._continues, is_brief=bool(sensor.deferrable))
+        wait = Wait(context, slot, others, lock.session_name(), self._has_waited, lock.publish)
+        try:
+            held = sensor.obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, sensor.timeout), wait)
+        except TaskDeferred as deferral:
+            deferral.method_name = f"{_START} {self._since_s}"
+            raise
+        if held is None and limit_s < sensor.timeout:
+            raise AirflowTaskTimeout(f"{what}, and the task did not get it within its execution_timeout")
+        if held is None:
+            raise TimeoutError(f"{what}, and did not get it in time: clear {sensor.task_id} together with the tasks after it")
+        _log.info("::group::Pre Execute")
+
+    # --- beside the task's code --------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _interruptible(self) -> Iterator[None]:
-        """Let Airflow interrupt the body of the `with` statement when it kills the task.
+    def _working(self, _context: Any) -> Iterator[None]:
+        process, terminate = os.getpid(), signal.getsignal(signal.SIGTERM)
 
-        It calls the task's `on_kill`, which does not know that the task has not started yet.
-        """
-        self._ti.task.on_kill = _interrupt
-        try:
-            yield
-        finally:
-            del self._ti.task.on_kill
+        def stop(number: int, frame: Any) -> None:
+            if callable(terminate):
+                terminate(number, frame)  # Airflow calls the task's `on_kill`.
+            if self._lost is not None and process == os.getpid():
+                _exit(self._lost)
 
+        with _handling_termination(stop):
+            self._is_working = True
+            try:
+                if self._lost is not None:
+                    _exit(self._lost)
+                yield
+            except TaskDeferred as deferral:
+                if self._leases:
+                    from coord_airflow.triggers.renewing import RenewingTrigger
 
-def _interrupt() -> NoReturn:
-    raise SystemExit(128 + signal.SIGTERM)
+                    deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
+                raise
+            finally:
+                self._is_working = False
 
-
-def _followed_by(first: Callable[[Any], None], hook: Callable[..., Any] | None) -> Callable[[Any], Any]:
-    """Return a hook that calls `first` and then the hook of the DAG's author.  Airflow goes through hooks that are generators."""
-    if hook is None:
-        return first
-    if inspect.isgeneratorfunction(hook):
-
-        def yields(context: Any) -> Generator[Any, Any, Any]:
-            first(context)
-            return (yield from hook(context))
-
-        return yields
-
-    def calls(context: Any) -> Any:
-        first(context)
-        return hook(context)
-
-    return calls
-
-
-def _locks(ti: Any) -> list[RunLock]:
-    """Return the locks that a task instance needs, in the order in which its run takes them.
-
-    These are all whose taker runs before the task, and whose release runs after it.
-    """
-    task = ti.task
-    if issubclass(task.operator_class, HoldLimit | SectionEnd):
-        return []  # It only takes, keeps or releases something itself.
-    takers = {
-        each.task_id: each for each in task.get_flat_relatives(upstream=True) if issubclass(each.operator_class, HoldingSensor)
-    }
-    releases: dict[str, list[Any]] = {}
-    for release in task.get_flat_relatives():
-        if issubclass(release.operator_class, ReleaseOperator):
-            named = _named(release)
-            for task_id in takers.keys() & named if named else takers:
-                releases.setdefault(task_id, []).append(release)
-    found = [RunLock(ti, takers[name], releases[name], index) for name in releases for index in indexes_of(takers[name], ti)]
-    return sorted(found, key=lambda lock: (len(lock.taker.get_flat_relative_ids(upstream=True)), lock.taker.task_id))
+    def _renew(self) -> None:
+        leases = list(self._leases.values())
+        wait_s = interval_s = min(_CHECK_S, *(lease.interval_s() for lease in leases))
+        while self._lost is None and not self._is_over.wait(wait_s):
+            wait_s = interval_s
+            for lease in leases:
+                try:
+                    lease.renew(self._client(lease.held))
+                except CoordError as error:
+                    if isinstance(error, LockLost) or time.monotonic() >= lease.until_s - lease.interval_s():
+                        self._lost = f"{self._ti.task_id} must not work without {name_of(lease.held)}: {error}"
+                        break
+                    _log.warning("could not renew %s: %s; trying again", name_of(lease.held), error)
+                    wait_s = _PAUSE_S
+        if self._lost is not None and self._is_working:
+            _log.error("%s", self._lost)
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
-def _keepers(taker: Any) -> set[str]:
-    keepers = [each for each in taker.get_flat_relatives() if issubclass(each.operator_class, KeeperOperator)]
-    return {keeper.task_id for keeper in keepers if taker.task_id in _named(keeper)}
+@contextlib.contextmanager
+def _handling_termination(handler: Any) -> Iterator[None]:
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
-def _named(task: Any) -> set[str]:
-    """Return the tasks whose output is the argument `held` of a task."""
-    if task.is_mapped:
-        return {source.task_id for source in task.iter_mapped_dependencies()}
-    held = getattr(task, "held", None)
-    if isinstance(held, str):  # a template, such as "{{ ti.xcom_pull('lock') }}"
-        return {name for name in task.get_flat_relative_ids(upstream=True) if f"'{name}'" in held or f'"{name}"' in held}
-    return {source.task_id for source, _ in XComArg.iter_xcom_references(held)}
+def _exit(why: int | str) -> None:
+    """End the task in a way that its code does not catch, and after which Airflow retries it."""
+    raise SystemExit(why)
 
 
 def _render_again(ti: Any, context: Any) -> None:

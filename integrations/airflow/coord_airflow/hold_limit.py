@@ -1,7 +1,6 @@
 """`HoldLimit`: limits how long a DAG run keeps a lock or leadership that one of its tasks has acquired.
 
-Usually a teardown releases it much earlier.  But if a DAG run exceeds its `dagrun_timeout`, Airflow skips all unfinished tasks,
-including teardowns.
+Usually a teardown releases it much earlier, or the end of the run does (`coord_airflow.run_end`).  The limit works without Airflow.
 """
 
 import time
@@ -26,7 +25,7 @@ _DAG_TEST = "dag_test"
 #: Seconds between two questions to Airflow.
 _PAUSE_S = 1.0
 #: Airflow fails a task that is queued again before the scheduler has heard that its previous process has ended.
-_START_AGAIN_AFTER = timedelta(seconds=15)
+START_AGAIN_AFTER_S = 15.0
 
 
 class HoldLimit(BaseOperator):
@@ -44,12 +43,12 @@ class HoldLimit(BaseOperator):
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
-        self.is_dag_test = getattr(context["dag_run"], "triggering_user_name", "") == _DAG_TEST
+        self.is_dag_test = is_dag_test(context["dag_run"])
         self._scheduled = None if self.is_dag_test else context["ti"]
         timeout, began = context["dag"].dagrun_timeout, context["dag_run"].start_date
         if timeout is not None and began is not None:
             self.times_out = (began + timeout).timestamp()
-        if context["ti"].run_id.startswith(_TEST_RUN):
+        if is_task_test(context["ti"]):
             self.log.info("this is a test of a single task, so it keeps nothing for the next ones")
             self.hold, self._scheduled = _TEST_HOLD_S, None
         self._repeated = context["ti"] if context["ti"].try_number > 1 else None
@@ -62,7 +61,7 @@ class HoldLimit(BaseOperator):
         """
         if self._scheduled is not None and self._is_paused(self._scheduled):
             self.log.info("the DAG is paused: this task releases what it has taken, and starts again when the DAG does")
-            raise AirflowRescheduleException(datetime.now(UTC) + _START_AGAIN_AFTER)
+            raise AirflowRescheduleException(datetime.now(UTC) + timedelta(seconds=START_AGAIN_AFTER_S))
 
     def _is_paused(self, ti: Any) -> bool:
         if not hasattr(ti, "get_dag"):
@@ -90,6 +89,14 @@ class HoldLimit(BaseOperator):
 
     def hold_s(self) -> float:
         return remaining_hold_s(self.hold, self.ttl, self.times_out)
+
+
+def is_dag_test(run: Any) -> bool:
+    return getattr(run, "triggering_user_name", "") == _DAG_TEST
+
+
+def is_task_test(ti: Any) -> bool:
+    return bool(ti.run_id.startswith(_TEST_RUN))
 
 
 def remaining_hold_s(hold: float, ttl: float, times_out: float | None) -> float:

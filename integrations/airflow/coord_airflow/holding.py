@@ -6,7 +6,7 @@ The output of such a task names it, with the arguments of the client's method:
     {"semaphore": path, "limit": 3, "permits": 1, ...}
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
@@ -14,11 +14,26 @@ if TYPE_CHECKING:
     from coord_core import Client, DistributedLock, DistributedSemaphore
 
 
+#: The XComs in which tasks name what their run has, or the session that waits for it, for `coord_airflow.run_end`.
+HELD, WAITS = "coord_held", "coord_waits"
+
+#: The locks that the section of the task in this process has, as connection and path without outer slashes.
+locks_of_task: set[tuple[str, str]] = set()
+
+
 def handle_of(client: "Client", held: Mapping[str, Any]) -> "DistributedLock | DistributedSemaphore":
     """Return the handle of what a task has taken, from the task's output."""
     if "semaphore" in held:
         return client.semaphore(held["semaphore"], held["limit"], permits=held["permits"])
     return client.lock(held["lock"])
+
+
+def holders_of(client: "Client", held: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the parties that have the same lock, or permits of the same semaphore."""
+    if "semaphore" in held:
+        return client.semaphore(held["semaphore"], held["limit"]).holders(min(held["limit"], 1_000))
+    holder = client.lock(held["lock"]).holder()
+    return [] if holder is None else [holder]
 
 
 def name_of(held: Mapping[str, Any]) -> str:

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Literal
 
 import coord_core
 from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHook, get_current_context
-from coord_airflow.holding import held_by_another
+from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parsed, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
-from coord_core.errors import CoordError, LockLost, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, InvalidRequest, LockLost, OutcomeUnknown, RetryableError
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -129,6 +129,8 @@ class CoordHook(BaseHook):
         Raises `TimeoutError` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
         the block: then another task may have run at the same time.
         """
+        if (self.coord_conn_id, str(name).strip("/")) in locks_of_task:
+            raise InvalidRequest(f"this task would wait for ever for {name}: its section has that lock already", field="name")
         with self.open(ttl=ttl, label=label or _label_of_task()) as client:
             handle = client.lock(name, order=order)
             if one_of("on_busy", on_busy, "wait", "skip") == "skip":

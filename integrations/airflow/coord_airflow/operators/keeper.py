@@ -27,7 +27,7 @@ class KeeperOperator(HoldLimit):
     keepers: Sequence[str] = ()
 
     def __init__(self, *, held: Any, ttl: Seconds = TTL_S, hold: Seconds = HOLD_S, **kwargs: Any) -> None:
-        super().__init__(**kwargs)
+        super().__init__(**{"depends_on_past": False, "wait_for_downstream": False, **kwargs})
         self.held = template("held", held, self)
         self.ttl = duration("ttl", ttl)
         self.hold = duration("hold", hold)

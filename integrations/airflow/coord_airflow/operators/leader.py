@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from coord_airflow.section import SectionEnd, is_end_remembered, remember_end
+from coord_airflow.agreement import is_end_remembered, remember_end
+from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
 from coord_core.errors import LeadershipLost
@@ -29,6 +30,7 @@ class ResignOperator(SectionEnd):
     Raises `LeadershipLost` if the leadership ended earlier: then another candidate may have led while the tasks were running.
     """
 
+    releases = "election"
     template_fields: Sequence[str] = ("leads",)
 
     def __init__(self, *, leads: Any, quarantine: Seconds = QUARANTINE_S, **kwargs: Any) -> None:

@@ -4,7 +4,8 @@
     unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
     lock >> load >> check >> unlock
 
-If the tasks may take longer than the lock's `hold`, add a keeper, which renews the lock:
+`coord_airflow.sections.locked_section` writes that for you.  If the run may pause between two tasks for longer than the lock's
+`hold`, add a keeper, which renews the lock:
 
     LockKeeperOperator(task_id="keep", held=lock.output)
 """
@@ -54,7 +55,7 @@ class ReleaseLockOperator(ReleaseOperator):
     the lock until `hold` is over.
     """
 
-    kind = "lock"
+    kind = releases = "lock"
 
     def release(self, client: "Client", handle: "DistributedLock", quarantine: float) -> None:
         handle.release(quarantine=quarantine)
@@ -65,11 +66,12 @@ class LockKeeperOperator(KeeperOperator):
 
         LockKeeperOperator(task_id="keep", held=lock.output)
 
-    With a keeper, the tasks may take longer than the lock's `hold`, and the lock is free `ttl` seconds after the whole Airflow
-    deployment is gone.  The keeper ends when the lock is released or lost; `ReleaseLockOperator` reports which of the two.
+    Tasks that work or are deferred renew the lock themselves.  With a keeper, the run also keeps it while a task waits for its
+    retry.  So the lock can have a short `hold`, after which it is free if the whole Airflow deployment is gone.  The keeper ends
+    when the lock is released or lost; `ReleaseLockOperator` reports which of the two.
 
     `held`: the output of the task that took the lock.
-    `ttl`: seconds until the lock is free after the triggerer is gone.
+    `ttl`: seconds for which the keeper renews the lock.  It never shortens the lock's `hold`.
     `hold`: seconds for which the tasks keep the lock if a user ends the keeper.
 
     Do not put the release after the keeper: each would wait for the other, so the keeper fails at once.  It is a teardown itself,

@@ -5,11 +5,14 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from coord_airflow.agreement import is_end_remembered, remember_end
 from coord_airflow.holding import handle_of, name_of
-from coord_airflow.run_lock import is_still_held
-from coord_airflow.section import SectionEnd, is_end_remembered, remember_end
-from coord_airflow.sensors.holding import HoldingSensor
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.run_lock import patiently
+from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
+from coord_airflow.slots import Slot
+from coord_airflow.states import ENDED, States
 from coord_airflow.templates import template
 from coord_core.errors import LockLost
 
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
     from coord_core import Client
 
 #: Seconds between two questions to Airflow whether a task still works.
-_PAUSE_S = 5.0
+_PAUSE_S = 3.0
 
 
 class ReleaseOperator(SectionEnd):
@@ -38,28 +41,35 @@ class ReleaseOperator(SectionEnd):
 
     def execute(self, context: "Context") -> None:
         output(self.held, "held", has=self.kind)
-        self._outlast_working_tasks(context)
-        self.end_section(context, self.held)
+        states = self._outlast_section(context)
+        try:
+            self._end(self.held, states)
+        except LockLost:
+            worked = [name for (name, _), state in states.items() if state not in ("skipped", "upstream_failed", "removed")]
+            if not states or not all(self.dag.task_dict[name].inherits_from_empty_operator for name in worked):
+                raise
+            self.log.info("no task has worked under %s, and it is free already", name_of(self.held))
 
-    def _outlast_working_tasks(self, context: "Context") -> None:
-        """Wait while a task of the section works under the lock.
+    def _outlast_section(self, context: "Context") -> States:
+        """Wait until the tasks of the section have ended, or the lock is lost.  Return their states.
 
-        Airflow may wait only for the tasks directly before this one.  In `[left, right] >> check >> unlock`, `check` ends as soon
-        as `left` fails.  A task that has yet to start is not waited for: it may need this task's slot, and takes the lock again.
+        Airflow waits only for the tasks directly before this one.  In `[left, right] >> check >> unlock`, `check` ends as soon as
+        `left` fails.  And it puts no teardown of a task group before the task after that group.
         """
-        before = self.get_flat_relatives(upstream=True)
-        takers = [task for task in before if issubclass(task.operator_class, HoldingSensor)]
-        after = {name for taker in takers for name in taker.get_flat_relative_ids()}
-        section = [task for task in before if task.task_id in after]
-
-        def works(task: Any) -> bool:
-            ti: Any = context["ti"]
-            index = None if self.get_closest_mapped_task_group() is None else ti.map_index
-            return any(state in ("running", "deferred") for state in self._states(ti, task, index, 0).values())
-
-        while (working := next(filter(works, section), None)) is not None and is_still_held(self.held):
-            self.log.info("%s still works under %s: waiting for its end", working.task_id, name_of(self.held))
+        slot = Slot(context)
+        while True:
+            states = self._states(context)
+            unfinished = next((name for (name, _), state in states.items() if state not in ENDED), None)
+            if unfinished is None or not patiently(self._is_held):
+                return states
+            self.log.info("%s needs %s, too: waiting for its end", unfinished, name_of(self.held))
+            if slot.is_due():
+                slot.leave()
             time.sleep(_PAUSE_S)
+
+    def _is_held(self) -> bool:
+        with CoordHook(self.held["coord_conn_id"]).open() as client:
+            return handle_of(client, self.held).is_held(self.held["token"])
 
     def end(self, client: "Client", quarantine: float) -> None:
         token = self.held["token"]

@@ -4,7 +4,7 @@ permit = AcquireSemaphoreOperator(task_id="permit", semaphore="/warehouse/loads"
 done = ReleaseSemaphoreOperator(task_id="done", held=permit.output).as_teardown(setups=permit)
 permit >> load >> check >> done
 
-If the tasks may take longer than the permit's `hold`, add a keeper, which renews the permit:
+If the run may pause between two tasks for longer than the permit's `hold`, add a keeper, which renews the permit:
 
 SemaphoreKeeperOperator(task_id="keep", held=permit.output)
 """
@@ -39,7 +39,7 @@ class ReleaseSemaphoreOperator(ReleaseOperator):
     `held`, `quarantine` and errors: as for `ReleaseLockOperator`.
     """
 
-    kind = "semaphore"
+    kind = releases = "semaphore"
 
     def release(self, client: "Client", handle: "DistributedSemaphore", quarantine: float) -> None:
         if quarantine:

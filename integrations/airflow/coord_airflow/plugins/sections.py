@@ -1,19 +1,19 @@
-"""Lets each task of a section wait for its lock, report its end, and end with its supervisor.
+"""Lets each task of a section work only under its lock, and releases the locks of DAG runs that have ended.
 
-See `coord_airflow.guard` and `coord_airflow.section`.
+See `coord_airflow.guard` and `coord_airflow.run_end`.
 
-Rule: Airflow calls this in the process of each task, also in DAGs without a lock.  It must be quick there, and must not raise.
+Rule: Airflow calls this in the process of each task, also in DAGs without a lock.  It must be quick there.
 """
 
 import logging
 import os
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from airflow.listeners import hookimpl
 
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
+from coord_airflow.interception import failing_task
 from coord_airflow.plugins.standby import StandbyListener
 from coord_core.text import escape_log
 
@@ -34,16 +34,19 @@ class SectionListener:
 
     @hookimpl
     def on_task_instance_running(self, task_instance: Any) -> None:
-        pid, supervisor = self._processes
-        if pid == os.getpid():
-            _in_section(task_instance, lambda section: section.end_with(supervisor))
-        self._guard = _in_section(task_instance, lambda _: _guarded(task_instance))
+        if "coord_airflow.section_end" not in sys.modules:
+            return  # The DAG's file has not imported it, so the DAG has no section.
+        with failing_task(task_instance, "its lock"):
+            from coord_airflow import section_end, shape
+            from coord_airflow.guard import SectionGuard
 
-    @hookimpl
-    def on_task_instance_success(self, task_instance: Any) -> None:
-        _in_section(task_instance, lambda section: section.report_end(task_instance))
-
-    on_task_instance_skipped = on_task_instance_success
+            if shape.takes(task_instance.task):
+                task_instance.task.is_guarded = True
+            if sections := shape.sections_of(task_instance.task):
+                pid, supervisor = self._processes
+                if pid == os.getpid():
+                    section_end.end_with(supervisor)
+                self._guard = SectionGuard(task_instance, sections)
 
     @hookimpl
     def before_stopping(self) -> None:
@@ -52,27 +55,25 @@ class SectionListener:
         if guard is not None:
             guard.leave()
 
+    @hookimpl
+    def on_task_instance_success(self, task_instance: Any) -> None:
+        """The release waits for the guard, so it leaves before other listeners can delay it."""
+        self.before_stopping()
 
-def _guarded(task_instance: Any) -> Any:
-    from coord_airflow.guard import SectionGuard
+    on_task_instance_skipped = on_task_instance_success
 
-    return SectionGuard(task_instance)
+    @hookimpl
+    def on_dag_run_success(self, dag_run: Any) -> None:
+        try:
+            from coord_airflow.run_end import release_locks
 
+            release_locks(dag_run)
+        except Exception as error:  # noqa: BLE001 -- no error here may stop Airflow
+            _log.warning(
+                "locks of %s %s, if it has any, stay held until their leases end: %r", dag_run.dag_id, dag_run.run_id, error
+            )
 
-def _in_section(task_instance: Any, call: Callable[[Any], Any]) -> Any:
-    """Return the result of `call` with the module `section` if this is the process of a task that belongs to a section."""
-    section: Any = sys.modules.get("coord_airflow.section")
-    if section is None:
-        return None  # The DAG's file has not imported it, so the DAG has no section.
-    from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
-
-    try:
-        # If a user marks a task, the api-server calls listeners with the row of its database.
-        if isinstance(task_instance, RuntimeTaskInstance) and section.belongs_to_section(task_instance.task):
-            return call(section)
-    except Exception as error:  # noqa: BLE001 -- no error here may stop Airflow
-        _log.warning("the next holder of a lock may have to wait for %s: %s", task_instance.task_id, error)
-    return None
+    on_dag_run_failed = on_dag_run_success
 
 
 class SectionsPlugin(AirflowPlugin):

@@ -1,60 +1,119 @@
-"""`HoldingSensor`: base class of the sensors that take a lock or permits, and keep them for the next tasks."""
+"""`HoldingSensor`: base class of the sensors that take a lock or permits, and keep them for the next tasks.
 
+A subclass defines in `handle` what to acquire, and in `trigger` which trigger waits for it.  The ways to wait:
+
+    mode="poke"          in the queue; for some seconds in the worker, and then without one for a while (`coord_airflow.slots`)
+    mode="reschedule"    a worker tries every `poke_interval`, with no place in the queue
+    deferrable=True      tries once, then waits in the triggerer, in the queue; the place survives a restart of the triggerer
+
+A later task that finds its run without the lock waits in the same way, with a copy of the sensor (`coord_airflow.run_lock`).
+
+Rule: a task holds only what its own session was granted.  An event of a trigger only tells the worker to check.
+"""
+
+import contextlib
 import logging
+import threading
 import time
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
+
+from airflow.sdk import PokeReturnValue
 
 from coord_airflow.agreement import Agreement, can_be_overtaken
-from coord_airflow.compat import AirflowSkipException
+from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException, AirflowTaskTimeout, conf
+from coord_airflow.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
-from coord_airflow.holding import name_of, render_order
-from coord_airflow.sensors.base import SessionSensor
-from coord_airflow.session import Seconds, TaskSession, duration, one_of
+from coord_airflow.holding import HELD, WAITS, name_of, render_order
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.links import show_links
+from coord_airflow.run_lock import locks_beside, other_locks
+from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
+from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, duration, one_of
+from coord_airflow.shape import Section, section_from
+from coord_airflow.slots import Slot, has_triggerer, waiting_since
+from coord_airflow.states import blocked_by_past
 from coord_airflow.templates import template
+from coord_core.errors import CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log, escaped
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
 
     from coord_airflow.triggers.base import SessionTrigger
-    from coord_core import Client, DistributedLock, DistributedSemaphore
+    from coord_core import Client, DistributedLock, DistributedSemaphore, Grant
 
 _log = logging.getLogger(__name__)
 escape_log(__name__)
 
-#: Seconds for which a task with `on_busy="skip"` waits for another task of its run that is just taking the lock.
+#: Seconds for which a task waits for another task of its run that is just taking the lock, before it looks again.
 _TURN_S = 5.0
+#: Seconds between two tries while the cluster does not answer, and between two looks at the queue.
+_PAUSE_S = 1.0
+#: Seconds between two checks for a deadlock.
+_CHECK_S = 30.0
 
 
-class HoldingSensor(HoldLimit, SessionSensor):
-    """Takes what `handle` returns.  The task's output names it (`coord_airflow.holding`).
+@dataclass
+class Wait:
+    """How one process waits."""
 
-    `on_busy`: "wait", or "skip" this task and the next ones if other tasks have it.
-    `hold`: seconds for which the next tasks keep it at most.
-    `order`: sorts the waiting tasks: a number, a date or a time; a template.
-    """
+    context: Any = None
+    slot: Slot = field(default_factory=lambda: Slot({}))
+    others: OtherLocks = field(default_factory=lambda: OtherLocks({}))
+    #: If a later task waits: the name of the session of the task that usually takes the lock.
+    instead_of: str | None = None
+    #: Whether the trigger got the lock, but no worker continued the task in time.
+    had_turn: bool = False
+    #: Called with the output before other tasks of the run can use the lock.
+    publish: Callable[[dict[str, Any]], None] = lambda _: None
 
+
+class _Unchanged(BaseException):
+    """Carries an exception through Airflow's sensor, which would turn it into a skip with `soft_fail` or `never_fail`."""
+
+
+class HoldingSensor(HoldLimit, Interruptible):
+    """Takes what `handle` returns.  The task's output names it (`coord_airflow.holding`).  `LockSensor` has the arguments."""
+
+    #: "lock" or "semaphore".
+    takes: ClassVar[str]
     #: The rendered `order`.
     rank: str | None = None
-    _instance: Any = None
-    #: The path of the turn (see `Agreement`) while another task of the run has it.
-    _awaited_turn: str | None = None
+    #: Whether a trigger continues the session if `take` returns None.
+    will_defer = False
+    #: The ids of the tasks in the `with` block of a `locked_section`.
+    wraps: frozenset[str] = frozenset()
+    #: Whether Airflow has called `coord_airflow.plugins.sections` for this task, as it must for the next ones.
+    is_guarded = False
+    _section: Section | None = None
+    _wait = Wait()
+    _has_turn = True
 
     def __init__(
-        self, *, on_busy: Literal["wait", "skip"] = "wait", hold: Seconds = HOLD_S, order: Any = None, **kwargs: Any
+        self,
+        *,
+        on_busy: Literal["wait", "skip"] = "wait",
+        hold: Seconds = HOLD_S,
+        order: Any = None,
+        coord_conn_id: str = CoordHook.default_conn_name,
+        ttl: Seconds = TTL_S,
+        handoff_ttl: Seconds = HANDOFF_TTL_S,
+        deferrable: bool | None = conf.getboolean("operators", "default_deferrable", fallback=False),
+        **kwargs: Any,
     ) -> None:
-        super().__init__(**kwargs)
+        # By default, Airflow would give free slots to waiting tasks like this one before the tasks of the holder.
+        super().__init__(**{"weight_rule": "absolute", **kwargs})
         self.order = template("order", order, self)
         self.on_busy = one_of("on_busy", on_busy, "wait", "skip")
-        # The trigger would wait in the queue.
-        self.deferrable = self.deferrable and on_busy == "wait"
         self.hold = duration("hold", hold)
-
-    def pre_execute(self, context: "Context") -> None:
-        super().pre_execute(context)
-        self.rank = render_order(self, self.order, context)
-        self._instance = context["ti"]
+        self.coord_conn_id = coord_conn_id
+        self.ttl = duration("ttl", ttl)
+        self.handoff_ttl = duration("handoff_ttl", handoff_ttl)
+        self.deferrable = deferrable if on_busy == "wait" else False  # the trigger would wait in the queue
 
     @abstractmethod
     def wanted(self) -> dict[str, Any]:
@@ -68,41 +127,205 @@ class HoldingSensor(HoldLimit, SessionSensor):
     def busy(self, handle: Any, label: str) -> str | None:
         """Return a text for the log that names the holder; None if the sensor can expect to get it, as for `held_by_another`."""
 
+    @abstractmethod
+    def trigger(self, **common: Any) -> "SessionTrigger":
+        """Return the trigger that waits for the same thing; `common` are the arguments that all these triggers have."""
+
+    def next_trigger(self, **common: Any) -> "SessionTrigger":
+        """Return the trigger that waits for what `take` did not get."""
+        return self.trigger(**common)
+
+    # --- what Airflow calls ------------------------------------------------------------------------------------------------------
+
+    def pre_execute(self, context: "Context") -> None:
+        super().pre_execute(context)
+        self.rank = render_order(self, self.order, context)
+        self._section = section_from(self)
+
+    def execute(self, context: "Context") -> Any:
+        if self._section is not None and not self.is_guarded:
+            raise AirflowFailException(
+                f"the tasks after {self.task_id} would not check their lock, because Airflow has not called the plugin"
+                " coord_sections: see whether `airflow plugins` lists it, and whether coord supports this release of Airflow"
+            )
+        show_links(self, context)
+        with _restoring():
+            return super().execute(context)
+
+    def resume_execution(self, next_method: str, next_kwargs: dict[str, Any] | None, context: "Context") -> Any:
+        with _restoring():
+            return super().resume_execution(next_method, next_kwargs, context)
+
+    def poke(self, context: "Context") -> PokeReturnValue:
+        with _protecting():
+            if self.reschedule and not self.deferrable:
+                held = self._obtain_own(context, None)
+            else:
+                since_s = waiting_since(context)
+                limit_s = self.execution_timeout.total_seconds() if self.execution_timeout and not self.deferrable else self.timeout
+                held = self._obtain_own(context, since_s + min(self.timeout, limit_s))
+                if held is None:
+                    raise (
+                        AirflowTaskTimeout("the task has waited for its execution_timeout")
+                        if limit_s < self.timeout
+                        else timed_out(self)
+                    )
+        return PokeReturnValue(held is not None, held)
+
+    def execute_complete(self, context: "Context", event: dict[str, Any]) -> Any:
+        """Continue after the trigger's event."""
+        with _protecting():
+            held = self._obtain_own(context, event["deadline"], had_turn=not event.get("lost"))
+        if held is None:
+            raise timed_out(self)
+        return held
+
+    # --- waiting -----------------------------------------------------------------------------------------------------------------
+
+    def obtain(self, session: TaskSession, deadline: float | None, wait: Wait) -> dict[str, Any] | None:
+        """Return the task's output, or None at `deadline` (Unix time).  Without one, try once, and keep no place in the queue.
+
+        Raises `TaskDeferred` or `AirflowRescheduleException` to go on waiting without a slot, and `Deadlock`.
+        """
+        self._wait, slot = wait, wait.slot
+        # A trigger would block `dag.test()`, and would not look for deadlocks.
+        may_defer = slot.can_leave and self.deferrable is not False and not self.is_dag_test and not wait.others
+        while True:
+            left_s = 0.0 if deadline is None else max(0.0, deadline - time.time())
+            if (left_s or deadline is None) and self._is_too_early():
+                if deadline is None:
+                    return None
+                slot.leave(slot.absences)
+            self.will_defer = bool(may_defer and left_s and (self.deferrable or has_triggerer()))
+            self._has_turn = True
+            held = self._try(session, 0 if self.will_defer else left_s)
+            if held is not None or deadline is None or time.time() >= deadline:
+                return held
+            if self.will_defer and self._has_turn:
+                common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
+                if wait.had_turn:  # the triggerer may still run an earlier release, which does not know the argument
+                    common["had_turn"] = True
+                defer_until(self, deadline, self.next_trigger(session=session.plain(), deadline=deadline, **common))
+            if slot.is_due(1):
+                slot.leave(slot.absences)
+            time.sleep(min(_PAUSE_S, left_s))
+
     def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
-        agreement, deadline_s = Agreement(client, session.name), time.monotonic() + timeout
-        # The turn may be this task's own, from before it was deferred.
-        needs_turn = agreement.turn.locked() or (self._instance is not None and can_be_overtaken(self, self._instance))
-        if needs_turn and agreement.turn.acquire(timeout if self.on_busy == "wait" else _TURN_S) is None:
+        """Return the task's output and hand the session off, or return None if it is not free within `timeout` seconds."""
+        wait = self._wait
+        agreement = Agreement(client, wait.instead_of or session.name)
+        # The turn may be this task's own, from before it left its slot.
+        needs_turn = bool(wait.instead_of) or agreement.turn.locked() or self._can_be_overtaken()
+        if needs_turn and agreement.turn.acquire(_TURN_S) is None:
             self._report_holder(self.handle(client), session)
-            self._awaited_turn = agreement.turn.path
+            self._has_turn = False
             return None
-        self._awaited_turn = None
-        if (held := self._taken_by_another(agreement, session)) is not None:
-            _log.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
-            return held
-        held = self._acquire(client, session, max(0.0, deadline_s - time.monotonic()))
+        held = self._taken_by_another(agreement, session)
         if held is not None:
+            _log.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
+            wait.publish(held)
+        elif (held := self._acquire(client, session, timeout)) is not None:
+            wait.others.forget(client)
             with agreement.sharing(held):
+                wait.publish(held)
                 if needs_turn:
                     agreement.turn.release()
-                client.hand_off(self.hold_s())
+                client.hand_off(self._unused_s())
             _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
         elif needs_turn and self.will_defer:
             client.hand_off(self.handoff_ttl)
         return held
 
-    def next_trigger(self, **common: Any) -> "SessionTrigger":
-        from coord_airflow.triggers.lock import LockTrigger
+    def _obtain_own(self, context: Any, deadline: float | None, *, had_turn: bool = False) -> dict[str, Any] | None:
+        ti = context["ti"]
+        others = other_locks([] if self._section is None else locks_beside(self._section, context), self.coord_conn_id)
+        slot = Slot(context, is_brief=bool(self.deferrable))
+        wait = Wait(context, slot, others, had_turn=had_turn, publish=lambda held: ti.xcom_push(HELD, held))
+        with self.interruptible():
+            return self.obtain(TaskSession.of(context), deadline, wait)
 
-        return self.trigger(**common) if self._awaited_turn is None else LockTrigger(lock=self._awaited_turn, **common)
+    def _try(self, session: TaskSession, timeout: float) -> dict[str, Any] | None:
+        """Return None if it was not granted, the cluster did not answer, or the session was lost."""
+        try:
+            # Closing the client releases what was not handed off.
+            with CoordHook(self.coord_conn_id).open(ttl=self.ttl, label=session.label, detached=session.detached()) as client:
+                return self.take(client, session, timeout)
+        except Superseded as error:
+            if error.details.get("by") != "process":
+                raise  # a later attempt of this task is running
+            _log.info("another task of the run uses the session at the moment; trying again")
+        except (RetryableError, OutcomeUnknown, LostError) as error:
+            _log.warning("%s; trying again", error)
+        return None
+
+    def _acquire(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+        handle = self.handle(client)
+        self._report_holder(handle, session)
+        if timeout and self.on_busy == "wait":
+            grant = self._wait_in_queue(client, handle, session, timeout)
+        elif (grant := handle.acquire(0)) is None and self.reschedule:
+            self._wait.others.check(client, self.wanted())
+        if grant is None:
+            return None
+        if self._wait.slot.can_leave:
+            self.require_unpaused_dag()
+        self.outlast_cleared_tasks()
+        return {**self.wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
+
+    def _wait_in_queue(self, client: "Client", handle: Any, session: TaskSession, timeout: float) -> "Grant | None":
+        """Wait while the task may stay in its slot.  Then hand the session off with its place in the queue, and leave."""
+        slot, checked_s = self._wait.slot, -_CHECK_S
+        acquiring: futures.Future[Grant | None] = _in_thread(lambda: handle.acquire(timeout))
+        while not futures.wait([acquiring], _PAUSE_S).done:
+            ahead = 1
+            with contextlib.suppress(RetryableError, OutcomeUnknown):  # `acquire` outlasts an outage
+                if time.monotonic() >= checked_s + _CHECK_S:
+                    checked_s = time.monotonic()
+                    self._wait.others.check(client, self.wanted())
+                if slot.is_due(ahead):
+                    labels = [*(party.owner.label for party in handle.waiters()), session.label]
+                    ahead = labels.index(session.label) // self.wanted().get("limit", 1)
+            if slot.is_due(ahead) and not acquiring.done():
+                self.require_unpaused_dag()
+                self._wait.context["ti"].xcom_push(WAITS, {"session": session.plain(), "coord_conn_id": self.coord_conn_id})
+                _log.info("leaving the worker for %g s; the task keeps its place in the queue", slot.away_s(ahead))
+                try:
+                    client.hand_off(slot.away_s(ahead) + self.ttl)
+                except CoordError:
+                    client.abandon()
+                slot.leave(ahead)
+        return acquiring.result()
+
+    def _is_too_early(self) -> bool:
+        """Return whether the run could not use the lock yet.  The run that it waits for may need the lock."""
+        if self._section is None or not self._wait.slot.can_leave or self.on_busy == "skip":
+            return False
+        why = blocked_by_past(self._wait.context, self._section, certainly=True)
+        if why is not None:
+            _log.info("not asking for %s yet: %s", name_of(self.wanted()), why)
+        return why is not None
+
+    def _can_be_overtaken(self) -> bool:
+        return (
+            self._section is not None
+            and self._wait.context is not None
+            and can_be_overtaken(self._section, self._wait.context["ti"])
+        )
+
+    def _unused_s(self) -> float:
+        """Return for how long the run has the lock before one of its tasks renews it.  After that, the task takes it again."""
+        section = self._section
+        if section is None or not section.members or any(task.start_from_trigger for task in section.tasks()):
+            return self.hold_s()  # no process may come that renews it
+        return min(self.hold_s(), UNUSED_S if section.needs_more_locks() else max(self.ttl, UNUSED_S))
 
     def _taken_by_another(self, agreement: Agreement, session: TaskSession) -> dict[str, Any] | None:
-        """Return the task's output if a later task has taken for the run what this one wants."""
+        """Return the task's output if another task has taken for the run what this one wants."""
         if agreement.held_by_another(session) is None:
             return None
         self.outlast_cleared_tasks()  # The process of a cleared task may release it at its end.
         held = agreement.held_by_another(session)
-        return held if held is not None and self.wanted().items() <= held.items() else None
+        return held if held is not None and (self._wait.instead_of or self.wanted().items() <= held.items()) else None
 
     def _report_holder(self, handle: Any, session: TaskSession) -> None:
         """If other tasks have it, log that, or raise `AirflowSkipException`."""
@@ -112,13 +335,31 @@ class HoldingSensor(HoldLimit, SessionSensor):
                 raise AirflowSkipException(escaped(busy))
             _log.info("%s; waiting" if self.timeout else "%s", busy)
 
-    def _acquire(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
-        """Return the task's output, or None if the time is over."""
-        handle = self.handle(client)
-        self._report_holder(handle, session)
-        grant = handle.acquire(timeout if self.on_busy == "wait" else 0)
-        if grant is None:
-            return None
-        self.require_unpaused_dag()
-        self.outlast_cleared_tasks()
-        return {**self.wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
+
+def _in_thread(call: Callable[[], Any]) -> "futures.Future[Any]":
+    result: futures.Future[Any] = futures.Future()
+
+    def run() -> None:
+        try:
+            result.set_result(call())
+        except Exception as error:  # noqa: BLE001 -- the caller gets it
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="coord-wait", daemon=True).start()
+    return result
+
+
+@contextlib.contextmanager
+def _protecting() -> Iterator[None]:
+    try:
+        yield
+    except (AirflowRescheduleException, Deadlock) as error:
+        raise _Unchanged(error) from error
+
+
+@contextlib.contextmanager
+def _restoring() -> Iterator[None]:
+    try:
+        yield
+    except _Unchanged as carrier:
+        raise carrier.args[0] from None

@@ -91,6 +91,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     template_fields: Sequence[str] = ("election", "member", "claim")
     operator_extra_links = (StatusLink("election"),)
     partial = partial_with_path("election")
+    takes = "election"
 
     def __init__(
         self,

@@ -30,16 +30,17 @@ class LockSensor(HoldingSensor):
     `on_busy`: "wait" for the lock, or "skip" this task and the next ones if another task has it.  The task never skips because the
     cluster does not answer: then it waits, in its worker.
     `order`: sorts the waiting tasks that have one.  With "{{ logical_date }}", the oldest run gets the lock first.
-    `hold`: seconds for which the next tasks keep the lock at most, unless a `LockKeeperOperator` renews it.  If the DAG has a
-    `dagrun_timeout`, the lock is free `ttl` seconds after that.
-    `ttl`: seconds until the lock, or the place in the queue, is free after the waiting process is gone.  Below 60, the restart of a
-    triggerer may lose it.
+    `hold`: seconds for which the run keeps the lock between two of its tasks.  The lock is released when the run ends.
+    `ttl`: seconds until the lock, or the place in the queue, is free after the waiting process is gone, or if the first task after
+    this one does not start.  Below 60, the restart of a triggerer may lose the place.
     `handoff_ttl`: seconds for which the lock is kept after the trigger got it, until a worker continues the task.
-    `timeout`, `deferrable`, `mode`, `poke_interval`, `soft_fail`: as for all sensors.
+    `deferrable`: wait in the triggerer.  None: only if the deployment has one.
+    `timeout`, `mode`, `poke_interval`, `soft_fail`: as for all sensors.
 
     Raises `AirflowSensorTimeout` after `timeout`; then the task has left the queue.
     """
 
+    takes = "lock"
     template_fields: Sequence[str] = ("lock",)
     operator_extra_links = (StatusLink("lock"),)
     partial = partial_with_path("lock")

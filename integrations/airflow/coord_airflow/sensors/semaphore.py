@@ -34,6 +34,7 @@ class SemaphoreSensor(HoldingSensor):
     Raises `AirflowSensorTimeout` after `timeout`; then the task has left the queue.
     """
 
+    takes = "semaphore"
     template_fields: Sequence[str] = ("semaphore",)
     operator_extra_links = (StatusLink("semaphore"),)
     partial = partial_with_path("semaphore")

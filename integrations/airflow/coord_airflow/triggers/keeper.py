@@ -9,15 +9,15 @@ from airflow.triggers.base import TriggerEvent
 from asgiref.sync import sync_to_async
 
 from coord_airflow.hold_limit import remaining_hold_s
-from coord_airflow.session import QUARANTINE_S, TaskSession
+from coord_airflow.lease import Lease
+from coord_airflow.session import QUARANTINE_S
+from coord_airflow.states import ENDED
 from coord_airflow.triggers.base import PAUSE_S, TEMPORARY_ERRORS, SessionTrigger
 from coord_core import CoordError, SessionExpired
 from coord_core.text import escaped
 
 #: Seconds between two questions to Airflow whether other tasks are left.
 _ASK_S = 30.0
-#: The states of tasks that need nothing from their DAG run.
-_ENDED = ("success", "failed", "skipped", "upstream_failed", "removed")
 #: The states of tasks that Airflow has yet to start.
 _IDLE = (None, "scheduled", "up_for_retry")
 
@@ -25,8 +25,7 @@ _IDLE = (None, "scheduled", "up_for_retry")
 class KeeperTrigger(SessionTrigger):
     """Renews a lock or permits until `wait` finds that they are no longer held with `token`, then sends its event.
 
-    The session belongs to the task that took them.  The trigger takes it over only for the moment of each renewal, so that
-    the operator that releases them can take it over at any other time.  `deadline`: when the DAG run times out, in Unix time.
+    It renews as working tasks do (`coord_airflow.lease`).  `deadline`: when the DAG run times out, in Unix time.
 
     It also ends when all other tasks of the DAG run have ended: then nothing will release them, for example because a user has
     marked the operator that should.  While no task works for `handoff_ttl` seconds, for example because the DAG is paused, it does
@@ -73,9 +72,9 @@ class KeeperTrigger(SessionTrigger):
         worked_s = time.monotonic()
         while True:
             states = await self._other_states()
-            if states and all(state in _ENDED for state in states):
+            if states and all(state in ENDED for state in states):
                 return
-            if not states or any(state not in (*_ENDED, *_IDLE) for state in states):
+            if not states or any(state not in (*ENDED, *_IDLE) for state in states):
                 worked_s = time.monotonic()
             elif time.monotonic() >= worked_s + self.handoff_ttl:
                 self.log.warning("no task works, perhaps because the DAG is paused: the keeper ends")
@@ -94,17 +93,15 @@ class KeeperTrigger(SessionTrigger):
             return []
 
     async def _renew(self, hold: float) -> bool:
-        session = TaskSession(**self.session)
-        client = await self.hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
+        held = {**self.arguments(), "session": self.session, "coord_conn_id": self.coord_conn_id}
+        lease = Lease(held, hold, self.ttl)
         try:
-            await client.wait_connected()
-            await client.hand_off(hold)
-            return True
+            await lease.hook.aurl()
+            await asyncio.to_thread(lease.renew)
         except CoordError as error:
-            self.log.warning("could not renew what %s holds: %s", escaped(session.label), escaped(str(error)))
+            self.log.warning("could not renew what %s holds: %s", escaped(self.session.get("label", "")), escaped(str(error)))
             return False
-        finally:
-            await client.abandon()
+        return True
 
 
 def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:

@@ -1,0 +1,92 @@
+"""`OtherLocks`: keeps DAG runs that need several locks from waiting for each other.
+
+Rules, for a task that waits for one lock while its run has others that the same tasks need:
+
+- It renews only those whose paths sort before that of the awaited lock.  The others end soon, unless a task has worked under them,
+  and are taken again later.  So all runs take unused locks in the same order.
+- A lock under which a task has worked is not given up: another run would see half of that work.  The task records in the cluster
+  that this lock waits for the awaited one.  If these records form a circle, the task fails.
+"""
+
+import contextlib
+import json
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from coord_airflow.agreement import Agreement
+from coord_airflow.compat import AirflowFailException
+from coord_airflow.holding import holders_of, name_of
+from coord_airflow.lease import Lease
+from coord_core.errors import CoordError, LimitExceeded, LockLost
+
+if TYPE_CHECKING:
+    from coord_core import Client, DistributedValue
+
+#: Seconds for which a run keeps a lock before its first task, if that task may still have to wait for another lock.
+UNUSED_S = 30.0
+#: Seconds for which a record outlives a task that is killed.  A task that waits writes it again when it is back in a worker.
+_RECORDED_S = 180.0
+
+
+class Deadlock(AirflowFailException):
+    """DAG runs wait for each other's locks.  A retry would not help while this run has its locks."""
+
+
+class OtherLocks:
+    """`limits`: by the name of its session, the `HoldLimit` of each task that takes one of the other locks."""
+
+    def __init__(self, limits: Mapping[str, Any]) -> None:
+        self._limits = limits
+
+    def __bool__(self) -> bool:
+        return bool(self._limits)
+
+    def check(self, client: "Client", wanted: Mapping[str, Any]) -> None:
+        """Call this now and then while the task waits for `wanted`.  Raises `Deadlock`."""
+        kept: dict[int, str] = {}
+        for lease in self._leases(client):
+            if name_of(lease.held) <= name_of(wanted):
+                with contextlib.suppress(LockLost):
+                    lease.renew(client)
+            session = lease.session_number(client)
+            if session is not None and lease.left_s(client) > UNUSED_S:
+                kept[session] = name_of(lease.held)
+                with contextlib.suppress(LimitExceeded):
+                    _record(client, session).set(json.dumps(wanted).encode(), ttl=_RECORDED_S)
+        if kept and (circle := _circle(client, wanted, kept, frozenset())):
+            self.forget(client)
+            raise Deadlock(
+                f"deadlock: this run waits for {'; which waits for '.join(circle)}.  Let all DAGs take these locks in the same"
+                " order, or together, with `locked_section`.  Then clear this task"
+            )
+
+    def forget(self, client: "Client") -> None:
+        """Call this when the task no longer waits."""
+        with contextlib.suppress(CoordError):  # the records expire
+            for lease in self._leases(client):
+                if (session := lease.session_number(client)) is not None:
+                    _record(client, session).delete()
+
+    def _leases(self, client: "Client") -> list[Lease]:
+        recorded = ((Agreement(client, name).recorded(), limit) for name, limit in self._limits.items())
+        return [Lease(held, limit.hold, limit.ttl, limit.times_out) for held, limit in recorded if held is not None]
+
+
+def _circle(client: "Client", wanted: Mapping[str, Any], own: Mapping[int, str], seen: frozenset[int]) -> list[str]:
+    """Return the locks on the way back to one of the `own` sessions, if `wanted` cannot become free before these do."""
+    circle: list[str] = []
+    stuck = 0
+    for party in holders_of(client, wanted):
+        way = [f"{name_of(wanted)}, held by {'this run' if party.session in own else party.owner.label}"]
+        if party.session not in own:
+            record = None if party.session in seen else _record(client, party.session).get()
+            rest = [] if record is None else _circle(client, json.loads(record.value), own, seen | {party.session})
+            if not rest:
+                continue
+            way += rest
+        circle, stuck = way, stuck + getattr(party, "permits", 1)
+    return circle if stuck + wanted.get("permits", 1) > wanted.get("limit", 1) else []
+
+
+def _record(client: "Client", session: int) -> "DistributedValue":
+    return client.value(f"/airflow/waits/{session}")

@@ -1,0 +1,121 @@
+"""`Lease`: for how long the cluster keeps the lock of a DAG run, while no process has its session.
+
+    the lock is taken                  `ttl`: the run cannot start its first task yet, or never will (`HoldingSensor`)
+    a task works, or is deferred       it renews the lease for `hold`, and so does a keeper for its own `ttl`
+    the section or the run has ended   the lock is released (`coord_airflow.section_end`)
+
+Rule: `Lease.renew` is the only way to renew, and it never shortens a lease.  It does not call Airflow, so any thread can use it.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from coord_airflow.agreement import Agreement, is_end_remembered
+from coord_airflow.hold_limit import remaining_hold_s
+from coord_airflow.holding import handle_of, holders_of, name_of
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.session import QUARANTINE_S, TaskSession
+from coord_core.errors import LockLost, Superseded
+
+if TYPE_CHECKING:
+    from coord_core import Client
+
+#: A lease is renewed when this part of it has passed.  Most tasks of a section then only read.
+_STEP = 0.1
+#: A working task can renew its lock in this many seconds, even if `hold` is less.
+_HOLD_S_MIN = 10.0
+
+
+@dataclass
+class Lease:
+    """`held`: the output of the task that took the lock.  The other fields are those of `HoldLimit`."""
+
+    held: Mapping[str, Any]
+    hold: float
+    ttl: float
+    times_out: float | None = None
+    #: Until when the run has the lock at least, by `time.monotonic`.  0: not known.
+    until_s: float = field(default=0.0, init=False)
+
+    def __post_init__(self) -> None:
+        self.hook = CoordHook(self.held["coord_conn_id"])
+
+    def plain(self) -> dict[str, Any]:
+        return {"held": dict(self.held), "hold": self.hold, "ttl": self.ttl, "times_out": self.times_out}
+
+    def hold_s(self) -> float:
+        return max(_HOLD_S_MIN, remaining_hold_s(self.hold, self.ttl, self.times_out))
+
+    def interval_s(self) -> float:
+        """Return how often to call `renew`."""
+        return self.hold_s() * _STEP
+
+    def renew(self, observer: "Client | None" = None) -> None:
+        """Let the run have the lock for about `hold` more seconds, or longer if it already does.  Read `hook.url` first.
+
+        Raises `LockLost` if the run does not have it any more, and the errors of every write.
+        """
+        if observer is None:
+            with self.hook.open() as observer:
+                return self.renew(observer)
+        asked_s, hold_s = time.monotonic(), self.hold_s()
+        if not self._is_held(observer):
+            return None
+        left_s = self.left_s(observer)
+        if left_s < hold_s * (1 - _STEP):
+            self._require_no_end(observer)
+            try:
+                with session_of(self.held, self.hook, self.ttl) as client:
+                    # Again, because a release may have begun its quarantine just before this process got the session.
+                    client.hand_off(QUARANTINE_S if is_end_remembered(observer, self.held) else hold_s)
+            except Superseded:  # Another process renews it at this moment, or releases it.
+                hold_s = 0
+            self._require_no_end(observer)
+            # The name of a session that has just ended opens a new one.
+            left_s = hold_s if self._is_held(observer) else 0
+        self.until_s = max(self.until_s, asked_s + left_s)
+        return None
+
+    def left_s(self, observer: "Client") -> float:
+        """Return what is left of the lease; 0 if that is not known, because a process has the session at this moment."""
+        session = self.session_number(observer)
+        rows = () if session is None else observer.list_sessions(limit=1, after=session - 1).rows
+        return next(((row.detached.held_ms or 0) / 1000 for row in rows if row.session == session and row.detached), 0.0)
+
+    def session_number(self, observer: "Client") -> int | None:
+        return next((party.session for party in holders_of(observer, self.held) if party.token == self.held["token"]), None)
+
+    def _require_no_end(self, observer: "Client") -> None:
+        if is_end_remembered(observer, self.held):
+            raise LockLost(f"the run has released {name_of(self.held)}", token=self.held["token"])
+
+    def _is_held(self, observer: "Client") -> bool:
+        """Return False while a later try of the task that took the lock has it, and has yet to say so.  Raises `LockLost`."""
+        if handle_of(observer, self.held).is_held(self.held["token"]):
+            return True
+        session = self.held["session"]
+        token = next((party.token for party in holders_of(observer, self.held) if party.owner.label == session["label"]), None)
+        if token is None:
+            raise LockLost(f"the run has lost {name_of(self.held)}: another one may have it now", token=self.held["token"])
+        recorded = Agreement(observer, session["name"]).recorded()
+        if recorded is not None and recorded["token"] == token:
+            self.held = recorded
+        return bool(self.held["token"] == token)
+
+
+@contextlib.contextmanager
+def session_of(held: Mapping[str, Any], hook: CoordHook, ttl: float) -> Iterator["Client"]:
+    """Take over the session that has a lock.  The lock is kept if the body of the `with` statement does not hand it off."""
+    session = TaskSession(**held["session"])
+    client = hook.open(ttl=ttl, label=session.label, detached=session.detached())
+    try:
+        client.wait_connected(hook.url.timeout_ms / 1000)
+        yield client
+    except Superseded:
+        client.close()  # This releases nothing.  It tells the cluster that it need not wait for the lease of this process.
+        raise
+    finally:
+        client.abandon()

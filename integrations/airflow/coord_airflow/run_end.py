@@ -1,0 +1,92 @@
+"""Releases the locks of a DAG run that has ended, however it ended.
+
+Usually a teardown has released them.  But Airflow starts none after a `dagrun_timeout`, a user can mark it, and a branch can skip
+it.  Tasks store what their run has, or waits for, in XComs, and the process that ends the run reads these.
+
+Rule: this runs in the scheduler, within its transaction.  There it only reads one table; a thread talks to the cluster.  If that
+fails, the locks are free when their leases end.
+"""
+
+import contextlib
+import json
+import logging
+import threading
+import time
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import coord_core
+from coord_airflow.agreement import is_end_remembered, remember_end
+from coord_airflow.hold_limit import is_dag_test
+from coord_airflow.holding import HELD, WAITS, handle_of, name_of
+from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.lease import session_of
+from coord_airflow.session import QUARANTINE_S, TTL_S
+from coord_core.errors import LostError, OutcomeUnknown, RetryableError
+from coord_core.text import escape_log
+
+_log = logging.getLogger(__name__)
+escape_log(__name__)
+
+#: Tries while the cluster does not answer, and the seconds between them.
+_TRIES, _PAUSE_S = 10, 2.0
+
+
+def release_locks(run: Any) -> None:
+    """`run`: a row of Airflow's database."""
+    from sqlalchemy import select
+    from sqlalchemy.orm import object_session
+
+    from coord_airflow.compat import XComModel, create_session
+
+    if run.state not in ("success", "failed"):  # A run that a user has marked still runs its teardowns.
+        return
+    is_ours = XComModel.key.startswith(HELD, autoescape=True) | (XComModel.key == WAITS)
+    own = object_session(run)  # None in `dag.test()`
+    with create_session(scoped=False) if own is None else contextlib.nullcontext(own) as database:
+        values = list(database.scalars(select(XComModel.value).where(XComModel.dag_run_id == run.id, is_ours)))
+    if values and is_dag_test(run):  # its process ends next
+        _release_all(values)
+    elif values:
+        _ = coord_core.Client  # imported here, because the scheduler may fork while the thread runs
+        threading.Thread(target=_release_all, args=(values,), name="coord-run-end", daemon=True).start()
+
+
+def _release_all(values: list[Any]) -> None:
+    for value in values:
+        for left in reversed(range(_TRIES)):
+            try:
+                _release(_decoded(value))
+                break
+            except Exception as error:  # noqa: BLE001 -- the other locks are still to be released
+                if not left or not isinstance(error, RetryableError | OutcomeUnknown | LostError):
+                    _log.warning("a lock of a DAG run that has ended stays held until its lease ends: %r", error)
+                    break
+                time.sleep(_PAUSE_S)
+
+
+def _release(held: Mapping[str, Any]) -> None:
+    hook = CoordHook(held["coord_conn_id"])
+    if "token" not in held:  # a place in a queue
+        with session_of(held, hook, TTL_S) as client:
+            return client.close()
+    with hook.open() as observer:
+        if not handle_of(observer, held).is_held(held["token"]):
+            return None
+        if is_end_remembered(observer, held) and "semaphore" in held:
+            return None  # Its release has a quarantine.
+        with session_of(held, hook, TTL_S) as client:
+            remember_end(observer, held)
+            client.hand_off(QUARANTINE_S)  # Airflow may still have to end processes of the run.
+    _log.info("%s has ended without releasing %s: it is free in %g s", held["session"]["label"], name_of(held), QUARANTINE_S)
+    return None
+
+
+def _decoded(value: Any) -> Any:
+    """Return the value of an XCom.  Its backend may store it elsewhere."""
+    from airflow.sdk.execution_time.xcom import XCom
+
+    if isinstance(value, str) and value.startswith(("{", '"')):
+        value = json.loads(value)
+    return value if isinstance(value, Mapping) else XCom.deserialize_value(SimpleNamespace(value=value))

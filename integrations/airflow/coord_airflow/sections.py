@@ -1,0 +1,187 @@
+"""`locked_section`: runs the tasks of a `with` block under locks or permits.
+
+It adds a setup and a teardown task for each lock.  The tasks of the block keep their ids, their groups and their trigger rules.
+
+Rule: the edges that it adds change no task's outcome.  Where an edge could, it is left out: the task's guard then takes the lock
+(`coord_airflow.guard`), and the teardown waits for the task.
+"""
+
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from itertools import count, pairwise
+from typing import Any
+
+from coord_airflow.compat import DagContext, DependencyMixin, TaskGroupContext, TriggerRule
+from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
+from coord_airflow.session import QUARANTINE_S, Seconds
+from coord_airflow.shape import can_skip_others
+from coord_core.errors import InvalidRequest
+
+__all__ = ["LockedSection", "locked_section"]
+
+#: Arguments of the tasks that take the locks, in place of the DAG's `default_args`, which are meant for tasks that work.
+_DEFAULTS = {
+    "deferrable": None,
+    "depends_on_past": False,
+    "wait_for_downstream": False,
+    "execution_timeout": None,
+    # Airflow fails a task whose trigger fires before the scheduler has heard that the task was deferred.
+    "retries": 2,
+    "retry_delay": timedelta(seconds=5),
+}
+
+
+def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
+    """Let the tasks that a `with` block creates work only while their DAG run has these locks.
+
+        with locked_section("/warehouse/orders", "/warehouse/customers"):
+            load() >> check()
+
+    The run takes the locks before the first of these tasks, in an order that cannot deadlock.  It releases them after the last one,
+    also if tasks fail.  A run that has to wait does so in the triggerer if there is one, and otherwise comes back now and then.
+
+    `paths`: of the locks; templates, or outputs of tasks.
+    `limit`: take a permit of a semaphore with this many permits, instead of a lock.
+    `quarantine`: as for `ReleaseLockOperator`.
+    `options`: other arguments of `AcquireLockOperator` or `AcquireSemaphoreOperator`, such as `timeout`, `on_busy` and `order`.
+
+    Raises `InvalidRequest` when the DAG's file is parsed, if an argument is wrong or the block creates no task.
+    """
+    return LockedSection(paths, limit, quarantine, options)
+
+
+class LockedSection(DependencyMixin):
+    """What `with locked_section(...) as section` gives.  It can stand between tasks like a task group: `a >> section >> b`."""
+
+    def __init__(self, paths: Sequence[Any], limit: int | None, quarantine: Seconds, options: dict[str, Any]) -> None:
+        self._dag: Any = DagContext.get_current()
+        if self._dag is None:
+            raise InvalidRequest(
+                "locked_section must stand in a DAG, around tasks; within a task, use CoordHook().lock", field="dag"
+            )
+        if not paths:
+            raise InvalidRequest('locked_section needs the path of a lock, such as "/warehouse/orders"', field="paths")
+        # Sorted, so that all DAGs take them in the same order.
+        self._paths = [
+            *sorted({path for path in paths if isinstance(path, str)}),
+            *(path for path in paths if not isinstance(path, str)),
+        ]
+        self._first = paths[0]
+        self._limit, self._quarantine, self._options = limit, quarantine, _DEFAULTS | options
+        #: The tasks that take the locks, in the order in which they run, and those that release them.
+        self.locks: list[Any] = []
+        self.unlocks: list[Any] = []
+        self._tasks: list[Any] = []
+        self._earlier: set[str] = set()
+
+    @property
+    def held(self) -> Any:
+        """The output of the task that takes the first of the given locks, for a `Fence`."""
+        return next(
+            lock.output for lock, path in zip(self.locks, self._paths, strict=True) if path is self._first or path == self._first
+        )
+
+    def __enter__(self) -> "LockedSection":
+        if self.locks:
+            raise InvalidRequest("a section can have only one `with` block: call locked_section again", field="paths")
+        for path, suffix in zip(self._paths, self._free_suffixes(), strict=False):
+            self._add_lock(path, suffix)
+        for earlier, later in pairwise(self.locks):
+            earlier >> later
+        self._earlier = set(self._dag.task_dict)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is not None:
+            return
+        self._tasks = [task for name, task in self._dag.task_dict.items() if name not in self._earlier]
+        if not self._tasks:
+            raise InvalidRequest(
+                "locked_section protects the tasks that its `with` block creates, and this one creates none", field="paths"
+            )
+        for task in self._tasks:
+            if task.start_from_trigger:  # Airflow would start it without a guard.
+                task.start_from_trigger = False
+                getattr(task, "partial_kwargs", {}).pop("start_from_trigger", None)
+        for lock in self.locks:
+            lock.wraps = frozenset(task.task_id for task in self._tasks)
+        roots = self.roots
+        self._follow([before for root in roots for before in root.upstream_list if before not in self.locks], roots)
+        # Airflow allows no other rule after a setup.
+        self.locks[-1] >> [root for root in roots if root.trigger_rule == TriggerRule.ALL_SUCCESS]
+        # A branch would skip the teardown.
+        for last in _last([task for task in self._tasks if not can_skip_others(task)]):
+            last >> self.unlocks
+
+    # --- what Airflow calls for `>>` ---------------------------------------------------------------------------------------------
+
+    @property
+    def roots(self) -> list[Any]:
+        if not self._tasks:
+            raise InvalidRequest("put `>>` with a section after its `with` block: the section has no tasks yet", field="paths")
+        later: set[str] = set()
+        for task in self._tasks:
+            if task.task_id not in later:
+                later |= task.get_flat_relative_ids()
+        return [task for task in self._tasks if task.task_id not in later]
+
+    @property
+    def leaves(self) -> list[Any]:
+        """As for a task group, no teardowns: the next tasks should depend on the work."""
+        return _last([task for task in self._tasks if not task.is_teardown]) or self.roots
+
+    def update_relative(self, other: Any, upstream: bool = True, edge_modifier: Any = None) -> None:
+        if upstream:
+            self._follow(list(other.leaves))
+
+    def set_upstream(self, other: Any, edge_modifier: Any = None) -> None:
+        for each in other if isinstance(other, Sequence) else [other]:
+            self.update_relative(each)
+        for root in self.roots:
+            root.set_upstream(other, edge_modifier)
+
+    def set_downstream(self, other: Any, edge_modifier: Any = None) -> None:
+        for leaf in self.leaves:
+            leaf.set_downstream(other, edge_modifier)
+
+    # --- wiring ------------------------------------------------------------------------------------------------------------------
+
+    def _add_lock(self, path: Any, suffix: str) -> None:
+        name = path if isinstance(path, str) else None
+        taking = {"task_id": f"lock{suffix}", "task_display_name": name and f"lock {name}", **self._options}
+        lock: Any
+        release: Any
+        if self._limit is None:
+            lock, release = AcquireLockOperator(lock=path, **taking), ReleaseLockOperator
+        else:
+            lock, release = AcquireSemaphoreOperator(semaphore=path, limit=self._limit, **taking), ReleaseSemaphoreOperator
+        lock.trigger_rule = TriggerRule.ALL_SUCCESS
+        releasing = {"task_id": f"unlock{suffix}", "task_display_name": name and f"unlock {name}", "execution_timeout": None}
+        self.locks.append(lock)
+        self.unlocks.append(release(held=lock.output, quarantine=self._quarantine, **releasing).as_teardown(setups=lock))
+
+    def _free_suffixes(self) -> Iterator[str]:
+        group = TaskGroupContext.get_current(self._dag) or self._dag.task_group
+        for suffix in (f"__{number}" if number else "" for number in count()):
+            if not {group.child_id(f"lock{suffix}"), group.child_id(f"unlock{suffix}")} & group.used_group_ids:
+                yield suffix
+
+    def _follow(self, tasks: list[Any], roots: Sequence[Any] = ()) -> None:
+        """Take the locks only after these tasks, which come before all first tasks of the section, or before some of `roots`."""
+        first = self.locks[0]
+        # A branch skips the tasks directly after it that it does not name.
+        tasks = [task for task in tasks if not can_skip_others(task) and not task.is_setup]
+        is_for_all = all(task.task_id in root.upstream_task_ids for task in tasks for root in roots)
+        if tasks and not (is_for_all and all(task.trigger_rule == TriggerRule.ALL_SUCCESS for task in self._tasks)):
+            first.trigger_rule = TriggerRule.ALL_DONE  # If a setup does not succeed, Airflow starts no task after it.
+        first.set_upstream([task for task in dict.fromkeys(tasks) if task.task_id not in first.upstream_task_ids])
+
+
+def _last(tasks: list[Any]) -> list[Any]:
+    """Return the tasks after which none of the others comes."""
+    earlier: set[str] = set()
+    for task in reversed(tasks):
+        if task.task_id not in earlier:
+            earlier |= task.get_flat_relative_ids(upstream=True)
+    return [task for task in tasks if task.task_id not in earlier]

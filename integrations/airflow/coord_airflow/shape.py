@@ -1,0 +1,140 @@
+"""`Section`: the tasks of a DAG that work under one lock, some permits or a leadership.
+
+    lock >> create >> load >> unlock
+                        '---> drop        (the teardown of `create`)
+
+Rule: this module alone decides which tasks belong to a section, and only from the DAG.  The guard of each task and the release ask
+it, so they agree.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from airflow.sdk import XComArg
+
+from coord_airflow.hold_limit import HoldLimit
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    #: The task that takes the lock, and those that release it.
+    begin: Any
+    ends: list[Any]
+    #: The ids of the tasks that work under it.  Tasks that only take, renew or release something are no members.
+    members: frozenset[str]
+    #: The ids of the tasks that take another lock while the run has this one.
+    inner_begins: frozenset[str]
+
+    def tasks(self) -> list[Any]:
+        """Return the members."""
+        return [self.begin.dag.task_dict[name] for name in sorted(self.members)]
+
+    def is_wrapped(self, task_id: str) -> bool:
+        """Return whether the task stands in a `with locked_section`.  Then it needs the lock, whatever the edges say."""
+        return task_id in _wrapped(self.begin)
+
+    def others(self) -> "list[tuple[Section, bool]]":
+        """Return the sections whose locks the run may have while `begin` waits, and keeps until `begin` has succeeded.
+
+        With each: whether that applies to all instances of its mapped `begin`.  Then it can be this section itself.
+        """
+        found, later = [], self.begin.get_flat_relative_ids()
+        for other in sections(self.begin.dag):
+            if other.begin.task_id in later or takes(other.begin) == "election":
+                continue
+            shared = (other.members & self.members) | (other.inner_begins & {self.begin.task_id})
+            group, tasks = mapped_group(other.begin), self.begin.dag.task_dict
+            needs_all = other.begin.is_mapped or (group is not None and not all(is_in(tasks[name], group) for name in shared))
+            if shared and (needs_all or other.begin.task_id != self.begin.task_id):
+                found.append((other, needs_all))
+        return found
+
+    def needs_more_locks(self) -> bool:
+        """Return whether a member may still have to wait for another lock when `begin` has succeeded."""
+        earlier = self.begin.get_flat_relative_ids(upstream=True)
+        return bool(self.inner_begins) or any(other.begin.task_id not in earlier for other, _ in self.others())
+
+
+def sections(dag: Any) -> list[Section]:
+    """Return all sections of a DAG.  A lock without a release has none."""
+    ends: dict[str, list[Any]] = {}
+    for task in dag.tasks:
+        for begin in _begins_of(task) if releases(task) else ():
+            ends.setdefault(begin, []).append(task)
+    return [_section(dag.task_dict[begin], ends[begin]) for begin in sorted(ends)]
+
+
+def sections_of(task: Any) -> list[Section]:
+    """Return the sections in which a task works."""
+    return [section for section in sections(task.dag) if task.task_id in section.members]
+
+
+def section_from(begin: Any) -> Section | None:
+    """Return the section that a task begins."""
+    found = sections(begin.dag) if begin.has_dag() else []
+    return next((section for section in found if section.begin.task_id == begin.task_id), None)
+
+
+def takes(task: Any) -> str | None:
+    """Return "lock", "semaphore" or "election" if the task takes one for the tasks after it."""
+    return getattr(task.operator_class, "takes", None) if issubclass(task.operator_class, HoldLimit) else None
+
+
+def releases(task: Any) -> str | None:
+    """Return "lock", "semaphore" or "election" if the task releases one."""
+    return getattr(task.operator_class, "releases", None) if hasattr(task.operator_class, "end_section") else None
+
+
+def can_skip_others(task: Any) -> bool:
+    """Return whether a task is a branch or a short circuit."""
+    return any(kind.__name__ == "SkipMixin" for kind in task.operator_class.__mro__)
+
+
+def mapped_group(task: Any) -> str | None:
+    """Return the id of the innermost mapped task group around a task."""
+    group = task.get_closest_mapped_task_group()
+    return None if group is None else str(group.group_id)
+
+
+def is_in(task: Any, group: str | None) -> bool:
+    """Return whether a task is in this mapped task group, also within another one."""
+    return any(each.group_id == group for each in task.iter_mapped_task_groups())
+
+
+def _section(begin: Any, ends: list[Any]) -> Section:
+    tasks, later = begin.dag.task_dict, begin.get_flat_relative_ids()
+    inside = (later & _relatives(ends, upstream=True)) | (_wrapped(begin) & tasks.keys())
+    # Airflow puts no teardown of a task group before the task after that group.
+    teardowns = {name for name in later - inside - _relatives(ends, upstream=False) if tasks[name].is_teardown}
+    while found := {name for name in teardowns - inside if _cleans_up(tasks[name], inside, begin)}:
+        inside |= found
+    inner_begins = {name for name in inside if takes(tasks[name]) in ("lock", "semaphore")}
+    members = {name for name in inside if not (releases(tasks[name]) or issubclass(tasks[name].operator_class, HoldLimit))}
+    return Section(begin, ends, frozenset(members), frozenset(inner_begins))
+
+
+def _cleans_up(teardown: Any, inside: set[str], begin: Any) -> bool:
+    """Return whether a teardown follows tasks of the section, and has no setup outside of it."""
+    setups = {task.task_id for task in teardown.upstream_list if task.is_setup}
+    return bool(teardown.upstream_task_ids & inside) and setups <= inside | {begin.task_id}
+
+
+def _relatives(tasks: Iterable[Any], *, upstream: bool) -> set[str]:
+    return {name for task in tasks for name in task.get_flat_relative_ids(upstream=upstream)}
+
+
+def _wrapped(begin: Any) -> frozenset[str]:
+    return getattr(begin, "wraps", frozenset())
+
+
+def _begins_of(end: Any) -> set[str]:
+    """Return the tasks whose locks a task releases: those that its argument names, or else all of its kind before it."""
+    before = {task.task_id for task in end.get_flat_relatives(upstream=True) if takes(task) == releases(end)}
+    if end.is_mapped:
+        named = {source.task_id for source in end.iter_mapped_dependencies()}
+    elif isinstance(given := getattr(end, "leads" if releases(end) == "election" else "held"), str):
+        named = {name for name in before if f"'{name}'" in given or f'"{name}"' in given}  # "{{ ti.xcom_pull('lock') }}"
+    else:
+        named = {source.task_id for source, _ in XComArg.iter_xcom_references(given)}
+    return before & named or before

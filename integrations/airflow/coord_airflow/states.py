@@ -1,0 +1,81 @@
+"""Asks Airflow for the states of task instances.
+
+Rule: the number of requests does not depend on the number of tasks.
+"""
+
+from collections.abc import Collection
+from typing import Any, TypeAlias
+
+from coord_airflow.shape import Section, can_skip_others, is_in, mapped_group
+
+#: By task id and map index (or -1).
+States: TypeAlias = dict[tuple[str, int], str | None]
+
+#: The states of tasks that Airflow does not start again by itself.
+ENDED = ("success", "failed", "skipped", "upstream_failed", "removed")
+#: Airflow puts the ids into a URL.  With more of them, it is asked for all tasks.
+_IDS_MAX = 20
+
+
+def states_of(ti: Any, task_ids: Collection[str], *, index: int | None = None, run_id: str | None = None) -> States:
+    """Return the states of tasks in the run of `ti`, or in another run: of all their instances, or of those with one index."""
+    if not task_ids:
+        return {}  # Airflow would return all
+    run_id, which = run_id or ti.run_id, sorted(task_ids) if len(task_ids) <= _IDS_MAX else None
+    states: States = {}
+    for name, state in (
+        ti.get_task_states(dag_id=ti.dag_id, run_ids=[run_id], task_ids=which, map_index=index).get(run_id, {}).items()
+    ):
+        task_id, _, number = name.rpartition("_")  # Airflow appends the map index to the name.
+        if name in task_ids:
+            states[name, -1] = state
+        elif task_id in task_ids and number.isdigit() and (which or name not in ti.task.dag.task_dict):
+            states[task_id, int(number)] = state
+    return states
+
+
+def states_beside(ti: Any, task_ids: Collection[str], task: Any, index: int) -> States:
+    """Return the states of tasks, without the instances for other items of the mapped task group of `task`.
+
+    `index`: the map index of `task`.
+    """
+    group = mapped_group(task)
+    if group is None or index < 0:
+        return states_of(ti, task_ids)
+    tasks = task.dag.task_dict
+    same = {name for name in task_ids if mapped_group(tasks[name]) == group and not tasks[name].is_mapped}
+    states = states_of(ti, same, index=index)
+    others = states_of(ti, set(task_ids) - same)
+    nested = {name: sum(key[0] == name for key in others) for name in task_ids if name not in same and is_in(tasks[name], group)}
+    items = count(ti, task) if nested else 0
+    return states | {
+        (name, at): state for (name, at), state in others.items() if name not in nested or at * items // nested[name] == index
+    }
+
+
+def count(ti: Any, task: Any) -> int:
+    """Return how many instances a task has in the run of `ti`."""
+    return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
+
+
+def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str | None:
+    """Return why Airflow will not start a member of the section for now: `depends_on_past`, or `wait_for_downstream`.
+
+    `certainly`: leave out the cases in which the run may get to its end all the same.
+    """
+    ti, run = context["ti"], context["dag_run"]
+    tasks = [task for task in section.tasks() if task.depends_on_past]
+    previous = ti.get_previous_dagrun() if tasks else None
+    if previous is None or (context["dag"].catchup and previous.run_type == "manual"):  # Airflow looks at scheduled runs then
+        return None
+    unstarted = {name for (name, _), state in states_of(ti, {task.task_id for task in tasks}).items() if state is None}
+    tasks = [task for task in tasks if task.task_id in unstarted]
+    if certainly and previous.state in ("success", "failed"):
+        # The first run of a backfill does not depend on the past, and neither does a task that a branch leaves out.
+        is_backfill = run.run_type == "backfill"
+        tasks = [task for task in tasks if not (is_backfill or any(map(can_skip_others, task.get_flat_relatives(upstream=True))))]
+    needed = {name for task in tasks for name in (task.task_id, *(task.downstream_task_ids if task.wait_for_downstream else ()))}
+    for (name, _), state in states_of(ti, needed, run_id=previous.run_id).items():
+        if state not in ("success", "skipped"):
+            return f"a task depends on the past, and {name} has not succeeded in the run {previous.run_id}"
+    return None

@@ -1,0 +1,220 @@
+"""One rule for renewal: working tasks renew, nothing shortens a lease, and the end of a run releases its locks."""
+
+import asyncio
+import random
+import threading
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from airflow.sdk import DAG, BaseOperator, task
+from airflow.triggers.base import BaseTrigger, TriggerEvent
+from coord_airflow.lease import Lease
+from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
+from coord_airflow.plugins.sections import SectionListener
+from coord_airflow.sections import locked_section
+from coord_airflow.sensors.lock import LockSensor
+from coord_airflow.sensors.semaphore import SemaphoreSensor
+from coord_airflow.session import QUARANTINE_S
+from coord_airflow.triggers.renewing import RenewingTrigger
+
+import coord_core
+from tests.cli.running import until
+from tests.coord_airflow.test_guard import lose, mark
+from tests.coord_airflow.test_lock import instance
+from tests.coord_airflow.test_triggers import TASK, Triggerer, take_lock
+
+
+def left_s(client: coord_core.Client, path: str = "/orders") -> float:
+    """Return what is left of the lease of a lock."""
+    session = client.lock(path).holder().session
+    return next((row.detached.held_ms or 0) / 1000 for row in client.list_sessions().rows if row.session == session)
+
+
+def test_no_renewal_shortens_a_lease(client: coord_core.Client):
+    held, longest_s, draw = take_lock(hold=100), 100, random.Random(1)
+    for hold in [draw.choice([30, 200, 1000, 5000]) for _ in range(8)]:
+        Lease(held, hold, 60).renew(client)
+        longest_s = max(longest_s, hold)
+        assert longest_s * 0.7 < left_s(client) <= longest_s
+
+
+def test_renewals_at_the_same_time_do_not_delay_the_next_holder(client: coord_core.Client):
+    """Each takes the session over.  The cluster would wait for the lease of a process that has lost it without a word."""
+    held = take_lock(hold=100)
+    renewing = [threading.Thread(target=Lease(held, 1000 * (1 + number), 60).renew) for number in range(6)]
+    for thread in renewing:
+        thread.start()
+    for thread in renewing:
+        thread.join()
+    assert left_s(client) > 500
+    ReleaseLockOperator(task_id="unlock", held=held).execute(instance())
+    assert client.lock("/orders").acquire(0)
+
+
+def test_permit_in_quarantine_is_not_renewed(client: coord_core.Client):
+    from coord_airflow.run_end import _release
+
+    held = SemaphoreSensor(task_id="permit", semaphore="/loads", limit=1).execute(instance())
+    _release(held)
+    with pytest.raises(coord_core.LockLost, match="has released /loads"):
+        Lease(held, 1000, 60).renew(client)
+
+
+def test_lease_follows_a_later_try_of_the_task_that_took_the_lock(client: coord_core.Client):
+    """A user has cleared only `lock`, while a later task works."""
+    lease = Lease(take_lock(hold=100), 1000, 60)
+    later = take_lock(replace(TASK, attempt=2), hold=100)
+    lease.renew(client)
+    assert lease.held == later
+    assert left_s(client) > 500
+
+
+def test_working_task_renews_the_lock_also_beside_a_keeper(client: coord_core.Client, run: Any):
+    """The keeper's triggerer may be down."""
+    seen = []
+    with DAG("kept", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders", hold=1000)
+        LockKeeperOperator(task_id="keep", held=lock.output, ttl=30)
+
+        @task
+        def load() -> None:
+            seen.append(left_s(client))
+
+        lock >> load() >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+    assert run(dag).state == "success"
+    assert seen[0] > 500
+
+
+def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.guard._CHECK_S", 0.1)
+    steps = []
+
+    class Load(BaseOperator):
+        def execute(self, context: Any) -> None:
+            lose(client, "/orders")
+            time.sleep(30)
+            steps.append("wrote")
+
+        def on_kill(self) -> None:
+            steps.append("killed")
+
+    with DAG("lost", schedule=None) as dag, locked_section("/orders"):
+        Load(task_id="load")
+    assert run(dag).states["load"] == "failed"
+    assert steps == ["killed"]
+
+
+class Query(BaseTrigger):
+    """Stands for work in another system, which ends when a test says so."""
+
+    is_done, is_killed = threading.Event(), threading.Event()
+
+    def __init__(self, answer: int) -> None:
+        super().__init__()
+        self.answer = answer
+
+    def serialize(self) -> tuple[str, dict[str, Any]]:
+        return f"{__name__}.Query", {"answer": self.answer}
+
+    async def run(self) -> AsyncIterator[TriggerEvent]:
+        while not self.is_done.is_set():  # noqa: ASYNC110 - another thread sets it
+            await asyncio.sleep(0.01)
+        yield TriggerEvent({"answer": self.answer})
+
+    async def on_kill(self) -> None:
+        self.is_killed.set()
+
+
+def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    renew = Lease.renew
+
+    def renew_in_trigger(lease: Lease, observer: Any = None) -> None:
+        renew(lease, observer)
+        if observer is None:
+            Query.is_done.set()
+
+    class Deferring(BaseOperator):
+        def execute(self, context: Any) -> None:
+            self.defer(trigger=Query(42), method_name="execute_complete")
+
+        def execute_complete(self, context: Any, event: Any) -> int:
+            return event["answer"]
+
+    Query.is_done.clear()
+    monkeypatch.setattr(Lease, "renew", renew_in_trigger)
+    with DAG("deferring", schedule=None) as dag, locked_section("/orders"):
+        Deferring(task_id="query")
+    assert run(dag).result("query") == 42
+
+
+async def test_deferred_task_that_loses_its_lock_is_killed(client: coord_core.Client):
+    Query.is_done.clear()
+    lease = Lease(await asyncio.to_thread(take_lock), 1, 60)
+    await asyncio.to_thread(lose, client, "/orders")
+    with pytest.raises(coord_core.LockLost):
+        await Triggerer(RenewingTrigger.around(Query(42), [lease])).event()
+    assert Query.is_killed.is_set()
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("how", ["unlock is marked", "unlock is no teardown", "there is no unlock"])
+def test_end_of_a_run_releases_its_lock(client: coord_core.Client, run: Any, how: str):
+    @task
+    def load(ti: Any = None) -> None:
+        if how == "unlock is marked":
+            mark(ti, "unlock", "success")
+        assert how != "unlock is no teardown"
+
+    with DAG("ends", schedule=None) as dag:
+        lock = LockSensor(task_id="lock", lock="/orders")
+        loaded = lock >> load()
+        if how != "there is no unlock":
+            loaded >> ReleaseLockOperator(task_id="unlock", held=lock.output)
+    run(dag)
+    assert not client.lock("/orders").locked() or left_s(client) <= QUARANTINE_S
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize(
+    "fault", ["the guard cannot be built", "Airflow does not call the listener", "Airflow does not call hooks"]
+)
+def test_no_task_works_unchecked_with_another_airflow(
+    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch, fault: str
+):
+    held = []
+    if fault == "the guard cannot be built":
+        monkeypatch.setattr("coord_airflow.guard.run_first", lambda task, _: task.renamed_attribute)
+    elif fault == "Airflow does not call the listener":
+        monkeypatch.setattr(SectionListener.on_task_instance_running, "__code__", (lambda self, task_instance: None).__code__)
+    else:
+        monkeypatch.setattr(BaseOperator, "_pre_execute_hook", property(lambda _: None, lambda *_: None), raising=False)
+
+    @task
+    def load() -> None:
+        held.append(left_s(client) > 500)
+
+    with DAG("future", schedule=None) as dag, locked_section("/orders", retries=0):
+        load()
+    assert (run(dag).state, held) == (("success", [True]) if fault == "Airflow does not call hooks" else ("failed", []))
+
+
+@pytest.mark.more
+def test_execution_timeout_covers_the_wait_for_the_lock(client: coord_core.Client, run: Any, caplog: pytest.LogCaptureFixture):
+    """And the log says why the task waits, outside of the group that Airflow's web interface hides."""
+
+    def take_away() -> None:
+        lose(client, "/orders")
+        until(lambda: stranger.acquire(1), 60, "another program has the lock")
+
+    stranger = client.lock("/orders")
+    with DAG("timed", schedule=None) as dag, locked_section("/orders"):
+        task(take_away)() >> task(lambda: None, task_id="load", execution_timeout=timedelta(seconds=2))()
+    with caplog.at_level("INFO", "coord_airflow"):
+        assert run(dag).states["load"] == "failed"
+    said = [record.getMessage() for record in caplog.records if record.name.startswith("coord_airflow")]
+    assert "load works only under /orders" in said[said.index("::endgroup::") + 1]
+    assert stranger.waiters() == ()

@@ -1,0 +1,194 @@
+"""No DAG stands still because of a lock: waiting tasks leave their slots, and runs do not wait for each other."""
+
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from airflow.sdk import DAG, BaseOperator, TaskGroup, task, task_group
+from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
+from coord_airflow.compat import AirflowRescheduleException
+from coord_airflow.deadlock import UNUSED_S, Deadlock, OtherLocks
+from coord_airflow.lease import Lease
+from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.sections import locked_section
+from coord_airflow.sensors.lock import LockSensor
+from coord_airflow.sensors.semaphore import SemaphoreSensor
+from coord_airflow.shape import section_from
+from coord_airflow.states import blocked_by_past
+
+import coord_core
+from tests.coord_airflow.conftest import serialize
+from tests.coord_airflow.test_lease import left_s
+from tests.coord_airflow.test_lock import instance
+
+LIMIT = SimpleNamespace(hold=1000, ttl=60, times_out=None)
+
+
+def scheduled(run_id: str) -> Any:
+    """Return the context of a task that Airflow can reschedule."""
+    return instance(run_id=run_id) | {"dag_run": SimpleNamespace(start_date=None)}
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("options", [{"never_fail": True}, {"limit": 1}], ids=["lock", "permit"])
+def test_waiting_task_leaves_its_slot_and_keeps_its_place(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, options: Any):
+    monkeypatch.setattr("coord_airflow.slots._NEXT_STAYS_S", 0)
+    monkeypatch.setattr("coord_airflow.slots._STAYS_S", 0)
+    if "limit" in options:
+        sensor, stranger = SemaphoreSensor(task_id="t", semaphore="/orders", **options), client.semaphore("/orders", 1)
+    else:
+        sensor, stranger = LockSensor(task_id="t", lock="/orders", **options), client.lock("/orders")
+    with stranger:
+        for run_id in ("first", "second", "first"):
+            with pytest.raises(AirflowRescheduleException):
+                sensor.execute(scheduled(run_id))
+        assert [party.owner.label.split()[-1] for party in stranger.waiters()] == ["first", "second"]
+    assert stranger.acquire(0) is None
+    assert sensor.execute(scheduled("first"))["session"]["label"].endswith("first")
+
+
+def test_waiting_tasks_come_after_those_of_the_holder():
+    with DAG("d", schedule=None), locked_section("/orders") as section:
+        BaseOperator(task_id="load")
+    assert "absolute" in repr(section.locks[0].weight_rule).lower()
+
+
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("options", [{}, {"deferrable": True}, {"limit": 1}], ids=str)
+def test_dag_test_runs_parallel_sections_one_after_the_other(client: coord_core.Client, run: Any, options: Any):
+    steps = []
+    with DAG("parallel", schedule=None) as dag:
+        for name in ("orders", "returns"):
+            with TaskGroup(name), locked_section("/warehouse", **options):
+                task(lambda name: steps.append(name), task_id="load")(name)
+    assert set(run(dag).states.values()) == {"success"}
+    assert sorted(steps) == ["orders", "returns"]
+
+
+@pytest.mark.more
+def test_release_waits_for_the_teardown_of_a_group(client: coord_core.Client, run: Any):
+    tokens = []
+    with DAG("staged", schedule=None) as dag:
+        lock = AcquireLockOperator(task_id="lock", lock="/orders")
+        with TaskGroup("import") as group:
+            create, load, drop, sweep = (
+                task(lambda: tokens.append(client.lock("/orders").holder().token), task_id=name)()
+                for name in ("create", "load", "drop", "sweep")
+            )
+            create >> load >> drop.as_teardown(setups=create) >> sweep.as_teardown()
+        lock >> group >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+    done = run(dag)
+    assert set(done.states.values()) == {"success"}
+    assert tokens == [tokens[0]] * 4
+    assert client.lock("/orders").acquire(0)
+
+
+def test_release_asks_airflow_once_however_many_tasks_there_are(client: coord_core.Client):
+    with DAG("large", schedule=None) as dag, locked_section("/orders") as section:
+        names = [BaseOperator(task_id=f"load_{number}").task_id for number in range(300)]
+    [unlock], asked = section.unlocks, []
+    unlock.held = LockSensor(task_id="lock", lock="/orders").execute(instance())
+
+    def get_task_states(**which: Any) -> Any:
+        asked.append(which)
+        return {"r": dict.fromkeys(names, "success")}
+
+    unlock.execute(instance(get_task_states=get_task_states, task=unlock) | {"dag": dag})
+    assert [which["task_ids"] for which in asked] == [None]
+    assert client.lock("/orders").acquire(0)
+
+
+@pytest.mark.parametrize(
+    ("previous", "state", "is_blocked"),
+    [("failed", "failed", True), ("running", None, True), ("success", "skipped", False), (None, None, False)],
+)
+def test_run_does_not_ask_for_a_lock_that_it_could_not_use(previous: str | None, state: str | None, is_blocked: bool):
+    with DAG("ledger", schedule=None) as dag, locked_section("/ledger") as section:
+        BaseOperator(task_id="extract") >> BaseOperator(task_id="load", depends_on_past=True)
+    monday = previous and SimpleNamespace(run_id="monday", run_type="scheduled", state=previous)
+    states = {"r": {"load": None}, "monday": {"load": state}}
+    context = instance(get_previous_dagrun=lambda: monday, get_task_states=lambda **_: states)
+    context |= {"dag": dag, "dag_run": SimpleNamespace(run_type="scheduled")}
+    assert bool(blocked_by_past(context, section_from(section.locks[0]), certainly=True)) is is_blocked
+
+
+@pytest.mark.more
+def test_run_gives_way_if_its_next_task_depends_on_a_past_that_was_cleared(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
+):
+    """The previous run needs the lock for its cleared task."""
+    seen, get_states = [], RuntimeTaskInstance.get_task_states
+    monday = SimpleNamespace(run_id="monday", run_type="manual", state="running")
+
+    def states(**which: Any) -> Any:
+        return {"monday": {"load": None}} if which["run_ids"] == ["monday"] else get_states(**which)
+
+    @task
+    def extract() -> None:
+        seen.append(client.lock("/ledger").holder().token)
+        monkeypatch.setattr(RuntimeTaskInstance, "get_previous_dagrun", lambda _: monday)
+        monkeypatch.setattr(RuntimeTaskInstance, "get_task_states", staticmethod(states))
+
+    @task(depends_on_past=True)
+    def load() -> None:
+        seen.append(client.lock("/ledger").holder().token)
+
+    with DAG("gives_way", schedule=None) as dag, locked_section("/ledger"):
+        extract() >> load()
+    serialize(dag)
+    assert dag.test(logical_date=datetime(2026, 1, 6, tzinfo=UTC)).state == "success"
+    assert seen[0] < seen[1]
+
+
+def holding(client: coord_core.Client, run_id: str, path: str, hold: float) -> OtherLocks:
+    held = LockSensor(task_id="t", lock=path, hold=hold).execute(instance(run_id=run_id))
+    return OtherLocks({held["session"]["name"]: LIMIT})
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_run_that_closes_a_circle_fails_and_names_it(client: coord_core.Client, size: int):
+    runs = [holding(client, f"run{number}", f"/{number}", 1000) for number in range(size)]
+    for number, run in enumerate(runs[:-1]):
+        run.check(client, {"lock": f"/{number + 1}"})
+    with pytest.raises(Deadlock, match=f"/{size - 1}, held by this run"):
+        runs[-1].check(client, {"lock": "/0"})
+    for number, run in enumerate(runs[:-1]):
+        run.check(client, {"lock": f"/{number + 1}"})  # the others go on
+
+
+def test_unused_locks_are_kept_in_the_order_of_their_paths(client: coord_core.Client):
+    first, second = holding(client, "first", "/a", UNUSED_S), holding(client, "second", "/b", UNUSED_S)
+    for _ in range(2):
+        first.check(client, {"lock": "/b"})
+        second.check(client, {"lock": "/a"})
+    assert left_s(client, "/b") <= UNUSED_S < left_s(client, "/a")
+
+
+def test_free_permit_is_no_deadlock(client: coord_core.Client):
+    wanted = {"semaphore": "/loads", "limit": 2, "permits": 1}
+    held = SemaphoreSensor(task_id="t", semaphore="/loads", limit=2).execute(instance())
+    Lease(held, 1000, 60).renew(client)
+    own = OtherLocks({held["session"]["name"]: LIMIT})
+    with client.semaphore("/loads", 2):
+        own.check(client, wanted)
+        with pytest.raises(Deadlock):
+            own.check(client, wanted | {"permits": 2})
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("shape", ["nested", "mapped"])
+def test_task_that_needs_one_lock_twice_fails_at_once(client: coord_core.Client, run: Any, shape: str):
+    @task_group
+    def item(path: Any) -> None:
+        lock = AcquireLockOperator(task_id="lock", lock=path)
+        lock >> merge >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+
+    with DAG("twice", schedule=None) as dag:
+        if shape == "nested":
+            with locked_section("/orders"), locked_section("/orders"):
+                BaseOperator(task_id="merge")
+        else:
+            merge = BaseOperator(task_id="merge")
+            item.expand(path=["/orders", "/orders"])
+    assert run(dag).states["merge"] == "upstream_failed"
