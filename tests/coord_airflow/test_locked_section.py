@@ -37,6 +37,7 @@ def test_tasks_keep_their_ids_and_all_belong_to_the_section():
         after = BaseOperator(task_id="after")
         chain(before, section, after)
     dag.validate()
+    dag.resolve_template_files()  # as Airflow does when it has read the file
     assert load.task_id == "outer.inner.load"
     assert [(lock.task_id, lock.lock) for lock in section.locks] == [("outer.lock", "/a"), ("outer.lock__1", "/b")]
     assert [len(sections_of(each)) for each in (before, create, load, drop, alone, after)] == [0, 2, 2, 2, 2, 0]

@@ -6,7 +6,7 @@ Rule: the edges that it adds change no task's outcome.  Where an edge could, it 
 (`coord_airflow.guard`), and the teardown waits for the task.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from itertools import count, pairwise
 from typing import Any
@@ -74,6 +74,8 @@ class LockedSection(DependencyMixin):
         self.unlocks: list[Any] = []
         self._tasks: list[Any] = []
         self._earlier: set[str] = set()
+        #: The tasks that the section itself has put before its first lock.
+        self._own_edges: set[str] = set()
 
     @property
     def held(self) -> Any:
@@ -95,7 +97,8 @@ class LockedSection(DependencyMixin):
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None:
             return
-        self._tasks = [task for name, task in self._dag.task_dict.items() if name not in self._earlier]
+        created = [task for name, task in self._dag.task_dict.items() if name not in self._earlier]
+        self._tasks = [task for task in created if not _is_wrapper(task)]
         if not self._tasks:
             raise InvalidRequest(
                 "locked_section protects the tasks that its `with` block creates, and this one creates none", field="paths"
@@ -105,13 +108,13 @@ class LockedSection(DependencyMixin):
                 task.start_from_trigger = False
                 getattr(task, "partial_kwargs", {}).pop("start_from_trigger", None)
         for lock in self.locks:
-            lock.wraps = frozenset(task.task_id for task in self._tasks)
-        roots = self.roots
-        self._follow([before for root in roots for before in root.upstream_list if before not in self.locks], roots)
+            lock.wraps = frozenset(task.task_id for task in created)
+        self.locks[0].on_parsed = self._place_first_lock
+        self._own_edges = set(self.locks[0].upstream_task_ids)
         # Airflow allows no other rule after a setup.
-        self.locks[-1] >> [root for root in roots if root.trigger_rule == TriggerRule.ALL_SUCCESS]
+        self.locks[-1] >> [task for task in _first(created) if task.trigger_rule == TriggerRule.ALL_SUCCESS]
         # A branch would skip the teardown.
-        for last in _last([task for task in self._tasks if not can_skip_others(task)]):
+        for last in _last([task for task in created if not can_skip_others(task)]):
             last >> self.unlocks
 
     # --- what Airflow calls for `>>` ---------------------------------------------------------------------------------------------
@@ -120,11 +123,7 @@ class LockedSection(DependencyMixin):
     def roots(self) -> list[Any]:
         if not self._tasks:
             raise InvalidRequest("put `>>` with a section after its `with` block: the section has no tasks yet", field="paths")
-        later: set[str] = set()
-        for task in self._tasks:
-            if task.task_id not in later:
-                later |= task.get_flat_relative_ids()
-        return [task for task in self._tasks if task.task_id not in later]
+        return _first(self._tasks)
 
     @property
     def leaves(self) -> list[Any]:
@@ -132,12 +131,9 @@ class LockedSection(DependencyMixin):
         return _last([task for task in self._tasks if not task.is_teardown]) or self.roots
 
     def update_relative(self, other: Any, upstream: bool = True, edge_modifier: Any = None) -> None:
-        if upstream:
-            self._follow(list(other.leaves))
+        """Do nothing: the caller adds the edges to `roots` or `leaves`."""
 
     def set_upstream(self, other: Any, edge_modifier: Any = None) -> None:
-        for each in other if isinstance(other, Sequence) else [other]:
-            self.update_relative(each)
         for root in self.roots:
             root.set_upstream(other, edge_modifier)
 
@@ -167,15 +163,52 @@ class LockedSection(DependencyMixin):
             if not {group.child_id(f"lock{suffix}"), group.child_id(f"unlock{suffix}")} & group.used_group_ids:
                 yield suffix
 
-    def _follow(self, tasks: list[Any], roots: Sequence[Any] = ()) -> None:
-        """Take the locks only after these tasks, which come before all first tasks of the section, or before some of `roots`."""
-        first = self.locks[0]
-        # A branch skips the tasks directly after it that it does not name.
-        tasks = [task for task in tasks if not can_skip_others(task) and not task.is_setup]
+    def _place_first_lock(self) -> None:
+        """Let the run ask for the locks when the section can start.  Airflow calls this when it has read the DAG's whole file."""
+        first, roots = self.locks[0], self.roots
+        first.on_parsed = None
+        # `before >> group` finds the lock as the first task of a group around the section, and means the tasks after it.
+        for before in first.upstream_list:
+            if before.task_id not in self._own_edges and not _is_wrapper(before):
+                before.downstream_task_ids.remove(first.task_id)
+                first.upstream_task_ids.remove(before.task_id)
+                inside = {task.task_id for task in _outermost_group(first, without=before) if not _is_wrapper(task)}
+                before.set_downstream(
+                    [root for root in roots if not (root.upstream_task_ids & inside or root in before.downstream_list)]
+                )
+        # A branch would skip the lock, and only one trigger rule may follow a setup.
+        later = first.get_flat_relative_ids()
+        tasks = {task for root in roots for task in root.upstream_list if not (can_skip_others(task) or task.is_setup)}
+        tasks = {task for task in tasks if task.task_id not in later | first.upstream_task_ids}
         is_for_all = all(task.task_id in root.upstream_task_ids for task in tasks for root in roots)
-        if tasks and not (is_for_all and all(task.trigger_rule == TriggerRule.ALL_SUCCESS for task in self._tasks)):
+        is_plain = all(task.trigger_rule == TriggerRule.ALL_SUCCESS or task.is_teardown for task in self._tasks)
+        if tasks and not (is_for_all and is_plain):
+            if any(task.is_setup for task in first.upstream_list):
+                return
             first.trigger_rule = TriggerRule.ALL_DONE  # If a setup does not succeed, Airflow starts no task after it.
-        first.set_upstream([task for task in dict.fromkeys(tasks) if task.task_id not in first.upstream_task_ids])
+        first.set_upstream(list(tasks))
+
+
+def _is_wrapper(task: Any) -> bool:
+    """Return whether a `locked_section` has added this task to take a lock."""
+    return bool(getattr(task, "wraps", None))
+
+
+def _outermost_group(task: Any, *, without: Any) -> Iterable[Any]:
+    """Return the tasks of the outermost group around a task that does not have the other one."""
+    found, group = [], task.task_group
+    while group is not None and without.task_id not in {each.task_id for each in group.iter_tasks()}:
+        found, group = list(group.iter_tasks()), group.parent_group
+    return found
+
+
+def _first(tasks: list[Any]) -> list[Any]:
+    """Return the tasks before which none of the others comes."""
+    later: set[str] = set()
+    for task in tasks:
+        if task.task_id not in later:
+            later |= task.get_flat_relative_ids()
+    return [task for task in tasks if task.task_id not in later]
 
 
 def _last(tasks: list[Any]) -> list[Any]:

@@ -87,6 +87,8 @@ class HoldingSensor(HoldLimit, Interruptible):
     will_defer = False
     #: The ids of the tasks in the `with` block of a `locked_section`.
     wraps: frozenset[str] = frozenset()
+    #: Called when Airflow has read the whole file of the DAG.
+    on_parsed: Callable[[], None] | None = None
     #: Whether Airflow has called `coord_airflow.plugins.sections` for this task, as it must for the next ones.
     is_guarded = False
     _section: Section | None = None
@@ -136,6 +138,10 @@ class HoldingSensor(HoldLimit, Interruptible):
         return self.trigger(**common)
 
     # --- what Airflow calls ------------------------------------------------------------------------------------------------------
+
+    def prepare_template(self) -> None:
+        if self.on_parsed is not None:
+            self.on_parsed()
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
