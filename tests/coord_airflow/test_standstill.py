@@ -9,6 +9,7 @@ from airflow.sdk import DAG, BaseOperator, TaskGroup, task, task_group
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
 from coord_airflow.compat import AirflowRescheduleException
 from coord_airflow.deadlock import UNUSED_S, Deadlock, OtherLocks
+from coord_airflow.decorators import locked
 from coord_airflow.lease import Lease
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.sections import locked_section
@@ -192,3 +193,14 @@ def test_task_that_needs_one_lock_twice_fails_at_once(client: coord_core.Client,
             merge = BaseOperator(task_id="merge")
             item.expand(path=["/orders", "/orders"])
     assert run(dag).states["merge"] == "upstream_failed"
+
+
+def test_locked_function_leaves_its_slot_to_an_idle_section(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.slots._LOOK_S", 0.05)
+    steps = []
+    with DAG("mixed", schedule=None) as dag:
+        with locked_section("/orders") as section:
+            task(lambda: steps.append("load"), task_id="load")() >> task(lambda: steps.append("check"), task_id="check")()
+        section.locks[0] >> task(locked("/orders", timeout=60)(lambda: steps.append("alone")), task_id="alone")()
+    assert set(run(dag).states.values()) == {"success"}
+    assert steps == ["load", "check", "alone"]

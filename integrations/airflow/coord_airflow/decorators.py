@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 import sys
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterator
 from copy import copy
@@ -13,10 +14,10 @@ from multiprocessing import parent_process
 from types import MappingProxyType
 from typing import Any, Literal, TypeVar
 
-from coord_airflow.compat import AirflowException, get_current_context
+from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowException, get_current_context
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.session import Seconds, label_of, one_of
+from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_airflow.templates import path_template, template, text
 from coord_core.text import escape_log
 
@@ -107,7 +108,19 @@ def locked(
             path = text("name", task.render_template(name, names))
             options: Any = {"timeout": timeout, "label": label_of(context["ti"]), "on_busy": on_busy}
             options["order"] = render_order(task, order, names)
-            with CoordHook(coord_conn_id).lock(path, ttl, **options) as held:
+            hook = CoordHook(coord_conn_id)
+            # Airflow starts a rescheduled task from its beginning, so the function must be all of it.
+            if (
+                AIRFLOW >= OPERATORS
+                and getattr(task, "python_callable", None) is wrapper
+                and not getattr(task, "reschedule", False)
+            ):
+                from coord_airflow.slots import giving_way, waiting_since
+
+                hook._while_waiting = functools.partial(giving_way, context)
+                if timeout is not None and context.get("task_reschedule_count"):
+                    options["timeout"] = max(0.0, waiting_since(context) + duration("timeout", timeout) - time.time())
+            with hook.lock(path, ttl, **options) as held:
                 yield call(held)
 
         wrapper = _wrapper(function, holding)

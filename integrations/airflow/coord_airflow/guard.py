@@ -25,12 +25,11 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.agreement import is_end_remembered
 from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
-from coord_airflow.holding import handle_of, locks_of_task, name_of
+from coord_airflow.holding import handle_of, locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.interception import run_around, run_first
 from coord_airflow.lease import Lease
 from coord_airflow.run_lock import RunLock, locks_of, other_locks, patiently
-from coord_airflow.section_end import presence
 from coord_airflow.sensors.holding import Wait
 from coord_airflow.session import TTL_S, TaskSession, label_of
 from coord_airflow.shape import Section, takes

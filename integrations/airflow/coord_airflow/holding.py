@@ -11,7 +11,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from coord_core import Client, DistributedLock, DistributedSemaphore
+    from coord_core import Client, DistributedLock, DistributedSemaphore, ReadWriteLock
 
 
 #: The XComs in which tasks name what their run has, or the session that waits for it, for `coord_airflow.run_end`.
@@ -34,6 +34,11 @@ def holders_of(client: "Client", held: Mapping[str, Any]) -> Sequence[Any]:
         return client.semaphore(held["semaphore"], held["limit"]).holders(min(held["limit"], 1_000))
     holder = client.lock(held["lock"]).holder()
     return [] if holder is None else [holder]
+
+
+def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":
+    """Return the lock whose read side the process of each task has while it works under what a task has taken."""
+    return client.read_write_lock(f"{began['session']['name']}/working")
 
 
 def name_of(held: Mapping[str, Any]) -> str:

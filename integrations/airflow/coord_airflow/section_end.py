@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from airflow.sdk import BaseOperator
 
+from coord_airflow.holding import presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration
 from coord_airflow.shape import sections
@@ -28,7 +29,7 @@ from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superse
 if TYPE_CHECKING:
     from airflow.sdk import Context
 
-    from coord_core import Client, ReadWriteLock
+    from coord_core import Client
 
 #: Seconds between two tries while the cluster does not answer or another process uses the session.
 _PAUSE_S = 1.0
@@ -105,10 +106,6 @@ class SectionEnd(BaseOperator):
             "the process of %s may still be running, so the next holder waits for %g s", failed or "a task", self.quarantine
         )
         return self.quarantine
-
-
-def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":
-    return client.read_write_lock(f"{began['session']['name']}/working")
 
 
 def end_with(supervisor: int) -> None:

@@ -5,11 +5,9 @@ from typing import Any
 
 from airflow.sdk import DAG, task
 from coord_airflow.fence import Fence
-from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.sections import locked_section
 
 with DAG("load_orders", schedule=None) as dag:
-    lock = AcquireLockOperator(task_id="lock", lock="/warehouse/orders", deferrable=True, timeout=timedelta(hours=2))
-    unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
 
     @task
     def extract() -> list[int]:
@@ -22,4 +20,6 @@ with DAG("load_orders", schedule=None) as dag:
         fence.check()
         return f"{len(rows)} rows under token {fence.token}"
 
-    lock >> load(extract(), lock.output) >> unlock
+    rows = extract()
+    with locked_section("/warehouse/orders", timeout=timedelta(hours=2)) as section:
+        load(rows, section.held)

@@ -8,7 +8,7 @@ import contextlib
 import math
 import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
@@ -54,6 +54,8 @@ class CoordHook(BaseHook):
         self.coord_conn_id = coord_conn_id
         self._url: ClientUrl | None = None
         self._client: Client | None = None
+        #: Lets `@locked` end the wait of `lock`.
+        self._while_waiting: Callable[..., contextlib.AbstractContextManager[None]] = lambda *_: contextlib.nullcontext()
 
     @property
     def url(self) -> "ClientUrl":
@@ -136,7 +138,8 @@ class CoordHook(BaseHook):
             if one_of("on_busy", on_busy, "wait", "skip") == "skip":
                 grant = self._acquire_or_skip(handle, timeout, label)
             else:
-                grant = self._acquire(handle, timeout)
+                with self._while_waiting(client, handle):
+                    grant = self._acquire(handle, timeout)
             if grant is None:
                 raise TimeoutError(f"the lock {name} was not free within {timeout} s")
             self.log.info("took %s, with token %d", escaped(name), grant.token)
