@@ -60,7 +60,7 @@ with DAG("section", schedule=None):
     work(lock.output) >> unlock
 
 with DAG("kept", schedule=None):
-    lock = AcquireLockOperator(task_id="lock", lock=LOCK, deferrable=True, ttl=300)
+    lock = AcquireLockOperator(task_id="lock", lock=LOCK, deferrable=True, ttl=300, hold=30)
     unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
     LockKeeperOperator(task_id="keep", held=lock.output, ttl=300)
     work(lock.output) >> unlock
@@ -225,11 +225,11 @@ def test_keeper_goes_on_in_the_next_triggerer(stack: Stack, api: Api, client: co
     section = Section(client, "/h")
     section.gate.acquire()
     run = api.run("kept", lock="/h")
-    seldom(lambda: _held_s(client, run) < 301, "the keeper has shortened the hour for which the lock was held")
+    seldom(lambda: 30 < _held_s(client, run) < 301, "the keeper renews the lock for longer than its task")
     stack.stop("triggerer")
-    seldom(lambda: _held_s(client, run) < 295, "nobody renews it")
+    seldom(lambda: _held_s(client, run) < 265, "nobody renews it")
     stack.start("triggerer")
-    seldom(lambda: _held_s(client, run) > 295, "it is renewed")
+    seldom(lambda: 270 < _held_s(client, run) < 301, "it is renewed")
     section.gate.release()
     run.wait()
 

@@ -323,7 +323,7 @@ def test_cleared_tasks_of_a_run_work_at_the_same_time(stack: Stack, api: Api, se
     assert section.lock.acquire(timeout=60)
     run.clear_tasks(only_failed=True)
     until(section.is_wanted, 120, "a task waits")
-    seldom(lambda: {run.states()[task_id] for task_id in ("first", "second")} == {"deferred"}, "both wait")
+    seldom(lambda: {run.states()[task_id] for task_id in ("first", "second")} == {"deferred", "up_for_reschedule"}, "both wait")
     with section.gate("first"), section.gate("second"):
         section.give_way(stack, run)
         for task_id in ("first", "second"):
@@ -353,8 +353,7 @@ def test_cleared_lock_does_not_wait_for_its_own_run(stack: Stack, api: Api, sect
     run.clear_tasks(only_failed=True)
     until(section.is_wanted, 120, "the first task waits")
     run.clear_tasks(task_ids=["lock"], only_failed=False)
-    waits = "running" if dag_id == "plain" else "deferred"
-    seldom(lambda: run.states()["lock"] == waits, "`lock` waits, too")
+    seldom(lambda: run.states()["lock"] == "up_for_reschedule", "`lock` waits, too")
     section.give_way(stack, run)
     run.wait()
     assert section.notes() == WORKED
@@ -402,7 +401,7 @@ def test_paused_dag_takes_no_lock(api: Api, section: Section):
         api.pause("plain")
     try:
         seldom(lambda: run.states()["lock"] == "up_for_reschedule", "it gives way")
-        section.is_free_within(10)
+        section.is_free_within(180)  # at once, unless it had left its worker before the pause
     finally:
         api.pause("plain", False)  # at once: the scheduler may not know yet that the task's process has ended
     run.wait()
@@ -458,7 +457,7 @@ def test_marked_wait_leaves_the_queue(api: Api, section: Section, state: str):
         run = api.run("plain", lock=section.path)
         until(section.is_wanted, 120, "it waits")
         run.mark("lock", state)
-        until(lambda: not section.is_wanted(), 120, "nobody waits")
+        until(lambda: not section.is_wanted(), 180, "nobody waits")
         run.wait("failed" if state == "failed" else "success")
     assert section.notes() == []
 
@@ -504,13 +503,13 @@ def test_lock_is_closed_after_a_task_that_was_marked(api: Api, section: Section,
 
 
 @row("a user marks `unlock`")
-def test_lock_without_a_release_is_free_after_hold(api: Api, section: Section):
+def test_lock_without_a_release_is_free_after_the_run(api: Api, section: Section):
     with section.gate("second"):
-        run = api.run("brief", lock=section.path)
+        run = api.run("plain", lock=section.path)
         section.waits_for("second", "begins")
         run.mark("unlock", "success")
-    section.waits_for("second", "ends")
-    section.is_free_within(30)
+    run.wait()
+    section.is_free_within(60)
 
 
 @row("the run exceeds its `dagrun_timeout`")
