@@ -268,6 +268,7 @@ class AsyncClient(AsyncResourceFactory):
             raise SessionClosed("this client has no session yet: call wait_connected() before hand_off()")
         await self._close_consumers(left)
         command = HandOff(session, attachment, hold_for_ms)
+        driver.is_handing_off = True
         try:
             try:
                 await driver.command(command)
@@ -280,6 +281,8 @@ class AsyncClient(AsyncResourceFactory):
             # This closes only what this process assumed to have: the other process has the session under another number.
             await self._close(left)
             raise
+        finally:
+            driver.is_handing_off = False
         await self._close(left, remotely=False)
 
     async def close(self, timeout: Seconds = CLOSE_TIMEOUT_S, *, grace: Seconds | None = None) -> None:

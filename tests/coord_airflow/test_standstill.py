@@ -33,7 +33,9 @@ def scheduled(run_id: str) -> Any:
 
 @pytest.mark.quick(1)
 @pytest.mark.parametrize("options", [{"never_fail": True}, {"limit": 1}], ids=["lock", "permit"])
-def test_waiting_task_leaves_its_slot_and_keeps_its_place(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, options: Any):
+def test_waiting_task_leaves_its_slot_and_keeps_its_place(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, caplog: Any, options: Any
+):
     monkeypatch.setattr("coord_airflow.slots._NEXT_STAYS_S", 0)
     monkeypatch.setattr("coord_airflow.slots._STAYS_S", 0)
     if "limit" in options:
@@ -45,6 +47,7 @@ def test_waiting_task_leaves_its_slot_and_keeps_its_place(client: coord_core.Cli
             with pytest.raises(AirflowRescheduleException):
                 sensor.execute(scheduled(run_id))
         assert [party.owner.label.split()[-1] for party in stranger.waiters()] == ["first", "second"]
+    assert "is lost" not in caplog.text
     assert stranger.acquire(0) is None
     assert sensor.execute(scheduled("first"))["session"]["label"].endswith("first")
 

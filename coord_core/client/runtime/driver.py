@@ -109,6 +109,7 @@ class Driver:
         self.connector = Connector(self.session, resolver, tls, self.flush, self._stir)
         #: Done when the session has nothing more to do after `close`.
         self.finished: asyncio.Future[None] = self.loop.create_future()
+        self.is_handing_off = False
         #: Done, and replaced, after every flush that changed the state or failed to reach a node.
         self.progress: asyncio.Future[None] = self.loop.create_future()
         self._futures: dict[CallId, asyncio.Future[Any]] = {}
@@ -345,7 +346,9 @@ class Driver:
         for change in effects.states:
             if change.session_id is not None:  # a client that never had one closes in silence
                 if change.state is SessionState.LOST:
-                    _log.warning("session %s is lost: %s", change.session_id, self.session.loss)
+                    # A hand-off ends the calls that still wait.  `hand_off` raises if anything else has happened.
+                    log = _log.debug if self.is_handing_off else _log.warning
+                    log("session %s is lost: %s", change.session_id, self.session.loss)
                 else:
                     _log.info("session %s is %s", change.session_id, change.state.value)
             if change.state is SessionState.CONNECTED:

@@ -98,7 +98,7 @@ def _is_idle(client: "Client", lock: "DistributedLock") -> bool:
     detached = next((row.detached for row in rows if row.session == holder.session), None)
     if detached is None or detached.held_ms is None:
         return False
-    name = detached.name.removeprefix(client.full_path("/x").removesuffix("/x"))
+    name = "/".join(["", *detached.name.split("/")[-2:]])  # without the namespace
     return not presence(client, {"session": {"name": name}}).state().holders_total
 
 
