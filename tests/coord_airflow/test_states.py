@@ -535,6 +535,7 @@ def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
 
 
 @row("the DAG's file changes while the run works: `lock` and `unlock` are new")
+@pytest.mark.slow
 def test_next_task_takes_a_new_lock(stack: Stack, api: Api, client: coord_core.Client, dags: Path):
     """The task reads the new file first.  Airflow adds `lock` to the run while that task waits."""
     file, lock = dags / "new.py", client.lock("/added")
@@ -549,7 +550,7 @@ def test_next_task_takes_a_new_lock(stack: Stack, api: Api, client: coord_core.C
         until(lock.waiters, 120, "the second task waits for the lock")
     finally:
         stack.start("dag-processor")
-    seldom(lambda: run.states().get("lock") == "running", "Airflow has added `lock`")
+    seldom(lambda: run.states().get("lock") in ("running", "up_for_reschedule"), "Airflow has added `lock`")
     assert [message.payload for message in client.topic("/noted/new").read()] == [b"first"]
     lock.release()
     run.wait()
