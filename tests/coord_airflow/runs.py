@@ -22,7 +22,7 @@ class Run:
     def __init__(self, api: "Api", dag_id: str, run_id: str) -> None:
         self._api = api
         self._dag = f"/api/v2/dags/{dag_id}"
-        self.run_id = run_id
+        self.dag_id, self.run_id = dag_id, run_id
 
     def states(self) -> dict[str, str]:
         """Return the state of each task."""

@@ -1,0 +1,171 @@
+"""`Story`: starts the runs of one shape in a whole Airflow, acts as its users and agents do, and watches its locks.
+
+Many stories share one Airflow, so none of them blocks: `play` is a generator that yields whenever it waits.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import coord_core
+from tests.coord_airflow.generated.journal import HERE, Journal
+from tests.coord_airflow.generated.shapes import TTL_S, Shape
+from tests.coord_airflow.generated.work import FIRST_RUN, holders, name_of
+from tests.coord_airflow.runs import Api, Run
+from tests.coord_airflow.stack import Stack
+
+#: Seconds after its run's end at which a lock counts as left behind.  Airflow needs 15 s to end a marked task, and a busy machine
+#: needs more.  A lock that nobody releases stays for an hour.
+_LEFT_BEHIND_S = TTL_S + 60
+_ENDED = ("success", "failed")
+
+
+@contextlib.contextmanager
+def agents(shape: Shape, url: str) -> Iterator[Callable[[], None]]:
+    """Take part in the shape's election as two agents do.  Yields the function that moves the leadership."""
+    members = [HERE, "elsewhere"] if shape.leadership in ("deposed", "twins") else ["elsewhere", HERE] if shape.leadership else []
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(coord_core.connect(url, label=member)) for member in members]
+        candidacies = [client.election(shape.election).enter() for client in clients]
+        yield lambda: candidacies[0].resign()
+
+
+class Story:
+    def __init__(self, shape: Shape, folder: Path, url: str, client: coord_core.Client) -> None:
+        self.shape, self.journal = shape, Journal(shape, folder)
+        self.faults: list[str] = []
+        self.dag_ids = [shape.dag_id, f"{shape.dag_id}_twin"][: 1 + (shape.leadership == "twins")]
+        #: The state of each run, by its DAG and its id.  The caller of `play` keeps it up to date.
+        self.states: dict[tuple[str, str], str] = {}
+        self._url, self._client = url, client
+        self._gates = [folder / f"{shape.dag_id}.{FIRST_RUN}.{name}.gate" for name in shape.targets]
+        self._runs: list[Run] = []
+        self._ended_s: float | None = None
+
+    def play(self, stack: Stack, api: Api) -> Iterator[None]:
+        shape = self.shape
+        with agents(shape, self._url) as take_over:
+            yield from _until(lambda: all(map(api.knows, self.dag_ids)))
+            yield from self._schedule_twice(api, take_over) if shape.leadership == "twins" else self._use(stack, api, take_over)
+            yield  # for the states after the last action
+            yield from _until(lambda: all(map(self._has_ended, self._runs)) and not self._watch_locks())
+        failed = [task["task_id"] for run in self._runs for task in run.tasks() if task["state"] == "failed"]
+        self.faults += self.journal.faults([] if shape.action.startswith("mark") else failed)
+
+    def give_up(self) -> None:
+        self._open_gates()
+        self.faults.append("A3: nothing moves")
+        for run in self._runs:
+            states = {f"{task['task_id']}[{task['map_index']}]": task["state"] for task in run.tasks()}
+            self.faults.append(f"the run {run.run_id} is {self.states.get((run.dag_id, run.run_id))}: {states}")
+        self.faults += [f"{path} is held by {labels}" for path, labels in self._holders().items() if labels]
+        self.faults += self.journal.faults([])
+
+    def _use(self, stack: Stack, api: Api, take_over: Callable[[], None]) -> Iterator[None]:
+        shape = self.shape
+        for gate in self._gates:
+            gate.touch()
+        first = self._start(api)
+        if shape.depends_on_past:
+            yield from self._repair_past(api)
+        while len(self._runs) < shape.runs:
+            self._start(api)
+        if shape.leadership == "elected":
+            yield from _until(lambda: first.states()["leads"] not in (None, "scheduled", "queued"))
+            yield from _pause(10)
+            take_over()
+        yield from _until(lambda: self._at_gate() or self._has_ended(first))
+        if task_id := self._at_gate():
+            yield from self._act(stack, api, task_id, take_over)
+        self._open_gates()
+        if task_id and shape.action == "clear ended":
+            yield from _until(lambda: self._has_ended(first))
+            first.clear_tasks(task_ids=[task_id], only_failed=False)
+
+    def _schedule_twice(self, api: Api, take_over: Callable[[], None]) -> Iterator[None]:
+        """Each deployment schedules the interval while it leads."""
+        for dag_id in self.dag_ids:
+            if self._runs:
+                take_over()
+                api.pause(dag_id, False)
+            while not (ended := [key for key, state in self.states.items() if key[0] == dag_id and state in _ENDED]):
+                yield
+            self._runs.append(Run(api, *ended[0]))
+
+    def _start(self, api: Api) -> Run:
+        number = len(self._runs)
+        body = {"dag_run_id": f"run{number + 1}" if number else FIRST_RUN, "logical_date": f"2026-01-0{number + 2}T00:00:00Z"}
+        api.call("POST", f"/api/v2/dags/{self.shape.dag_id}/dagRuns", body)
+        self._runs.append(Run(api, self.shape.dag_id, body["dag_run_id"]))
+        return self._runs[-1]
+
+    def _repair_past(self, api: Api) -> Iterator[None]:
+        """The first run fails.  A user clears it when the second one has had time to take the lock."""
+        yield from _until(lambda: self._has_ended(self._runs[0]))
+        second = self._start(api)
+        yield from _pause(30, unless=lambda: any(second.run_id in str(labels) for labels in self._holders().values()))
+        self._runs[0].clear_tasks(only_failed=True)
+
+    def _act(self, stack: Stack, api: Api, task_id: str, take_over: Callable[[], None]) -> Iterator[None]:
+        run = self._runs[0]
+        match self.shape.action.split():
+            case ["clear"]:
+                run.clear(task_id)
+            case ["clear", "run"]:
+                run.clear_tasks(only_failed=False)
+            case ["mark", "run"]:
+                run.mark_all("failed")
+            case ["mark", "releases"]:
+                for release in {task["task_id"] for task in run.tasks() if task["operator"].startswith("Release")}:
+                    run.mark(release, "success")
+            case ["mark", state]:
+                run.mark(task_id, state)
+            case ["pause"]:
+                api.pause(self.shape.dag_id)
+                self._open_gates()
+                yield from _pause(TTL_S + 5)
+                api.pause(self.shape.dag_id, False)
+            case ["take-over"]:
+                take_over()
+            case ["stop", "triggerer"]:
+                yield from _pause(20)  # for the keeper to get there
+                stack.kill("triggerer")  # a suspended one could keep SQLite's lock
+                yield from _pause(TTL_S + 5)
+                self._open_gates()
+                stack.start("triggerer")
+
+    def _at_gate(self) -> str | None:
+        waiting = (entry["task_id"] for entry in self.journal.entries() if entry["run"] == FIRST_RUN)
+        return next((task_id for task_id in waiting if name_of(task_id) in self.shape.targets), None)
+
+    def _open_gates(self) -> None:
+        for gate in self._gates:
+            gate.unlink(missing_ok=True)
+
+    def _has_ended(self, run: Run) -> bool:
+        return self.states.get((run.dag_id, run.run_id)) in _ENDED
+
+    def _holders(self) -> dict[str, list[str]]:
+        return {path: holders(self._client, path) for section in self.shape.sections for path in section.paths}
+
+    def _watch_locks(self) -> bool:
+        """Return whether a lock is still held, but not yet for too long.  Call it when all runs have ended."""
+        held = {path: labels for path, labels in self._holders().items() if labels}
+        self._ended_s = self._ended_s or time.monotonic()
+        if held and time.monotonic() - self._ended_s > _LEFT_BEHIND_S:
+            self.faults.append(f"A3: {_LEFT_BEHIND_S} s after the end of all runs, these are still held: {held}")
+            return False
+        return bool(held)
+
+
+def _until(condition: Callable[[], Any]) -> Iterator[None]:
+    while not condition():
+        yield
+
+
+def _pause(seconds: float, unless: Callable[[], bool] = lambda: False) -> Iterator[None]:
+    """Let time pass, so that a fault can show.  No check depends on how much happens in this time."""
+    end_s = time.monotonic() + seconds
+    return _until(lambda: time.monotonic() >= end_s or unless())

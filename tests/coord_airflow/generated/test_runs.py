@@ -1,0 +1,102 @@
+"""Runs generated DAGs, and checks the promises from outside: with the journal of their tasks, the cluster and Airflow's API.
+
+A1: no task after a `LeaderSensor` works in a standby, and a run's work is done once or fails visibly.
+A2: no task of a section works without its lock.
+A3: all runs end, and leave no lock behind.
+"""
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import coord_core
+from examples.demo.stage import ROOT
+from tests.coord_airflow.generated.journal import Journal
+from tests.coord_airflow.generated.shapes import PLANS, chosen, draw
+from tests.coord_airflow.generated.story import Story, agents
+from tests.coord_airflow.generated.work import holders
+from tests.coord_airflow.runs import Api
+from tests.coord_airflow.stack import Stack
+
+pytestmark = pytest.mark.more
+
+SEEDS = chosen(range(len(PLANS)))
+_SIZE = 3
+_STORIES_AT_ONCE = len(PLANS)
+#: Polls in a row in which no task of any DAG begins or ends.  They take longer on a busy machine, and so does this limit.
+_STANDSTILL_POLLS, _POLL_INTERVAL_S = 120, 1.5
+
+
+@pytest.fixture
+def url(client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The namespace of `client`, for agents and for the journal."""
+    connection = json.loads(os.environ["AIRFLOW_CONN_COORD_DEFAULT"])
+    url = f"coord://{connection['host']}/{connection['schema']}?ttl=300s&timeout=60s"
+    monkeypatch.setenv("COORD_SHAPE_URL", url)
+    monkeypatch.setenv("COORD_SHAPE_FOLDER", str(tmp_path))
+    return url
+
+
+@pytest.mark.timeout(600 + 60 * len(SEEDS))
+def test_promises_hold_in_a_whole_airflow(client: coord_core.Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    stories = [Story(draw(seed, _SIZE), tmp_path, url, client) for seed in SEEDS]
+    (tmp_path / "dags").mkdir()
+    for story in stories:
+        (tmp_path / "dags" / f"{story.shape.dag_id}.py").write_text(story.shape.source)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+    monkeypatch.setenv("AIRFLOW__CORE__DAGBAG_IMPORT_TIMEOUT", "300")
+    monkeypatch.setenv("AIRFLOW__DAG_PROCESSOR__DAG_FILE_PROCESSOR_TIMEOUT", "300")
+    stack = Stack(tmp_path, parallelism=12)
+    stack.environment["AIRFLOW__DAG_PROCESSOR__MIN_FILE_PROCESS_INTERVAL"] = "3600"
+    with stack:
+        _play(stories, stack, Api(stack.api))
+    reports = [story.shape.report(story.faults) for story in stories if story.faults]
+    if reports:
+        pytest.fail("\n".join([*reports, f"Airflow's logs are in {tmp_path}"]), pytrace=False)
+    assert any(story.journal.entries() or story.shape.leadership == "standby" for story in stories)
+
+
+def _play(stories: list[Story], stack: Stack, api: Api) -> None:
+    waiting, playing = list(stories), dict[Story, Iterator[None]]()
+    progress, idle_polls = None, 0
+    while waiting or playing:
+        while waiting and len(playing) < _STORIES_AT_ONCE:
+            story = waiting.pop(0)
+            playing[story] = story.play(stack, api)
+        dags = [dag_id for story in playing for dag_id in story.dag_ids]
+        runs = api.call("POST", "/api/v2/dags/~/dagRuns/list", {"dag_ids": dags, "page_limit": 100})["dag_runs"]
+        ended = api.call("GET", "/api/v2/dags/~/dagRuns/~/taskInstances?limit=1&state=success&state=failed&state=skipped")
+        now = (dags, ended["total_entries"], [len(story.journal.entries()) for story in playing])
+        progress, idle_polls = now, idle_polls + 1 if now == progress else 0
+        for story, steps in list(playing.items()):
+            story.states = {(run["dag_id"], run["dag_run_id"]): run["state"] for run in runs}
+            if idle_polls >= _STANDSTILL_POLLS:
+                steps.close()
+                story.give_up()
+            if next(steps, "over") == "over":
+                del playing[story]
+        time.sleep(_POLL_INTERVAL_S)
+
+
+#: `dag.test()` has no users or agents that act during a run.
+_TESTED = [seed for seed in chosen(range(14, 21)) if draw(seed, _SIZE).leadership in (None, "standby")]
+
+
+@pytest.mark.parametrize("seed", _TESTED)
+def test_promises_hold_in_dag_test(seed: int, client: coord_core.Client, url: str, tmp_path: Path, run):
+    """It runs one task at a time, so a task that waits for a lock of its own run would wait until its timeout."""
+    shape = draw(seed, _SIZE, timeout_s=60)
+    journal, names = Journal(shape, tmp_path), {}
+    exec(shape.source, names)
+    with agents(shape, url):
+        states = run(names["dag"]).states
+    faults = journal.faults([task_id for task_id, state in states.items() if state == "failed"])
+    held = {path: labels for section in shape.sections for path in section.paths if (labels := holders(client, path))}
+    if held and "failed" not in states.values():  # after a failure, permits stay taken for their quarantine
+        faults.append(f"A3: these are still held: {held}")
+    if faults:
+        pytest.fail(shape.report([*faults, str(states)]), pytrace=False)
