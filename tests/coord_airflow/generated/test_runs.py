@@ -22,7 +22,7 @@ from tests.coord_airflow.generated.work import holders
 from tests.coord_airflow.runs import Api
 from tests.coord_airflow.stack import Stack
 
-pytestmark = pytest.mark.more
+pytestmark = pytest.mark.slow
 
 SEEDS = chosen(range(len(PLANS)))
 _SIZE = 3
