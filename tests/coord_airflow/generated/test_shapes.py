@@ -57,6 +57,7 @@ def _build(source: str, **names: Any) -> Any:
 def _validate(dag: Any) -> None:
     dag.validate()
     dag.check_cycle()
+    dag.resolve_template_files()  # as Airflow does when it has read the file
 
 
 def _plain_group(*_paths: str, **_options: Any) -> TaskGroup:
