@@ -20,6 +20,8 @@ from tests.docs.sources import PACKAGES, ROOT
 
 #: Names that are not ours, and rightly stand in a page: one a line.
 ELSEWHERE = {
+    # read by tests only
+    "COORD_SHAPE_SEEDS",
     # of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # of Celery, its brokers, and packages that are compared
