@@ -1,7 +1,9 @@
 """One rule for renewal: working tasks renew, nothing shortens a lease, and the end of a run releases its locks."""
 
 import asyncio
+import json
 import random
+import subprocess
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -90,7 +92,7 @@ def test_working_task_renews_the_lock_also_beside_a_keeper(client: coord_core.Cl
 
 
 def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.guard._CHECK_S", 0.1)
+    monkeypatch.setattr("coord_airflow.watchdog._CHECK_S", 0.1)
     steps = []
 
     class Load(BaseOperator):
@@ -106,6 +108,59 @@ def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any
         Load(task_id="load")
     assert run(dag).states["load"] == "failed"
     assert steps == ["killed"]
+
+
+def test_process_of_a_task_that_loses_its_lock_is_killed(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    """The operator of `@task.virtualenv` waits for it in the same way."""
+    monkeypatch.setattr("coord_airflow.watchdog._CHECK_S", 0.1)
+    children = []
+
+    @task
+    def load() -> None:
+        with subprocess.Popen(["sleep", "30"]) as child:
+            children.append(child)
+            lose(client, "/orders")
+            child.wait()
+
+    with DAG("child", schedule=None) as dag, locked_section("/orders"):
+        load()
+    assert run(dag).states["load"] == "failed"
+    assert children[0].wait() == -9
+
+
+def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    is_over, steps = threading.Event(), []
+
+    def hang(lease: Lease, _observer: Any) -> None:
+        lease.until_s = time.monotonic()
+        is_over.wait(60)
+
+    @task
+    def load() -> None:
+        monkeypatch.setattr(Lease, "renew", hang)
+        is_over.wait(30)
+        steps.append("wrote")
+
+    monkeypatch.setattr("coord_airflow.watchdog._CHECK_S", 0.1)
+    with DAG("cut_off", schedule=None) as dag, locked_section("/orders", quarantine=0):
+        load()
+    assert (run(dag).states["load"], steps) == ("failed", [])
+    is_over.set()
+
+
+@pytest.mark.more
+def test_first_task_outwaits_the_timeout_of_its_lock(client: coord_core.Client, run: Any):
+    """Airflow was slow to start it, so the run has given the lock up."""
+    stranger = client.lock("/orders")
+
+    def take_away(_context: Any) -> None:
+        lose(client, "/orders")
+        assert stranger.acquire(60)
+        threading.Thread(target=lambda: (until(stranger.waiters, 30, "the task waits"), stranger.release())).start()
+
+    with DAG("slow_start", schedule=None) as dag, locked_section("/orders", timeout=0, on_success_callback=take_away):
+        task(lambda: None, task_id="load")()
+    assert run(dag).states["load"] == "success"
 
 
 class Query(BaseTrigger):
@@ -151,8 +206,37 @@ def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Cli
     assert run(dag).result("query") == 42
 
 
+def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(
+    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
+):
+    """Its trigger may not have noticed.  If it took the lock again, the run would hide that another one has worked."""
+
+    class Deferring(BaseOperator):
+        def execute(self, context: Any) -> None:
+            lose(client, "/orders")
+            self.defer(trigger=Query(42), method_name="execute_complete")
+
+        def execute_complete(self, context: Any, event: Any) -> None: ...
+
+    Query.is_done.set()
+    monkeypatch.setattr(RenewingTrigger, "around", lambda trigger, _: trigger)
+    with DAG("unnoticed", schedule=None) as dag, locked_section("/orders"):
+        Deferring(task_id="query")
+    assert run(dag).states["query"] == "failed"
+
+
+async def test_deferred_task_is_killed_if_its_lock_cannot_be_renewed(nobody: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("AIRFLOW_CONN_NOWHERE", json.dumps({"conn_type": "coord", "host": nobody, "extra": {"timeout": "100ms"}}))
+    monkeypatch.setattr("coord_airflow.lease._HOLD_S_MIN", 1)
+    Query.is_done.clear()
+    held = {"lock": "/orders", "token": 1, "session": TASK.plain(), "coord_conn_id": "nowhere"}
+    with pytest.raises(coord_core.LockLost, match="could not be renewed"):
+        await Triggerer(RenewingTrigger.around(Query(42), [Lease(held, 1, 60)])).event()
+
+
 async def test_deferred_task_that_loses_its_lock_is_killed(client: coord_core.Client):
     Query.is_done.clear()
+    Query.is_killed.clear()
     lease = Lease(await asyncio.to_thread(take_lock), 1, 60)
     await asyncio.to_thread(lose, client, "/orders")
     with pytest.raises(coord_core.LockLost):

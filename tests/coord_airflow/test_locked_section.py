@@ -7,6 +7,7 @@ from airflow.sdk import DAG, BaseOperator, TaskGroup, chain, task, task_group
 from coord_airflow.fence import Fence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sections import locked_section
+from coord_airflow.sensors.leader import LeaderSensor
 from coord_airflow.shape import sections_of
 
 import coord_core
@@ -73,6 +74,35 @@ def test_each_item_of_a_mapped_group_has_its_own_lock(client: coord_core.Client,
         item.expand(path=["/orders", "/returns"])
     assert run(dag).state == "success"
     assert seen == [True, True]
+
+
+@pytest.mark.parametrize("place", ["before a short circuit", "before a setup", "in the block"])
+def test_lock_comes_after_a_leader_sensor(place: str):
+    """Otherwise a standby would take it."""
+    with DAG("d", schedule=None) as dag:
+        if place == "in the block":
+            with locked_section("/orders") as section:
+                LeaderSensor(task_id="turn", election="/leader") >> BaseOperator(task_id="load")
+        else:
+            with locked_section("/orders") as section:
+                BaseOperator(task_id="load")
+            between = BaseOperator(task_id="a").as_setup() if "setup" in place else task.short_circuit(lambda: True, task_id="a")()
+            LeaderSensor(task_id="turn", election="/leader") >> between >> section
+    dag.validate()
+    dag.resolve_template_files()
+    assert section.locks[0].upstream_task_ids == {"turn"}
+
+
+@pytest.mark.more
+def test_group_can_be_mapped_over_the_output_of_a_setup(client: coord_core.Client, run: Any):
+    @task_group
+    def item(table: Any) -> None:
+        with locked_section("/orders"):
+            task(lambda table: None, task_id="load")(table)
+
+    with DAG("from_setup", schedule=None) as dag:
+        item.expand(table=task(lambda: ["orders"], task_id="tables")().as_setup())
+    assert set(run(dag).states.values()) == {"success"}
 
 
 def test_task_does_not_wait_for_the_lock_of_its_own_section(client: coord_core.Client, run: Any):

@@ -169,6 +169,14 @@ def test_unused_locks_are_kept_in_the_order_of_their_paths(client: coord_core.Cl
     assert left_s(client, "/b") <= UNUSED_S < left_s(client, "/a")
 
 
+def test_unused_lock_is_given_up_for_a_used_one(client: coord_core.Client):
+    unused, used = holding(client, "first", "/a", UNUSED_S), holding(client, "second", "/b", 1000)
+    for _ in range(2):
+        used.check(client, {"lock": "/a"})
+        unused.check(client, {"lock": "/b"})
+    assert left_s(client, "/a") <= UNUSED_S
+
+
 def test_free_permit_is_no_deadlock(client: coord_core.Client):
     wanted = {"semaphore": "/loads", "limit": 2, "permits": 1}
     held = SemaphoreSensor(task_id="t", semaphore="/loads", limit=2).execute(instance())

@@ -26,6 +26,7 @@ INTERNAL = {
         operators.keeper operators.release plugins.overview plugins.page plugins.run_links plugins.standby run_end run_lock
         section_end sensors.base sensors.holding session shape slots standby states templates triggers.base triggers.holding
         triggers.renewing
+        watchdog
     """,
     "coord_tooz": "errors groups names",
 }

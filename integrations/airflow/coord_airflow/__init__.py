@@ -11,7 +11,7 @@
     shape               says which tasks of a DAG belong to the section of a lock
     guard, run_lock     let these tasks work only while their run has the lock
     agreement           lets the tasks of a run agree which of them takes it
-    lease               renews it
+    lease, watchdog     renew it, and stop a task that has lost it
     slots, deadlock     keep tasks that wait from blocking the holder
     states              asks Airflow for the states of tasks
     interception        runs a check before the code of a task

@@ -2,15 +2,16 @@
 
 Rules, for a task that waits for one lock while its run has others that the same tasks need:
 
-- It renews only those whose paths sort before that of the awaited lock.  The others end soon, unless a task has worked under them,
-  and are taken again later.  So all runs take unused locks in the same order.
-- A lock under which a task has worked is not given up: another run would see half of that work.  The task records in the cluster
-  that this lock waits for the awaited one.  If these records form a circle, the task fails.
+- A lock under which a task has worked is renewed: another run would see half of that work.  The task records in the cluster that
+  this lock waits for the awaited one.  If these records form a circle, the task fails.
+- An unused lock has a short lease.  It is renewed only if its path sorts before that of the awaited lock, and no used lock waits
+for
+  it in a circle.  Otherwise it ends soon, and is taken again later.  So all runs take unused locks in the same order.
 """
 
 import contextlib
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.agreement import Agreement
@@ -43,17 +44,24 @@ class OtherLocks:
 
     def check(self, client: "Client", wanted: Mapping[str, Any]) -> None:
         """Call this now and then while the task waits for `wanted`.  Raises `Deadlock`."""
-        kept: dict[int, str] = {}
+        used: dict[int, Lease] = {}
+        unused: dict[int, Lease] = {}
         for lease in self._leases(client):
-            if name_of(lease.held) <= name_of(wanted):
-                with contextlib.suppress(LockLost):
-                    lease.renew(client)
-            session = lease.session_number(client)
-            if session is not None and lease.left_s(client) > UNUSED_S:
-                kept[session] = name_of(lease.held)
+            if (session := lease.session_number(client)) is None:
+                continue
+            short_s = max(lease.ttl, UNUSED_S)
+            if lease.left_s(client) > short_s:
+                used[session] = lease
                 with contextlib.suppress(LimitExceeded):
                     _record(client, session).set(json.dumps(wanted).encode(), ttl=_RECORDED_S)
-        if kept and (circle := _circle(client, wanted, kept, frozenset())):
+            elif name_of(lease.held) <= name_of(wanted):
+                unused[session] = Lease(lease.held, short_s, lease.ttl, lease.times_out)
+        with_unused = _circle(client, wanted, used.keys() | unused.keys(), frozenset()) if unused else []
+        for lease in (*used.values(), *(() if with_unused else unused.values())):
+            with contextlib.suppress(LockLost):
+                lease.renew(client)
+        # If the run waits for itself, giving a lock up does not help.
+        if circle := with_unused if len(with_unused) == 1 else used and _circle(client, wanted, used.keys(), frozenset()):
             self.forget(client)
             raise Deadlock(
                 f"deadlock: this run waits for {'; which waits for '.join(circle)}.  Let all DAGs take these locks in the same"
@@ -72,7 +80,7 @@ class OtherLocks:
         return [Lease(held, limit.hold, limit.ttl, limit.times_out) for held, limit in recorded if held is not None]
 
 
-def _circle(client: "Client", wanted: Mapping[str, Any], own: Mapping[int, str], seen: frozenset[int]) -> list[str]:
+def _circle(client: "Client", wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:
     """Return the locks on the way back to one of the `own` sessions, if `wanted` cannot become free before these do."""
     circle: list[str] = []
     stuck = 0

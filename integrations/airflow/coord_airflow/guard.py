@@ -4,7 +4,8 @@ Airflow can start such a task when its run does not have the lock.  For example,
 the task starts after a long time.  Then the task first takes the lock again for the run, and waits if another run has it
 (`coord_airflow.run_lock`).  The run keeps the lock for the next tasks, until its release.
 
-While the task works, a thread renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does the same.
+While the task works, its `Watchdog` renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does
+that.
 
 The same applies to the permits of a semaphore.  `coord_airflow.plugins.sections` creates the guard in the process of each task.  So
 the tasks need not know coord.
@@ -14,9 +15,6 @@ Rule: if the guard fails, the task fails, too.
 
 import contextlib
 import logging
-import os
-import signal
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
@@ -25,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from coord_airflow.agreement import is_end_remembered
 from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
+from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import handle_of, locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.interception import run_around, run_first
@@ -35,6 +34,7 @@ from coord_airflow.session import TTL_S, TaskSession, label_of
 from coord_airflow.shape import Section, takes
 from coord_airflow.slots import Slot, waiting_since
 from coord_airflow.states import ENDED
+from coord_airflow.watchdog import Watchdog, handling_termination
 from coord_core.errors import CoordError, LockLost
 from coord_core.text import escape_log
 
@@ -51,10 +51,10 @@ _FAIL = "__fail__"
 #: What Airflow should call when a task continues that waited for its lock in the triggerer, followed by the time when it began to
 #: wait.  No task has such a method: the guard lets Airflow start the task from its beginning.
 _START = "coord_start"
-#: Seconds between two checks of the locks at most, and after one that has failed.
-_CHECK_S, _PAUSE_S = 10.0, 1.0
-#: Seconds to wait for a renewal that is under way at the end of the task.
-_LAST_RENEWAL_S = 5.0
+#: Seconds between two tries to renew a lock that another process is just renewing, and for one try to show the task's presence.
+_PAUSE_S, _PRESENCE_S = 1.0, 10.0
+#: Seconds for which a task waits for a lock that its run has given up while Airflow did not start the task.
+_FIRST_TRY_WAITS_S = 7 * 86_400.0
 
 
 class SectionGuard:
@@ -67,12 +67,10 @@ class SectionGuard:
         self._leases: dict[RunLock, Lease] = {}
         #: By connection.  They show that this process works (`presence`).
         self._clients: dict[str, Client] = {}
-        self._present: dict[str, Any] = {}
-        self._renewing: threading.Thread | None = None
-        self._is_over = threading.Event()
-        #: Why the task must stop.
-        self._lost: str | None = None
-        self._is_working = False
+        #: The paths of the locks with which they show it.
+        self._present: set[str] = set()
+        self._slot = Slot({})
+        self._watchdog: Watchdog | None = None
         server = ti._ti_context_from_server
         method, _, since = ((server and server.next_method) or "").partition(" ")
         #: Whether the task has waited in the triggerer for a lock, and since when.
@@ -87,6 +85,7 @@ class SectionGuard:
 
     def enter(self, context: "Context") -> None:
         """Return when the run has all locks that the task needs."""
+        self._slot = Slot(context, must_stay=self._continues)
         locks: list[RunLock] = []
         for section in self._sections:
             if takes(section.begin) != "election":
@@ -95,33 +94,31 @@ class SectionGuard:
             for leads in (each.output() for each in locks_of(section, context)):
                 if leads is not None and leads["session"] is not None:
                     self._show_presence(leads)
-        has_retaken = False
-        with _handling_termination(lambda *_: _exit(128 + signal.SIGTERM)):  # the task's `on_kill` does not expect this
+        with handling_termination(_interrupt):  # the task's `on_kill` does not expect this
             # Each turn checks all of them, because the run may lose one lock while the task waits for another.
             while missing := self._missing(locks):
                 self._retake(min(missing, key=lambda lock: name_of(lock.sensor.wanted())), locks, context)
-                has_retaken = True
-        if has_retaken or self._has_waited:
+        # Another task may have taken it again after this one's arguments were rendered.
+        if self._since_s is not None or any(lock.is_retaken(lease.held) for lock, lease in self._leases.items()):
             _render_again(self._ti, context)
-            if (limit := self._ti.task.execution_timeout) and self._since_s is not None:
-                self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
+        if (limit := self._ti.task.execution_timeout) and self._since_s is not None:
+            self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
         locks_of_task.update(
             (lease.held["coord_conn_id"], lease.held.get("lock", "").strip("/")) for lease in self._leases.values()
         )
         if self._leases:
-            self._renewing = threading.Thread(target=self._renew, name="coord-lock", daemon=True)
-            self._renewing.start()
+            owns_process = not is_dag_test(context["dag_run"])
+            self._watchdog = Watchdog(self._ti.task_id, list(self._leases.values()), self._clients, owns_process=owns_process)
 
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
-        self._is_over.set()
         locks_of_task.clear()
-        if self._renewing is not None:
-            self._renewing.join(_LAST_RENEWAL_S)
+        if self._watchdog is not None:
+            self._watchdog.close()
         for client in self._clients.values():
             client.close()
         # Airflow does not wait for the end of this process to start a retry, which may have found the lock held.
-        for lock, lease in self._leases.items() if self._renewing and self._ti.state in ENDED else ():
+        for lock, lease in self._leases.items() if self._watchdog and self._ti.state in ENDED else ():
             try:
                 lock.release_if_idle(lease.held)
             except CoordError as error:  # it is free later
@@ -132,14 +129,16 @@ class SectionGuard:
     def _missing(self, locks: list[RunLock]) -> list[RunLock]:
         """Return the locks that the task needs, and that the run does not have.  If there are none, the task may work."""
         leases = {lock: lock.lease() for lock in locks}
-        self._leases = {lock: lease for lock, lease in leases.items() if lease and patiently(partial(self._is_held, lease))}
+        self._leases = {
+            lock: lease for lock, lease in leases.items() if lease and patiently(partial(self._is_held, lease), self._slot)
+        }
         missing = [lock for lock in locks if lock not in self._leases and lock.is_needed()]
         # Only now: a task that still has to wait must not keep the locks that come later (`coord_airflow.deadlock`).
         for lock, lease in () if missing else self._leases.items():
             self._show_presence(lease.held)
             try:
                 while not lease.until_s:
-                    patiently(partial(lease.renew, self._client(lease.held)))
+                    patiently(partial(lease.renew, self._client(lease.held)), self._slot)
                     time.sleep(0 if lease.until_s else _PAUSE_S)
             except LockLost:
                 return [lock]
@@ -151,8 +150,9 @@ class SectionGuard:
 
     def _show_presence(self, began: Mapping[str, Any]) -> None:
         working = presence(self._client(began), began)
-        if working.path not in self._present:
-            self._present[working.path] = patiently(working.read().acquire)
+        while working.path not in self._present:
+            if patiently(partial(working.read().acquire, _PRESENCE_S), self._slot):
+                self._present.add(working.path)
 
     def _client(self, began: Mapping[str, Any]) -> "Client":
         name = began["coord_conn_id"]
@@ -164,20 +164,25 @@ class SectionGuard:
         """Take a lock for the run, or find that another task of the run has done so.  The task waits as the lock's task does."""
         task, sensor = self._ti.task, lock.sensor
         what = f"{task.task_id} works only under {name_of(sensor.wanted())}, but its run does not have it"
+        # A task that waits for a person has done no work in the meantime.
+        if self._continues and not any(kind.__name__ == "HITLOperator" for kind in type(task).__mro__):
+            raise LockLost(f"{what} any more: another run may have worked while this task was deferred")
         _log.info("::endgroup::")  # Airflow's web interface hides what a task logs before its code.
         _log.info("%s: taking it", what)
         if self._since_s is None:  # A sensor may have been rescheduled for its own reasons.
             self._since_s = time.time() if getattr(task, "reschedule", False) else waiting_since(context)
-        limit_s = task.execution_timeout.total_seconds() if task.execution_timeout else sensor.timeout
+        # The lock's `timeout` has decided whether the run works.  A slow start must not fail it afterwards.
+        timeout_s = max(sensor.timeout, _FIRST_TRY_WAITS_S) if self._ti.try_number == 1 and lock.output() else sensor.timeout
+        limit_s = task.execution_timeout.total_seconds() if task.execution_timeout else timeout_s
         others = other_locks((each for each in locks if each is not lock), sensor.coord_conn_id)
         slot = Slot(context, must_stay=self._continues, is_brief=bool(sensor.deferrable))
         wait = Wait(context, slot, others, lock.session_name(), self._has_waited, lock.publish)
         try:
-            held = sensor.obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, sensor.timeout), wait)
+            held = sensor.obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, timeout_s), wait)
         except TaskDeferred as deferral:
             deferral.method_name = f"{_START} {self._since_s}"
             raise
-        if held is None and limit_s < sensor.timeout:
+        if held is None and limit_s < timeout_s:
             raise AirflowTaskTimeout(f"{what}, and the task did not get it within its execution_timeout")
         if held is None:
             raise TimeoutError(f"{what}, and did not get it in time: clear {sensor.task_id} together with the tasks after it")
@@ -187,60 +192,21 @@ class SectionGuard:
 
     @contextlib.contextmanager
     def _working(self, _context: Any) -> Iterator[None]:
-        process, terminate = os.getpid(), signal.getsignal(signal.SIGTERM)
-
-        def stop(number: int, frame: Any) -> None:
-            if callable(terminate):
-                terminate(number, frame)  # Airflow calls the task's `on_kill`.
-            if self._lost is not None and process == os.getpid():
-                _exit(self._lost)
-
-        with _handling_termination(stop):
-            self._is_working = True
-            try:
-                if self._lost is not None:
-                    _exit(self._lost)
+        if self._watchdog is None:
+            yield
+            return
+        try:
+            with self._watchdog.watching():
                 yield
-            except TaskDeferred as deferral:
-                if self._leases:
-                    from coord_airflow.triggers.renewing import RenewingTrigger
+        except TaskDeferred as deferral:
+            from coord_airflow.triggers.renewing import RenewingTrigger
 
-                    deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
-                raise
-            finally:
-                self._is_working = False
-
-    def _renew(self) -> None:
-        leases = list(self._leases.values())
-        wait_s = interval_s = min(_CHECK_S, *(lease.interval_s() for lease in leases))
-        while self._lost is None and not self._is_over.wait(wait_s):
-            wait_s = interval_s
-            for lease in leases:
-                try:
-                    lease.renew(self._client(lease.held))
-                except CoordError as error:
-                    if isinstance(error, LockLost) or time.monotonic() >= lease.until_s - lease.interval_s():
-                        self._lost = f"{self._ti.task_id} must not work without {name_of(lease.held)}: {error}"
-                        break
-                    _log.warning("could not renew %s: %s; trying again", name_of(lease.held), error)
-                    wait_s = _PAUSE_S
-        if self._lost is not None and self._is_working:
-            _log.error("%s", self._lost)
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
+            raise
 
 
-@contextlib.contextmanager
-def _handling_termination(handler: Any) -> Iterator[None]:
-    before = signal.signal(signal.SIGTERM, handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
-def _exit(why: int | str) -> None:
-    """End the task in a way that its code does not catch, and after which Airflow retries it."""
-    raise SystemExit(why)
+def _interrupt(number: int, _frame: Any) -> None:
+    raise SystemExit(128 + number)
 
 
 def _render_again(ti: Any, context: Any) -> None:

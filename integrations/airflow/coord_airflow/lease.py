@@ -53,6 +53,10 @@ class Lease:
         """Return how often to call `renew`."""
         return self.hold_s() * _STEP
 
+    def safe_until_s(self) -> float:
+        """Return when work must stop unless a renewal succeeds, by `time.monotonic`.  That leaves it time to end."""
+        return self.until_s - self.interval_s() * 2
+
     def renew(self, observer: "Client | None" = None) -> None:
         """Let the run have the lock for about `hold` more seconds, or longer if it already does.  Read `hook.url` first.
 

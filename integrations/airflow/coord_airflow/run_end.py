@@ -54,10 +54,12 @@ def release_locks(run: Any) -> None:
 
 
 def _release_all(values: list[Any]) -> None:
-    for value in values:
+    named = [_decoded(value) for value in values]
+    holders = {held["session"]["name"] for held in named if "token" in held}
+    for held in (each for each in named if "token" in each or each["session"]["name"] not in holders):
         for left in reversed(range(_TRIES)):
             try:
-                _release(_decoded(value))
+                _release(held)
                 break
             except Exception as error:  # noqa: BLE001 -- the other locks are still to be released
                 if not left or not isinstance(error, RetryableError | OutcomeUnknown | LostError):

@@ -18,6 +18,7 @@ from coord_airflow.holding import HELD, name_of
 from coord_airflow.lease import Lease
 from coord_airflow.session import TaskSession
 from coord_airflow.shape import Section, is_in, mapped_group
+from coord_airflow.slots import Slot
 from coord_airflow.states import ENDED, States, blocked_by_past, count, states_beside, states_of
 from coord_core.errors import LockLost, LostError, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
@@ -89,11 +90,14 @@ class RunLock:
         else:
             ti.xcom_push(f"{HELD}/{self.taker_name()}", held)
 
+    def is_retaken(self, held: Mapping[str, Any]) -> bool:
+        """Return whether another task than the taker has taken this."""
+        return bool(held["session"]["name"] != self.session_name())
+
     def release_if_idle(self, held: Mapping[str, Any]) -> bool:
         """Release the lock at the end of a task if the run would keep it for nothing.  Return whether it has."""
         section, ti = self._section, self._ti
-        is_retaken = held["session"]["name"] != self.session_name()
-        if is_retaken and all(state in ENDED for state in self._states({end.task_id for end in section.ends}).values()):
+        if self.is_retaken(held) and all(state in ENDED for state in self._states({end.task_id for end in section.ends}).values()):
             # No task will release it.  After a failure, Airflow does not start the later tasks.
             later = set() if ti.state == "success" else ti.task.get_flat_relative_ids()
             if any(state not in ENDED for state in self._states(section.members - later).values()):
@@ -187,8 +191,8 @@ def other_locks(locks: Iterable[RunLock], coord_conn_id: str) -> OtherLocks:
     return OtherLocks({lock.session_name(): lock.limit for lock in locks if lock.limit.coord_conn_id == coord_conn_id})
 
 
-def patiently(call: Callable[[], _T]) -> _T:
-    """Call until the cluster answers."""
+def patiently(call: Callable[[], _T], slot: Slot) -> _T:
+    """Call until the cluster answers.  During an outage, leave the slot to tasks that need no lock."""
     while True:
         try:
             return call()
@@ -196,4 +200,6 @@ def patiently(call: Callable[[], _T]) -> _T:
             raise
         except (RetryableError, OutcomeUnknown, LostError) as error:
             _log.warning("%s; trying again", error)
+            if slot.is_due():
+                slot.leave(slot.absences)
             time.sleep(_PAUSE_S)

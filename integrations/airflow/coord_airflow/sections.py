@@ -15,7 +15,7 @@ from coord_airflow.compat import DagContext, DependencyMixin, TaskGroupContext, 
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
 from coord_airflow.session import QUARANTINE_S, Seconds
-from coord_airflow.shape import can_skip_others
+from coord_airflow.shape import can_skip_others, takes
 from coord_core.errors import InvalidRequest
 
 __all__ = ["LockedSection", "locked_section"]
@@ -103,6 +103,9 @@ class LockedSection(DependencyMixin):
             raise InvalidRequest(
                 "locked_section protects the tasks that its `with` block creates, and this one creates none", field="paths"
             )
+        # A `LeaderSensor` at the start goes first, so that a standby takes no lock.
+        gates = [task for task in _first(created) if takes(task) == "election"]
+        created = [task for task in created if task not in gates]
         for task in self._tasks:
             if task.start_from_trigger:  # Airflow would start it without a guard.
                 task.start_from_trigger = False
@@ -168,18 +171,19 @@ class LockedSection(DependencyMixin):
         first, roots = self.locks[0], self.roots
         first.on_parsed = None
         # `before >> group` finds the lock as the first task of a group around the section, and means the tasks after it.
+        sources = {task.task_id for group in first.iter_mapped_task_groups() for task in group.iter_mapped_dependencies()}
         for before in first.upstream_list:
             if before.task_id not in self._own_edges and not _is_wrapper(before):
-                before.downstream_task_ids.remove(first.task_id)
-                first.upstream_task_ids.remove(before.task_id)
+                if before.task_id not in sources:  # Airflow needs these to expand the lock.
+                    before.downstream_task_ids.remove(first.task_id)
+                    first.upstream_task_ids.remove(before.task_id)
                 inside = {task.task_id for task in _outermost_group(first, without=before) if not _is_wrapper(task)}
                 before.set_downstream(
                     [root for root in roots if not (root.upstream_task_ids & inside or root in before.downstream_list)]
                 )
-        # A branch would skip the lock, and only one trigger rule may follow a setup.
+        roots = _first([task for task in self._tasks if task.task_id in first.wraps])
         later = first.get_flat_relative_ids()
-        tasks = {task for root in roots for task in root.upstream_list if not (can_skip_others(task) or task.is_setup)}
-        tasks = {task for task in tasks if task.task_id not in later | first.upstream_task_ids}
+        tasks = {task for task in _before(roots) if task.task_id not in later | first.upstream_task_ids}
         is_for_all = all(task.task_id in root.upstream_task_ids for task in tasks for root in roots)
         is_plain = all(task.trigger_rule == TriggerRule.ALL_SUCCESS or task.is_teardown for task in self._tasks)
         if tasks and not (is_for_all and is_plain):
@@ -187,6 +191,17 @@ class LockedSection(DependencyMixin):
                 return
             first.trigger_rule = TriggerRule.ALL_DONE  # If a setup does not succeed, Airflow starts no task after it.
         first.set_upstream(list(tasks))
+
+
+def _before(tasks: Any) -> set[Any]:
+    """Return the nearest tasks before these that a lock can follow.  A branch would skip it, and a setup allows only one rule."""
+    found: set[Any] = set()
+    seen: set[Any] = set()
+    while tasks := {before for task in tasks for before in task.upstream_list if not _is_wrapper(before)} - seen:
+        seen |= tasks
+        found |= {task for task in tasks if not (can_skip_others(task) or task.is_setup)}
+        tasks -= found
+    return found
 
 
 def _is_wrapper(task: Any) -> bool:

@@ -60,7 +60,7 @@ class ReleaseOperator(SectionEnd):
         while True:
             states = self._states(context)
             unfinished = next((name for (name, _), state in states.items() if state not in ENDED), None)
-            if unfinished is None or not patiently(self._is_held):
+            if unfinished is None or not patiently(self._is_held, slot):
                 return states
             self.log.info("%s needs %s, too: waiting for its end", unfinished, name_of(self.held))
             if slot.is_due():

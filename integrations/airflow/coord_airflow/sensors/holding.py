@@ -211,6 +211,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
                 if wait.had_turn:  # the triggerer may still run an earlier release, which does not know the argument
                     common["had_turn"] = True
+                self._name_waiting_session(session)
                 defer_until(self, deadline, self.next_trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):
                 slot.leave(slot.absences)
@@ -293,7 +294,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                     ahead = labels.index(session.label) // self.wanted().get("limit", 1)
             if slot.is_due(ahead) and not acquiring.done():
                 self.require_unpaused_dag()
-                self._wait.context["ti"].xcom_push(WAITS, {"session": session.plain(), "coord_conn_id": self.coord_conn_id})
+                self._name_waiting_session(session)
                 _log.info("leaving the worker for %g s; the task keeps its place in the queue", slot.away_s(ahead))
                 try:
                     client.hand_off(slot.away_s(ahead) + self.ttl)
@@ -301,6 +302,10 @@ class HoldingSensor(HoldLimit, Interruptible):
                     client.abandon()
                 slot.leave(ahead)
         return acquiring.result()
+
+    def _name_waiting_session(self, session: TaskSession) -> None:
+        """Let the end of the run end this session, which may get the lock while the task has no worker."""
+        self._wait.context["ti"].xcom_push(WAITS, {"session": session.plain(), "coord_conn_id": self.coord_conn_id})
 
     def _is_too_early(self) -> bool:
         """Return whether the run could not use the lock yet.  The run that it waits for may need the lock."""

@@ -4,12 +4,14 @@ A deferred task still works, for example in a database.  So its guard puts this 
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from pkgutil import resolve_name
 from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
+from coord_airflow.holding import name_of
 from coord_airflow.lease import Lease
 from coord_airflow.triggers.base import PAUSE_S, ChangeLogger
 from coord_core.errors import CoordError, LockLost
@@ -73,15 +75,19 @@ class RenewingTrigger(BaseTrigger):
     async def _renew(self) -> None:
         """Raises `LockLost`."""
         leases, changes = [Lease(**each) for each in self.leases], ChangeLogger()
+        for lease in leases:  # The task has just renewed it, unless the trigger comes from another triggerer.
+            lease.until_s = time.monotonic() + lease.hold_s()
+            await lease.hook.aurl()
         while True:
             wait_s = min(_CHECK_S, *(lease.interval_s() for lease in leases))
             for lease in leases:
                 try:
-                    await lease.hook.aurl()
-                    await asyncio.to_thread(lease.renew)
+                    await asyncio.wait_for(asyncio.to_thread(lease.renew), min(map(Lease.safe_until_s, leases)) - time.monotonic())
                 except LockLost:
                     raise
                 except CoordError as error:
                     changes.report(f"{error}; trying again")
                     wait_s = PAUSE_S
+                except TimeoutError:
+                    raise LockLost(f"{name_of(lease.held)} could not be renewed", token=lease.held["token"]) from None
             await asyncio.sleep(wait_s)
