@@ -1,7 +1,6 @@
 """No task after a `LeaderSensor` works in a standby, and no run that only one deployment has is lost."""
 
 import json
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -30,9 +29,8 @@ class Work(BaseOperator):
 
 
 @pytest.fixture(autouse=True)
-def _start_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def _start_anew() -> None:
     worked.clear()
-    monkeypatch.setattr("coord_airflow.standby._START_AGAIN_AFTER", timedelta())
 
 
 @pytest.fixture

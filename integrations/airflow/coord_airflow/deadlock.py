@@ -5,8 +5,7 @@ Rules, for a task that waits for one lock while its run has others that the same
 - A lock under which a task has worked is renewed: another run would see half of that work.  The task records in the cluster that
   this lock waits for the awaited one.  If these records form a circle, the task fails.
 - An unused lock has a short lease.  It is renewed only if its path sorts before that of the awaited lock, and no used lock waits
-for
-  it in a circle.  Otherwise it ends soon, and is taken again later.  So all runs take unused locks in the same order.
+  for it in a circle.  Otherwise it ends soon, and is taken again later.  So all runs take unused locks in the same order.
 """
 
 import contextlib

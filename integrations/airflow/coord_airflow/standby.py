@@ -20,14 +20,15 @@ import hashlib
 import json
 import logging
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from importlib import import_module
 from typing import Any
 
-from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException
+from coord_airflow.compat import AirflowFailException, AirflowSkipException
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.interception import run_around, run_first
+from coord_airflow.slots import Slot
+from coord_airflow.states import ENDED, States, states_of
 from coord_core.errors import CoordError
 from coord_core.text import escape_log
 
@@ -38,9 +39,6 @@ escape_log(__name__)
 STARTED = "coord_started"
 #: Seconds for which runs that a task has started can pass their sensors.
 _NOTE_TTL_S = 7 * 86_400.0
-#: Airflow fails a task that is queued again before the scheduler has heard that its previous process has ended.
-_START_AGAIN_AFTER = timedelta(seconds=15)
-_ENDED = ("success", "skipped", "failed", "upstream_failed", "removed")
 
 
 def guard(ti: Any, sensors: list[Any]) -> None:
@@ -64,7 +62,7 @@ def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
     tasks = [task for task in tasks if task.start_from_trigger or not only_without_process]
     if not tasks or ti.map_index >= 0:  # other instances of the sensor may pass
         return
-    states = _states(ti, tasks)
+    states = states_of(ti, {task.task_id for task in tasks})
     instances = [
         (task.task_id, index) for task in tasks for index, state in _instances(task, states).items() if state in (None, "scheduled")
     ]
@@ -89,23 +87,15 @@ def _cleans_up_before(sensor: Any, task: Any) -> bool:
     return any(sensor.task_id not in {setup.task_id, *setup.get_flat_relative_ids(upstream=True)} for setup in setups)
 
 
-def _states(ti: Any, tasks: list[Any]) -> dict[str, Any]:
-    found = ti.get_task_states(dag_id=ti.dag_id, task_ids=[task.task_id for task in tasks], run_ids=[ti.run_id])
-    return dict(found.get(ti.run_id, {}))
-
-
-def _instances(task: Any, states: Mapping[str, Any]) -> dict[int, Any]:
+def _instances(task: Any, states: States) -> dict[int, str | None]:
     """Return the states of a task's instances by their map indexes."""
-    if task.task_id in states:
-        return {-1: states[task.task_id]}
-    parts = ((*name.rpartition("_"), state) for name, state in states.items())
-    return {int(index): state for name, _, index, state in parts if name == task.task_id and index.isdigit()}
+    return {index: state for (name, index), state in states.items() if name == task.task_id}
 
 
 def _check(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
     """Return the outputs of the sensors that have passed if the task may work.  Otherwise raise."""
     ti = context["ti"]
-    states = _states(ti, sensors)
+    states = states_of(ti, {sensor.task_id for sensor in sensors})
     found = []
     for sensor in sensors:
         instances = _instances(sensor, states) or {-1: "success"}  # the run is older than the sensor: as if it was marked
@@ -121,9 +111,9 @@ def _check(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
         if state == "skipped" and pull(key=STARTED) and pull() is None:  # with an output, it passed before the run was cleared
             raise AirflowSkipException(f"{sensor.task_id} has left the work to another run")
     for sensor, _, state in found:
-        if state not in _ENDED:
+        if state not in ENDED:
             _log.info("%s starts again when %s has ended", ti.task_id, sensor.task_id)
-            raise AirflowRescheduleException(datetime.now(UTC) + _START_AGAIN_AFTER)
+            Slot(context).leave()
     passed = []
     for sensor, index, state in found:
         output = ti.xcom_pull(sensor.task_id, map_indexes=index) if state == "success" else None

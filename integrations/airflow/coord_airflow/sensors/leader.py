@@ -29,7 +29,7 @@ from coord_airflow.compat import (
     TaskDeferred,
     conf,
 )
-from coord_airflow.hold_limit import HOLD_S, HoldLimit
+from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import claim_name
 from coord_airflow.leader_check import LeaderCheck, MustNotRun
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
 
 _CLAIMS = "/airflow/claims/"
-#: The name that `dag.test()` gives as that of its user.  Its run stands for a scheduled one.
-_DAG_TEST = "dag_test"
 
 
 class LeaderSensor(HoldLimit, Interruptible):
@@ -150,7 +148,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.claim = None if claim is None else claim_name(claim, context["dag"], run)
         if self.claim is not None:
             self._literal_claim = _CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
-        if run.run_type != "scheduled" and getattr(run, "triggering_user_name", "") != _DAG_TEST:
+        if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` stands for a scheduled one
             self._unscheduled_run = run
             self._is_only_run = self.unscheduled_timeout is not None
         earlier = [task for task in self.get_flat_relatives(upstream=True) if isinstance(task, LeaderSensor)]
@@ -400,8 +398,3 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _resume_session(self, hook: CoordHook, session: TaskSession) -> "AsyncClient":
         return await hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
-
-
-def _is_leader_sensor(task: Any) -> bool:
-    """Return whether a task of a DAG is a `LeaderSensor`, which can be mapped."""
-    return isinstance(task.operator_class, type) and issubclass(task.operator_class, LeaderSensor)
