@@ -36,7 +36,7 @@ def _start_anew() -> None:
 @pytest.fixture
 def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the run of `dag.test()` count as one that a user has started."""
-    monkeypatch.setattr("coord_airflow.sensors.leader._DAG_TEST", "nobody")
+    monkeypatch.setattr("coord_airflow.sensors.leader.is_dag_test", lambda _: False)
 
 
 def sensor(**options: Any) -> LeaderSensor:
