@@ -19,12 +19,13 @@ from tests.cli.running import is_running, until
 
 SLEEP = [sys.executable, "-c", "import time; time.sleep(60)"]
 #: Writes down that it is up, and that it was asked to end; and goes on.
-#: It sleeps in short turns: a signal just before a long sleep is seen only after it.
+#: It sleeps in short turns: a signal just before a long sleep is seen only after it.  Its file has no buffer, because a handler
+#: cannot write to a buffer that is just being flushed.
 STUBBORN = """
 import signal, sys, time
-said = open(sys.argv[1], "a", buffering=1)
-signal.signal(signal.SIGTERM, lambda *_: print("asked", file=said))
-print("up", file=said)
+said = open(sys.argv[1], "ab", buffering=0)
+signal.signal(signal.SIGTERM, lambda *_: said.write(b"asked\\n"))
+said.write(b"up\\n")
 while True:
     time.sleep(0.05)
 """
