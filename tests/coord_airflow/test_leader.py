@@ -135,6 +135,15 @@ def test_interval_runs_once_whoever_leads_later(stand: Any, run: Any, how: dict[
     assert run(nightly("other", **claim)).states["work"] == "success"
 
 
+def test_claim_ends_after_its_ttl(client: coord_core.Client, stand: Any, monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(coord_core.InvalidRequest, match="claim_ttl must be"):
+        LeaderSensor(task_id="t", election="/leader", claim=True, claim_ttl=90)
+    monkeypatch.setattr("coord_airflow.sensors.leader._CLAIM_TTL_S_MIN", 0)
+    stand("tests")
+    LeaderSensor(task_id="t", election="/leader", claim="monday", claim_ttl=1).execute(instance())
+    until(lambda: client.value("/airflow/claims/monday").get() is None, 60, "the end of the claim")
+
+
 @pytest.mark.more
 def test_claim_is_its_run_s_own_at_the_next_try(stand: Any, run: Any):
     stand("tests")
@@ -237,7 +246,7 @@ def test_run_leads_on_when_one_of_its_sensors_is_killed(client: coord_core.Clien
 def test_sensors_of_one_run_that_look_at_the_same_moment_both_pass(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """The later one takes over the run's session, and the other one tries again."""
 
-    async def claim_interval(check: LeaderCheck, asking: coord_core.AsyncClient) -> None:
+    async def claim_interval(check: LeaderCheck, asking: coord_core.AsyncClient, ttl_s: float) -> None:
         monkeypatch.undo()
         monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", connection)
         passed.append(await asyncio.to_thread(look, "second"))

@@ -12,6 +12,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
+from airflow.providers.standard.triggers.external_task import DagStateTrigger
 from airflow.sdk import DAG, BaseOperator, task
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 from coord_airflow.lease import Lease
@@ -25,6 +27,7 @@ from coord_airflow.triggers.renewing import RenewingTrigger
 
 import coord_core
 from tests.cli.running import until
+from tests.coord_airflow.conftest import serialize
 from tests.coord_airflow.test_guard import lose, mark
 from tests.coord_airflow.test_lock import instance
 from tests.coord_airflow.test_triggers import TASK, Triggerer, take_lock
@@ -204,6 +207,31 @@ def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Cli
     with DAG("deferring", schedule=None) as dag, locked_section("/orders"):
         Deferring(task_id="query")
     assert run(dag).result("query") == 42
+
+
+@pytest.mark.more
+def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    """Airflow defers a `TriggerDagRunOperator` by itself, after the task's code."""
+    renew, renewed = Lease.renew, threading.Event()
+
+    def renew_in_trigger(lease: Lease, observer: Any = None) -> None:
+        renew(lease, observer)
+        if observer is None:
+            renewed.set()
+
+    async def wait_for_renewal(trigger: DagStateTrigger) -> AsyncIterator[TriggerEvent]:
+        yield TriggerEvent({"renewed": await asyncio.to_thread(renewed.wait, 20), "runs": trigger.run_ids})
+
+    class Starting(TriggerDagRunOperator):
+        def execute_complete(self, context: Any, event: Any) -> Any:
+            return event
+
+    monkeypatch.setattr(Lease, "renew", renew_in_trigger)
+    monkeypatch.setattr(DagStateTrigger, "run", wait_for_renewal)
+    serialize(DAG("awaited", schedule=None))
+    with DAG("awaiting", schedule=None) as dag, locked_section("/orders"):
+        Starting(task_id="start", trigger_dag_id="awaited", trigger_run_id="deferred", wait_for_completion=True, deferrable=True)
+    assert run(dag).result("start") == {"renewed": True, "runs": ["deferred"]}
 
 
 def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(

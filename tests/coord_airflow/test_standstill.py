@@ -5,9 +5,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from airflow.models.serialized_dag import SerializedDagModel
 from airflow.sdk import DAG, BaseOperator, TaskGroup, task, task_group
 from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
-from coord_airflow.compat import AirflowRescheduleException
+from airflow.utils.state import DagRunState
+from airflow.utils.types import DagRunTriggeredByType, DagRunType
+from coord_airflow.compat import AirflowRescheduleException, AirflowSkipException
 from coord_airflow.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.decorators import locked
 from coord_airflow.lease import Lease
@@ -115,6 +118,33 @@ def test_run_does_not_ask_for_a_lock_that_it_could_not_use(previous: str | None,
     context = instance(get_previous_dagrun=lambda: monday, get_task_states=lambda **_: states)
     context |= {"dag": dag, "dag_run": SimpleNamespace(run_type="scheduled")}
     assert bool(blocked_by_past(context, section_from(section.locks[0]), certainly=True)) is is_blocked
+
+
+@pytest.mark.more
+def test_run_with_catchup_depends_on_the_run_before_those_started_by_hand(client: coord_core.Client):
+    blocked = []
+
+    @task
+    def look(**context: Any) -> None:
+        blocked.append(blocked_by_past(context, section_from(section.locks[0]), certainly=True))
+        raise AirflowSkipException
+
+    with DAG("caught_up", schedule="@daily", start_date=datetime(2026, 1, 1, tzinfo=UTC), catchup=True) as dag:
+        with locked_section("/ledger") as section:
+            BaseOperator(task_id="load", depends_on_past=True)
+        look() >> section
+    serialize(dag)
+    for day, kind in enumerate(["scheduled", "manual", "manual"], 1):
+        add_run(dag, f"day{day}", datetime(2026, 1, day, tzinfo=UTC), kind)
+    dag.test(logical_date=datetime(2026, 1, 4, tzinfo=UTC))
+    assert blocked == ["a task depends on the past, and load has not succeeded in the run scheduled__day1"]
+
+
+def add_run(dag: DAG, run_id: str, date: datetime, kind: str) -> None:
+    """Store a run whose tasks have not started."""
+    stored, when = SerializedDagModel.get_dag(dag.dag_id), {"logical_date": date, "run_after": date, "data_interval": (date, date)}
+    how = {"run_type": DagRunType(kind), "triggered_by": DagRunTriggeredByType.TEST, "state": DagRunState.RUNNING}
+    stored.create_dagrun(run_id=f"{kind}__{run_id}", **when, **how)
 
 
 @pytest.mark.more

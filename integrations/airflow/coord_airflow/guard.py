@@ -26,7 +26,7 @@ from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import handle_of, locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.interception import run_around, run_first
+from coord_airflow.interception import before_deferral, run_around, run_first, starts_other_run
 from coord_airflow.lease import Lease
 from coord_airflow.run_lock import RunLock, locks_of, other_locks, patiently
 from coord_airflow.sensors.holding import Wait
@@ -71,6 +71,7 @@ class SectionGuard:
         self._present: set[str] = set()
         self._slot = Slot({})
         self._watchdog: Watchdog | None = None
+        self._until_leaving = contextlib.ExitStack()
         server = ti._ti_context_from_server
         method, _, since = ((server and server.next_method) or "").partition(" ")
         #: Whether the task has waited in the triggerer for a lock, and since when.
@@ -113,6 +114,7 @@ class SectionGuard:
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
         locks_of_task.clear()
+        self._until_leaving.close()
         if self._watchdog is not None:
             self._watchdog.close()
         for client in self._clients.values():
@@ -199,10 +201,18 @@ class SectionGuard:
             with self._watchdog.watching():
                 yield
         except TaskDeferred as deferral:
-            from coord_airflow.triggers.renewing import RenewingTrigger
-
-            deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
+            self._renew_in_trigger(deferral)
             raise
+        except BaseException as error:
+            if starts_other_run(error):  # That run is the task's work.
+                self._until_leaving.enter_context(self._watchdog.watching())
+                self._until_leaving.enter_context(before_deferral(self._renew_in_trigger))
+            raise
+
+    def _renew_in_trigger(self, deferral: TaskDeferred) -> None:
+        from coord_airflow.triggers.renewing import RenewingTrigger
+
+        deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
 
 
 def _interrupt(number: int, _frame: Any) -> None:

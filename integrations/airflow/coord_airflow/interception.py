@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import logging
 from collections.abc import Callable, Generator, Iterator
+from importlib import import_module
 from typing import Any
 
 from coord_core.text import escape_log
@@ -55,6 +56,28 @@ def run_first(task: Any, check: Callable[[Any], None]) -> None:
 
     task._pre_execute_hook = yields if inspect.isgeneratorfunction(hook) else calls
     run_around(task, checked)
+
+
+def starts_other_run(error: BaseException) -> bool:
+    """Return whether this exception asks Airflow to create a DAG run, and perhaps to wait for it, after the task's code."""
+    return type(error).__name__ == "DagRunTriggerException"
+
+
+@contextlib.contextmanager
+def before_deferral(change: Callable[[Any], None]) -> Iterator[None]:
+    """Call `change` with each `TaskDeferred` that Airflow handles, also one that it has created itself."""
+    runner: Any = import_module("airflow.sdk.execution_time.task_runner")
+    defer = runner._defer_task
+
+    def changed(deferral: Any, *arguments: Any, **keywords: Any) -> Any:
+        change(deferral)
+        return defer(deferral, *arguments, **keywords)
+
+    runner._defer_task = changed
+    try:
+        yield
+    finally:
+        runner._defer_task = defer
 
 
 def run_around(task: Any, manager: Callable[[Any], contextlib.AbstractContextManager[None]]) -> None:

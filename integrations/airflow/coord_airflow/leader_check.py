@@ -65,13 +65,13 @@ class LeaderCheck:
         report(f"{must_not_run.why}; waiting")
         return None
 
-    async def claim_interval(self, client: "AsyncClient") -> MustNotRun | None:
+    async def claim_interval(self, client: "AsyncClient", ttl_s: float = CLAIM_TTL_S) -> MustNotRun | None:
         """Claim the interval.  Return None if this run owns it, also from an earlier try.  Raises the errors of every write."""
         if self.claim is None:
             return None
         value = client.value(self.claim)
         while (claimed := await value.get()) is None:
-            await value.compare_and_set(0, self.claimant.encode(), CLAIM_TTL_S)
+            await value.compare_and_set(0, self.claimant.encode(), ttl_s)
         return None if claimed.value.decode() == self.claimant else self._claimed_by(claimed.value)
 
     async def owns_claim(self, client: "AsyncClient") -> bool:

@@ -26,7 +26,7 @@ from typing import Any
 
 from coord_airflow.compat import AirflowFailException, AirflowSkipException
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.interception import run_around, run_first
+from coord_airflow.interception import run_around, run_first, starts_other_run
 from coord_airflow.slots import Slot
 from coord_airflow.states import ENDED, States, states_of
 from coord_core.errors import CoordError
@@ -134,7 +134,7 @@ def _noting_started_runs(passed: list[Mapping[str, Any]], context: Any) -> Itera
     try:
         yield
     except BaseException as error:
-        if type(error).__name__ == "DagRunTriggerException":  # Airflow creates the run when it gets this exception
+        if starts_other_run(error):
             trigger: Any = error
             _write_notes(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
         raise

@@ -4,6 +4,7 @@ Rule: the number of requests does not depend on the number of tasks.
 """
 
 from collections.abc import Collection
+from importlib import import_module
 from typing import Any, TypeAlias
 
 from coord_airflow.shape import Section, can_skip_others, is_in, mapped_group
@@ -65,8 +66,8 @@ def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str |
     """
     ti, run = context["ti"], context["dag_run"]
     tasks = [task for task in section.tasks() if task.depends_on_past]
-    previous = ti.get_previous_dagrun() if tasks else None
-    if previous is None or (context["dag"].catchup and previous.run_type == "manual"):  # Airflow looks at scheduled runs then
+    previous = _previous_run(ti, context["dag"]) if tasks else None
+    if previous is None:
         return None
     unstarted = {name for (name, _), state in states_of(ti, {task.task_id for task in tasks}).items() if state is None}
     tasks = [task for task in tasks if task.task_id in unstarted]
@@ -79,3 +80,14 @@ def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str |
         if state not in ("success", "skipped"):
             return f"a task depends on the past, and {name} has not succeeded in the run {previous.run_id}"
     return None
+
+
+def _previous_run(ti: Any, dag: Any) -> Any:
+    """Return the run on which `depends_on_past` depends.  With `catchup`, Airflow leaves out those that were started by hand."""
+    previous = ti.get_previous_dagrun()
+    while previous is not None and dag.catchup and previous.run_type == "manual":
+        runner = import_module("airflow.sdk.execution_time.task_runner")
+        previous = runner.SUPERVISOR_COMMS.send(
+            runner.GetPreviousDagRun(dag_id=dag.dag_id, logical_date=previous.logical_date)
+        ).dag_run
+    return previous

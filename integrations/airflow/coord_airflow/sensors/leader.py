@@ -32,14 +32,14 @@ from coord_airflow.compat import (
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import claim_name
-from coord_airflow.leader_check import LeaderCheck, MustNotRun
+from coord_airflow.leader_check import CLAIM_TTL_S, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
 from coord_airflow.standby import STARTED, note_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
-from coord_core.errors import CoordError, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
+from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
 
 _CLAIMS = "/airflow/claims/"
+_CLAIM_TTL_S_MIN = 3600
 
 
 class LeaderSensor(HoldLimit, Interruptible):
@@ -73,8 +74,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     `on_unavailable`: what to do if the cluster does not answer: "fail", so that the task's retries ask again, or "wait".  A run or
     a task that waits in the triggerer to lead always continues to wait.
 
-    `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for 90 days,
-    in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
+    `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for
+    `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -101,6 +102,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         on_unavailable: Literal["fail", "wait"] = "fail",
         min_remaining: Seconds = 30.0,
         claim: str | bool | None = None,
+        claim_ttl: Seconds = CLAIM_TTL_S,
         unscheduled_timeout: Seconds | None = 30.0,
         hold: Seconds = HOLD_S,
         ttl: Seconds = TTL_S,
@@ -117,6 +119,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
         self.min_remaining = duration("min_remaining", min_remaining)
         self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=_CLAIMS)
+        self.claim_ttl = duration("claim_ttl", claim_ttl)
+        if self.claim_ttl < _CLAIM_TTL_S_MIN:
+            raise InvalidRequest("claim_ttl must be an hour or more: a standby could repeat the interval", field="claim_ttl")
         self.unscheduled_timeout = None if unscheduled_timeout is None else duration("unscheduled_timeout", unscheduled_timeout)
         self.hold = duration("hold", hold)
         self.ttl = duration("ttl", ttl)
@@ -344,7 +349,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             epoch = await self._epoch_of_starter(client, check)
             if epoch is None:
                 return answer
-        return (await check.claim_interval(client) if claims else None) or epoch
+        return (await check.claim_interval(client, self.claim_ttl) if claims else None) or epoch
 
     async def _epoch_of_starter(self, client: "AsyncClient", check: LeaderCheck) -> int | None:
         """Return the epoch of the task that has started this run, if that task had passed a sensor."""
