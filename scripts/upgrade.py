@@ -10,7 +10,7 @@ PINS = {
     "airflow.txt": ["pyproject.toml", "--extra", "dev", "--extra", "airflow", "--constraint", "constraints/airflow.in"],
     "airflow-oldest.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
-        *("--constraint", "constraints/airflow.in", "--constraint", "constraints/airflow-oldest.in"),
+        *("constraints/airflow-oldest.in", "--constraint", "constraints/airflow.in"),
     ],
     "airflow-celery.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),

@@ -61,7 +61,9 @@ def pythons() -> None:
 
 def airflow() -> None:
     """Run DAGs with the oldest releases of Airflow that we support; some minutes."""
-    install(BUILD / "airflow-oldest", PINS / "airflow-oldest.txt", "airflow,dev")
+    install(
+        BUILD / "airflow-oldest", PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")]
+    )
     install(BUILD / "airflow-2", PINS / "airflow-2.txt", "dev", ["apache-airflow"])
     _run_tests(BUILD / "airflow-oldest", "not slow", "tests/coord_airflow")
     _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)

@@ -16,6 +16,7 @@ from urllib.request import urlopen
 
 from coord_core.server.ports import reserve
 from examples.airflow.servers import WORKER, Servers
+from tests.engines.servers import postgresql
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
 _AIRFLOW = (sys.executable, "-m", "airflow")
@@ -23,7 +24,10 @@ _HEALTHY_WITHIN_S = 180.0
 
 
 class Stack:
-    """Runs the DAG files in `home`/dags, with the connections of this process.  Each component has its own process group."""
+    """Runs the DAG files in `home`/dags, with the connections of this process.  Each component has its own process group.
+
+    Its database is PostgreSQL.  With SQLite, Airflow's API server can stand still for a minute when several tasks start at once.
+    """
 
     def __init__(self, home: Path, parallelism: int = 2, servers: Servers | None = None) -> None:
         """`servers`: use them with the CeleryExecutor, and run the component "worker"."""
@@ -35,8 +39,6 @@ class Stack:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self.environment = os.environ | {
             "AIRFLOW_HOME": str(home),
-            # The scheduler ends if it cannot write within this time.  The default of 5 s is too short for a busy machine.
-            "AIRFLOW__DATABASE__SQL_ALCHEMY_CONN": f"sqlite:///{home}/airflow.db?timeout=60",
             "AIRFLOW__CORE__LOAD_EXAMPLES": "False",
             "AIRFLOW__CORE__EXECUTOR": "LocalExecutor",
             "AIRFLOW__CORE__FERNET_KEY": "",  # with a key and a recent cryptography, Airflow 3.1 refuses the first deferral
@@ -58,26 +60,31 @@ class Stack:
             "AIRFLOW__TRIGGERER__JOB_HEARTBEAT_SEC": "2",
             "AIRFLOW__TRIGGERER__TRIGGERER_HEALTH_CHECK_THRESHOLD": "8",
         }
+        self._servers, self._cleanup = servers, contextlib.ExitStack()
         self._components = (*_COMPONENTS, "worker") if servers else _COMPONENTS
         if servers:
             servers.create_database("stack")
             self.environment |= servers.environment("stack", parallelism)
 
     def __enter__(self) -> "Stack":
-        subprocess.run([*_AIRFLOW, "db", "migrate"], env=self.environment, check=True, capture_output=True)
-        for name in self._components:
-            self.start(name)
-        self._wait_healthy()
+        with contextlib.ExitStack() as cleanup:
+            for port in self._ports:
+                cleanup.enter_context(port)
+            if self._servers is None:
+                url = cleanup.enter_context(postgresql()).url
+                self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"] = url
+                self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN_ASYNC"] = url.replace("psycopg2", "asyncpg")
+            subprocess.run([*_AIRFLOW, "db", "migrate"], env=self.environment, check=True, capture_output=True)
+            for name in self._components:
+                self.start(name)
+                cleanup.callback(self.kill, name)
+            self._wait_healthy()
+            self._cleanup = cleanup.pop_all()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        try:
+        with self._cleanup:
             self._check_running()
-        finally:
-            for name in reversed(self._components):
-                self.kill(name)
-            for port in self._ports:
-                port.close()
 
     def start(self, name: str) -> None:
         """Start a component; its output goes to `home`/NAME.log."""

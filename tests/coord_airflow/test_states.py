@@ -18,7 +18,7 @@ from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from coord_core.testing.real_cluster import RealCluster
-from tests.cli.running import until
+from tests.cli.running import is_running, until
 from tests.coord_airflow.runs import Api, Run, seldom
 from tests.coord_airflow.stack import Stack
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
 PAGE = Path(__file__).resolve().parents[2] / "integrations" / "airflow" / "states.md"
 
 DAG_FILE = """
-import json, time
+import json, os, time
 from datetime import datetime, timedelta
 from airflow.sdk import DAG, task
 from coord_airflow.hooks.coord import CoordHook
@@ -48,6 +48,7 @@ def works(params=None, ti=None):
 
     if ti.task_id in params["fail"] and ti.try_number == 1:
         raise ValueError("the first try fails")
+    client.value("/process" + path).set(b"%d" % os.getpid())
     note("begins")
     while client.lock("/gate/" + ti.task_id + path).holder():
         time.sleep(0.1)
@@ -242,11 +243,10 @@ def test_two_runs_work_one_after_the_other(api: Api, section: Section):
 
 
 @row("a backfill starts several runs")
-def test_runs_of_a_backfill_work_one_after_the_other(stack: Stack, api: Api, section: Section):
+def test_runs_of_a_backfill_work_one_after_the_other(api: Api, section: Section):
     seldom(lambda: api.knows("days"), "the DAG was read")
     body = {"dag_id": "days", "from_date": "2026-01-01T00:00:00Z", "to_date": "2026-01-02T00:00:00Z"}
-    with stack.only_api():  # with SQLite, Airflow cannot create a backfill while another component writes
-        api.call("POST", "/api/v2/backfills", {**body, "dag_run_conf": {"lock": section.path}, "reprocess_behavior": "completed"})
+    api.call("POST", "/api/v2/backfills", {**body, "dag_run_conf": {"lock": section.path}, "reprocess_behavior": "completed"})
     section.waits_for("second", "ends", times=2)
     section.is_free_within(120)
     assert section.notes() == WORKED * 2
@@ -488,18 +488,21 @@ def test_failed_task_releases_the_lock(api: Api, section: Section):
 
 @row("a user marks a running task, or the whole run")
 @pytest.mark.parametrize("state", ["success", "run failed", *map(slow, ["failed", "skipped", "run success"])])
-def test_lock_is_closed_after_a_task_that_was_marked(api: Api, section: Section, state: str):
-    """Its process runs for some more seconds."""
+def test_lock_is_closed_after_a_task_that_was_marked(api: Api, client: coord_core.Client, section: Section, state: str):
+    """Its process runs for some more seconds.  On a busy machine, it can end before Airflow has started `unlock`."""
     with section.gate("first"), section.gate("second"):
         run = api.run("plain", lock=section.path)
         section.waits_for("first", "begins")
+        if state == "success":
+            run.mark("second", state)  # now, because the scheduler could start it as soon as `first` is marked
         if state.startswith("run "):
             run.mark_all(state.removeprefix("run "))
         else:
             run.mark("first", state)
-        if state == "success":
-            run.mark("second", state)
-        assert until(section.lock.closure, 240, "the lock is given back").reason == "quarantine"
+        process = int(client.value(f"/process{section.path}").get().value)
+        until(lambda: not section.lock.locked(), 240, "the lock is given back")
+        closure = section.lock.closure()
+        assert (closure and closure.reason == "quarantine") or not is_running(process)
 
 
 @row("a user marks `unlock`")

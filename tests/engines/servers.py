@@ -24,6 +24,8 @@ from tests.cli.running import until
 from tests.engines.processes import ServerProcess, directory_of_servers, program
 
 HOST = "127.0.0.1"
+#: The oldest Airflow has SQLAlchemy 1.4, which does not know psycopg 3.
+_DRIVER = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
 
 _schemas = itertools.count(1)
 
@@ -50,7 +52,7 @@ class PostgreSQL(ServerProcess):
         self.data = directory / "data"
         self._kept, self.port = _free_port()
         self.address = f"{HOST}:{self.port}"
-        self.url = f"postgresql+psycopg://coord@{self.address}/postgres"
+        self.url = f"postgresql+{_DRIVER}://coord@{self.address}/postgres"
         settings = [
             f"port={self.port}",
             "unix_socket_directories=",

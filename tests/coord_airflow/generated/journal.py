@@ -61,7 +61,7 @@ class Journal:
     def _in_standby(self, entries: list[dict[str, Any]], failed: list[str]) -> Iterator[str]:
         shape = self._shape
         begun = [entry for entry in entries if entry["event"] == "begins" and name_of(entry["task_id"]) in shape.after_sensor]
-        if shape.leadership in ("standby", "elected"):
+        if shape.leadership in ("standby", "stranded", "elected"):
             yield from (f"A1: {entry['task_id']} works while {entry['leader']} leads" for entry in begun if entry["leader"] != HERE)
         if shape.leadership not in (None, "standby"):
             times = sum(entry["task_id"] == shape.after_sensor[0] for entry in begun)
@@ -71,7 +71,7 @@ class Journal:
     def _failures(self, failed: list[str]) -> Iterator[str]:
         """A product that fails every task would keep all other promises."""
         shape = self._shape
-        if not shape.may_deadlock and shape.leadership != "standby":
+        if not shape.may_deadlock and shape.leadership not in ("standby", "stranded"):  # there, a failure can be right
             yield from (f"A3: {task_id} fails only because of coord" for task_id in failed if name_of(task_id) not in shape.failing)
 
 

@@ -131,7 +131,7 @@ class Story:
                 take_over()
             case ["stop", "triggerer"]:
                 yield from _pause(20)  # for the keeper to get there
-                stack.kill("triggerer")  # a suspended one could keep SQLite's lock
+                stack.kill("triggerer")
                 yield from _pause(TTL_S + 5)
                 self._open_gates()
                 stack.start("triggerer")

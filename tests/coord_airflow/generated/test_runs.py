@@ -22,8 +22,6 @@ from tests.coord_airflow.generated.work import holders
 from tests.coord_airflow.runs import Api
 from tests.coord_airflow.stack import Stack
 
-pytestmark = pytest.mark.slow
-
 SEEDS = chosen(range(len(PLANS)))
 _SIZE = 3
 _STORIES_AT_ONCE = len(PLANS)
@@ -41,6 +39,7 @@ def url(client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     return url
 
 
+@pytest.mark.more
 @pytest.mark.timeout(600 + 60 * len(SEEDS))
 def test_promises_hold_in_a_whole_airflow(client: coord_core.Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     stories = [Story(draw(seed, _SIZE), tmp_path, url, client) for seed in SEEDS]
@@ -57,7 +56,7 @@ def test_promises_hold_in_a_whole_airflow(client: coord_core.Client, url: str, t
     reports = [story.shape.report(story.faults) for story in stories if story.faults]
     if reports:
         pytest.fail("\n".join([*reports, f"Airflow's logs are in {tmp_path}"]), pytrace=False)
-    assert any(story.journal.entries() or story.shape.leadership == "standby" for story in stories)
+    assert any(story.journal.entries() or story.shape.leadership in ("standby", "stranded") for story in stories)
 
 
 def _play(stories: list[Story], stack: Stack, api: Api) -> None:
@@ -86,6 +85,7 @@ def _play(stories: list[Story], stack: Stack, api: Api) -> None:
 _TESTED = [seed for seed in chosen(range(14, 21)) if draw(seed, _SIZE).leadership in (None, "standby")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", _TESTED)
 def test_promises_hold_in_dag_test(seed: int, client: coord_core.Client, url: str, tmp_path: Path, run):
     """It runs one task at a time, so a task that waits for a lock of its own run would wait until its timeout."""
