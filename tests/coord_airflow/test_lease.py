@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import signal
 import subprocess
 import threading
 import time
@@ -12,10 +13,12 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from airflow.models.dagrun import DagRun
 from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
 from airflow.providers.standard.triggers.external_task import DagStateTrigger
 from airflow.sdk import DAG, BaseOperator, task
 from airflow.triggers.base import BaseTrigger, TriggerEvent
+from coord_airflow.compat import AIRFLOW
 from coord_airflow.lease import Lease
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.plugins.sections import SectionListener
@@ -131,6 +134,23 @@ def test_process_of_a_task_that_loses_its_lock_is_killed(client: coord_core.Clie
     assert children[0].wait() == -9
 
 
+@pytest.mark.more
+def test_process_of_a_task_ends_if_airflow_signals_only_the_task(
+    client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("coord_airflow.watchdog.AIRFLOW", (3, 1))
+
+    @task
+    def load() -> int:
+        with subprocess.Popen(["sleep", "30"]) as child:
+            signal.raise_signal(signal.SIGTERM)
+            return child.wait()
+
+    with DAG("marked", schedule=None) as dag, locked_section("/orders"):
+        load()
+    assert run(dag).result("load") == -signal.SIGTERM
+
+
 def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     is_over, steps = threading.Event(), []
 
@@ -152,17 +172,22 @@ def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run:
 
 
 @pytest.mark.more
-def test_first_task_outwaits_the_timeout_of_its_lock(client: coord_core.Client, run: Any):
+def test_first_task_outwaits_its_own_timeout_and_that_of_its_lock(client: coord_core.Client, run: Any):
     """Airflow was slow to start it, so the run has given the lock up."""
     stranger = client.lock("/orders")
 
     def take_away(_context: Any) -> None:
         lose(client, "/orders")
         assert stranger.acquire(60)
-        threading.Thread(target=lambda: (until(stranger.waiters, 30, "the task waits"), stranger.release())).start()
+        threading.Thread(target=give_back).start()
+
+    def give_back() -> None:
+        until(stranger.waiters, 30, "the task waits")
+        time.sleep(3)
+        stranger.release()
 
     with DAG("slow_start", schedule=None) as dag, locked_section("/orders", timeout=0, on_success_callback=take_away):
-        task(lambda: None, task_id="load")()
+        task(lambda: None, task_id="load", execution_timeout=timedelta(seconds=2))()
     assert run(dag).states["load"] == "success"
 
 
@@ -232,6 +257,23 @@ def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client
     with DAG("awaiting", schedule=None) as dag, locked_section("/orders"):
         Starting(task_id="start", trigger_dag_id="awaited", trigger_run_id="deferred", wait_for_completion=True, deferrable=True)
     assert run(dag).result("start") == {"renewed": True, "runs": ["deferred"]}
+
+
+@pytest.mark.more
+@pytest.mark.skipif(AIRFLOW < (3, 3), reason="this Airflow ends the task's process for an error at that point")
+def test_wait_for_another_dag_fails_if_the_lock_is_lost(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    def lose_soon() -> None:
+        until(lambda: DagRun.find(dag_id="started"), 120, "the other run exists")
+        lose(client, "/orders")
+
+    monkeypatch.setattr("coord_airflow.watchdog._CHECK_S", 0.1)
+    serialize(DAG("started", schedule=None))
+    errors = []
+    with DAG("starting", schedule=None) as dag, locked_section("/orders"):
+        how = {"wait_for_completion": True, "on_failure_callback": lambda context: errors.append(type(context["exception"]))}
+        TriggerDagRunOperator(task_id="start", trigger_dag_id="started", **how)
+    threading.Thread(target=lose_soon).start()
+    assert (run(dag).states["start"], errors) == ("failed", [coord_core.LockLost])
 
 
 def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(

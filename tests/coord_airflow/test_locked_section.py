@@ -93,6 +93,27 @@ def test_lock_comes_after_a_leader_sensor(place: str):
     assert section.locks[0].upstream_task_ids == {"turn"}
 
 
+@pytest.mark.parametrize("is_inside", [True, False])
+def test_lock_puts_no_other_task_after_a_leader_sensor(is_inside: bool):
+    with DAG("d", schedule=None) as dag:
+        sensor = None if is_inside else LeaderSensor(task_id="turn", election="/leader")
+        with locked_section("/orders"):
+            (sensor or LeaderSensor(task_id="turn", election="/leader")) >> BaseOperator(task_id="load")
+            everywhere = BaseOperator(task_id="everywhere")
+    dag.resolve_template_files()
+    assert everywhere.get_flat_relative_ids(upstream=True) == {"lock"}
+
+
+def test_lock_ignores_the_default_arguments_for_sensors():
+    dag = DAG("d", schedule=None, default_args={"soft_fail": True, "timeout": 3, "mode": "reschedule"})
+    with dag, locked_section("/orders") as plain, locked_section("/returns", timeout=5, soft_fail=True) as chosen:
+        BaseOperator(task_id="load")
+    assert [(lock.timeout, lock.soft_fail, lock.mode) for lock in plain.locks + chosen.locks] == [
+        (7 * 86_400, False, "poke"),
+        (5, True, "poke"),
+    ]
+
+
 @pytest.mark.more
 def test_group_can_be_mapped_over_the_output_of_a_setup(client: coord_core.Client, run: Any):
     @task_group

@@ -1,5 +1,6 @@
 """No DAG stands still because of a lock: waiting tasks leave their slots, and runs do not wait for each other."""
 
+import threading
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ from coord_airflow.shape import section_from
 from coord_airflow.states import blocked_by_past
 
 import coord_core
+from tests.cli.running import until
 from tests.coord_airflow.conftest import serialize
 from tests.coord_airflow.test_lease import left_s
 from tests.coord_airflow.test_lock import instance
@@ -205,6 +207,27 @@ def test_unused_lock_is_given_up_for_a_used_one(client: coord_core.Client):
         used.check(client, {"lock": "/a"})
         unused.check(client, {"lock": "/b"})
     assert left_s(client, "/a") <= UNUSED_S
+
+
+@pytest.mark.more
+def test_used_lock_with_a_short_hold_is_kept_while_the_run_waits(client: coord_core.Client, run: Any):
+    stranger, recorded = client.lock("/a"), []
+
+    def give_way() -> None:
+        try:
+            until(stranger.waiters, 120, "the run waits")
+            record = client.value(f"/airflow/waits/{client.lock('/z').holder().session}")
+            recorded.append(until(record.get, 30, "/z counts as used").value)
+        finally:
+            stranger.release()
+
+    with DAG("short_hold", schedule=None) as dag, locked_section("/z", hold=120):
+        first = task(lambda: None, task_id="first")()
+        with locked_section("/a"):
+            first >> task(lambda: None, task_id="second")()
+    stranger.acquire()
+    threading.Thread(target=give_way).start()
+    assert (run(dag).state, recorded) == ("success", [b'{"lock": "/a"}'])
 
 
 def test_free_permit_is_no_deadlock(client: coord_core.Client):

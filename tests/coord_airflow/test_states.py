@@ -77,6 +77,7 @@ def section(dag_id, retries=0, retry_delay=timedelta(seconds=1), fail_fast=False
 
 section("deferrable", deferrable=True)
 section("plain")
+section("single", deferrable=True, dag={"default_args": {"max_active_tis_per_dag": 1}})
 section("starts", deferrable=True, may_race=True)
 section("permits", deferrable=True, semaphore=True)
 section("retried", retries=1)
@@ -331,6 +332,21 @@ def test_cleared_tasks_of_a_run_work_at_the_same_time(stack: Stack, api: Api, se
     run.wait()
     assert sorted(section.notes()) == WORKED
     section.is_free_within(30)
+
+
+@pytest.mark.slow
+def test_cleared_task_does_not_count_against_its_limit_while_it_waits(api: Api, section: Section):
+    """Airflow counts deferred tasks for `max_active_tis_per_dag`, so the holder could not run the same task."""
+    earlier = api.run("single", lock=section.path)
+    earlier.wait()
+    with section.gate("first"):
+        later = api.run("single", lock=section.path)
+        section.waits_for("first", "begins", times=2)
+        earlier.clear_tasks(task_ids=["second"], only_failed=False)
+        until(section.is_wanted, 120, "the cleared task waits")
+    later.wait()
+    earlier.wait()
+    assert section.notes() == [*WORKED, *WORKED, *WORKED[2:]]
 
 
 @row("a user clears a task that is running")

@@ -10,7 +10,7 @@ Rules, for a task that waits for one lock while its run has others that the same
 
 import contextlib
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.agreement import Agreement
@@ -33,10 +33,13 @@ class Deadlock(AirflowFailException):
 
 
 class OtherLocks:
-    """`limits`: by the name of its session, the `HoldLimit` of each task that takes one of the other locks."""
+    """`limits`: by the name of its session, the `HoldLimit` of each task that takes one of the other locks.
 
-    def __init__(self, limits: Mapping[str, Any]) -> None:
-        self._limits = limits
+    `has_worked`: says for such a name whether a task under that lock has ended.  One that still works shows in its long lease.
+    """
+
+    def __init__(self, limits: Mapping[str, Any], has_worked: Callable[[str], bool] = lambda _: False) -> None:
+        self._limits, self._has_worked = limits, has_worked
 
     def __bool__(self) -> bool:
         return bool(self._limits)
@@ -45,11 +48,11 @@ class OtherLocks:
         """Call this now and then while the task waits for `wanted`.  Raises `Deadlock`."""
         used: dict[int, Lease] = {}
         unused: dict[int, Lease] = {}
-        for lease in self._leases(client):
+        for name, lease in self._leases(client).items():
             if (session := lease.session_number(client)) is None:
                 continue
             short_s = max(lease.ttl, UNUSED_S)
-            if lease.left_s(client) > short_s:
+            if lease.left_s(client) > short_s or self._has_worked(name):
                 used[session] = lease
                 with contextlib.suppress(LimitExceeded):
                     _record(client, session).set(json.dumps(wanted).encode(), ttl=_RECORDED_S)
@@ -70,13 +73,16 @@ class OtherLocks:
     def forget(self, client: "Client") -> None:
         """Call this when the task no longer waits."""
         with contextlib.suppress(CoordError):  # the records expire
-            for lease in self._leases(client):
+            for lease in self._leases(client).values():
                 if (session := lease.session_number(client)) is not None:
                     _record(client, session).delete()
 
-    def _leases(self, client: "Client") -> list[Lease]:
-        recorded = ((Agreement(client, name).recorded(), limit) for name, limit in self._limits.items())
-        return [Lease(held, limit.hold, limit.ttl, limit.times_out) for held, limit in recorded if held is not None]
+    def _leases(self, client: "Client") -> dict[str, Lease]:
+        return {
+            name: Lease(held, limit.hold, limit.ttl, limit.times_out)
+            for name, limit in self._limits.items()
+            if (held := Agreement(client, name).recorded()) is not None
+        }
 
 
 def _circle(client: "Client", wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:

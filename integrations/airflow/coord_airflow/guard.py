@@ -102,7 +102,7 @@ class SectionGuard:
         # Another task may have taken it again after this one's arguments were rendered.
         if self._since_s is not None or any(lock.is_retaken(lease.held) for lock, lease in self._leases.items()):
             _render_again(self._ti, context)
-        if (limit := self._ti.task.execution_timeout) and self._since_s is not None:
+        if (limit := self._execution_timeout()) and self._since_s is not None:
             self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
         locks_of_task.update(
             (lease.held["coord_conn_id"], lease.held.get("lock", "").strip("/")) for lease in self._leases.values()
@@ -146,6 +146,12 @@ class SectionGuard:
                 return [lock]
         return missing
 
+    def _execution_timeout(self) -> timedelta | None:
+        """Return it if it includes the wait for a lock.  At the start of a section, the task waits in place of the lock's task."""
+        task = self._ti.task
+        starts_section = any(not task.upstream_task_ids & section.members for section in self._sections)
+        return None if starts_section and self._ti.try_number == 1 else task.execution_timeout
+
     def _is_held(self, lease: Lease) -> bool:
         client = self._client(lease.held)
         return handle_of(client, lease.held).is_held(lease.held["token"]) and not is_end_remembered(client, lease.held)
@@ -175,7 +181,9 @@ class SectionGuard:
             self._since_s = time.time() if getattr(task, "reschedule", False) else waiting_since(context)
         # The lock's `timeout` has decided whether the run works.  A slow start must not fail it afterwards.
         timeout_s = max(sensor.timeout, _FIRST_TRY_WAITS_S) if self._ti.try_number == 1 and lock.output() else sensor.timeout
-        limit_s = task.execution_timeout.total_seconds() if task.execution_timeout else timeout_s
+        limit_s = limit.total_seconds() if (limit := self._execution_timeout()) else timeout_s
+        if task.max_active_tis_per_dag:  # Airflow counts deferred tasks, and the holder may have to run this task, too.
+            sensor.deferrable = False
         others = other_locks((each for each in locks if each is not lock), sensor.coord_conn_id)
         slot = Slot(context, must_stay=self._continues, is_brief=bool(sensor.deferrable))
         wait = Wait(context, slot, others, lock.session_name(), self._has_waited, lock.publish)
@@ -205,7 +213,7 @@ class SectionGuard:
             raise
         except BaseException as error:
             if starts_other_run(error):  # That run is the task's work.
-                self._until_leaving.enter_context(self._watchdog.watching())
+                self._until_leaving.enter_context(self._watchdog.watching(LockLost))  # Airflow handles no other kind there
                 self._until_leaving.enter_context(before_deferral(self._renew_in_trigger))
             raise
 

@@ -78,6 +78,11 @@ class RunLock:
                 return self._ti.task.trigger_rule not in _AFTER_FAILURES
         return True
 
+    def has_worked(self) -> bool:
+        """Return whether another task of the section has done its work."""
+        tasks = {task.task_id for task in self._section.tasks() if not task.inherits_from_empty_operator}
+        return "success" in self._states(tasks).values()
+
     def publish(self, held: dict[str, Any]) -> None:
         """Tell the other tasks of the run that it has the lock again."""
         from airflow.sdk.execution_time.xcom import XCom
@@ -188,7 +193,8 @@ def locks_beside(section: Section, context: Any) -> list[RunLock]:
 
 
 def other_locks(locks: Iterable[RunLock], coord_conn_id: str) -> OtherLocks:
-    return OtherLocks({lock.session_name(): lock.limit for lock in locks if lock.limit.coord_conn_id == coord_conn_id})
+    named = {lock.session_name(): lock for lock in locks if lock.limit.coord_conn_id == coord_conn_id}
+    return OtherLocks({name: lock.limit for name, lock in named.items()}, lambda name: named[name].has_worked())
 
 
 def patiently(call: Callable[[], _T], slot: Slot) -> _T:

@@ -11,7 +11,7 @@ from datetime import timedelta
 from itertools import count, pairwise
 from typing import Any
 
-from coord_airflow.compat import DagContext, DependencyMixin, TaskGroupContext, TriggerRule
+from coord_airflow.compat import DagContext, DependencyMixin, TaskGroupContext, TriggerRule, conf
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
 from coord_airflow.session import QUARANTINE_S, Seconds
@@ -26,6 +26,12 @@ _DEFAULTS = {
     "depends_on_past": False,
     "wait_for_downstream": False,
     "execution_timeout": None,
+    # Those for the DAG's sensors could skip the section when the lock is busy.
+    "mode": "poke",
+    "timeout": conf.getfloat("sensors", "default_timeout"),
+    "soft_fail": False,
+    "never_fail": False,
+    "silent_fail": False,
     # Airflow fails a task whose trigger fires before the scheduler has heard that the task was deferred.
     "retries": 2,
     "retry_delay": timedelta(seconds=5),
@@ -184,6 +190,8 @@ class LockedSection(DependencyMixin):
         roots = _first([task for task in self._tasks if task.task_id in first.wraps])
         later = first.get_flat_relative_ids()
         tasks = {task for task in _before(roots) if task.task_id not in later | first.upstream_task_ids}
+        # After a `LeaderSensor` that only some of the tasks have, the lock would stop the others in a standby, too.
+        tasks = {task for task in tasks if all(_leader_sensors(task) <= _leader_sensors(root) for root in roots)}
         is_for_all = all(task.task_id in root.upstream_task_ids for task in tasks for root in roots)
         is_plain = all(task.trigger_rule == TriggerRule.ALL_SUCCESS or task.is_teardown for task in self._tasks)
         if tasks and not (is_for_all and is_plain):
@@ -202,6 +210,11 @@ def _before(tasks: Any) -> set[Any]:
         found |= {task for task in tasks if not (can_skip_others(task) or task.is_setup)}
         tasks -= found
     return found
+
+
+def _leader_sensors(task: Any) -> set[Any]:
+    """Return those among a task and the tasks before it."""
+    return {each for each in (task, *task.get_flat_relatives(upstream=True)) if takes(each) == "election"}
 
 
 def _is_wrapper(task: Any) -> bool:

@@ -9,11 +9,12 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from coord_airflow.compat import AIRFLOW
 from coord_airflow.holding import name_of
 from coord_airflow.lease import Lease
 from coord_core.errors import CoordError, LockLost
@@ -50,21 +51,26 @@ class Watchdog:
         self._is_over.set()
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Stop the body of the `with` statement with `SystemExit`, which tasks don't catch.  Airflow retries the task."""
+    def watching(self, error: Callable[[str], BaseException] = SystemExit) -> Iterator[None]:
+        """Stop the body of the `with` statement with `error`.  Tasks don't catch `SystemExit`, and Airflow retries them."""
         process, terminate, has_ended = os.getpid(), signal.getsignal(signal.SIGTERM), threading.Event()
+        earlier_children = _children()
 
         def stop(number: int, frame: Any) -> None:
             if callable(terminate):
                 terminate(number, frame)  # Airflow calls the task's `on_kill`.
-            if self._lost is not None and process == os.getpid():
-                raise SystemExit(self._lost)
+            if process != os.getpid():
+                return
+            if self._lost is not None:
+                raise error(self._lost)
+            if AIRFLOW < (3, 3):  # It kills only this process next, and the children would work on without the lock.
+                _signal(_children() - earlier_children, signal.SIGTERM)
 
         with handling_termination(stop):
             try:
                 if self._lost is not None:
-                    raise SystemExit(self._lost)
-                threading.Thread(target=self._watch, args=(has_ended, _children()), name="coord-watchdog", daemon=True).start()
+                    raise error(self._lost)
+                threading.Thread(target=self._watch, args=(has_ended, earlier_children), name="coord-watchdog", daemon=True).start()
                 yield
             finally:
                 has_ended.set()
@@ -94,9 +100,7 @@ class Watchdog:
         children = _children() - earlier_children
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         has_ended.wait(_ON_KILL_S)
-        for child in children:  # Operators such as that of `@task.virtualenv` would wait for them.
-            with contextlib.suppress(psutil.Error):
-                child.kill()
+        _signal(children, signal.SIGKILL)  # Operators such as that of `@task.virtualenv` would wait for them.
         if not has_ended.wait(_EXIT_S) and self._owns_process:
             os._exit(1)
 
@@ -108,6 +112,12 @@ def handling_termination(handler: Any) -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+def _signal(processes: set[psutil.Process], number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.Error):
+            process.send_signal(number)
 
 
 def _children() -> set[psutil.Process]:
