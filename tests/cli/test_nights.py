@@ -50,7 +50,8 @@ ENDINGS = {
     "kill -KILL $$": 128 + signal.SIGKILL,
     "kill -KILL $PPID; sleep 60": -signal.SIGKILL,
     "trap 'exit 0' TERM; kill -TERM $PPID; while :; do sleep 0.05; done 2>&-": 0,  # a shutdown
-    "kill -KILL $COORD_GUARD $PPID $$": -signal.SIGKILL,  # the machine dies
+    # The machine dies.  Unless it is stopped first, `coord lock` may react to the end of its guard.
+    "kill -STOP $PPID; kill -KILL $COORD_GUARD $PPID $$": -signal.SIGKILL,
 }
 NIGHTS = [*ENDINGS, "true", "exit 7", "kill -KILL $PPID; sleep 60", "true"]
 
