@@ -16,6 +16,7 @@ import coord_core
 from coord_core.errors import CoordError, OutcomeUnknown
 from tests.cli.running import until
 from tests.cluster.nodes import PATIENCE_S, Nodes
+from tests.tiers import slow
 from tests.torture.consumers import STARTS, Group
 from tests.torture.deliveries import judge_deliveries, read_topics
 from tests.torture.records import Recorder
@@ -194,7 +195,7 @@ def test_consumers_that_die_or_are_replaced_lose_nothing(tmp_path: Path):
     run_trouble(["start", "kill", "start", "end", "start", "delete"], tmp_path)
 
 
-@pytest.mark.parametrize("seed", range(1, 3))
+@pytest.mark.parametrize("seed", [1, slow(2)])
 def test_nothing_is_lost_whatever_happens(tmp_path: Path, seed: int):
     """Standbys, lost sessions, new leaders, new groups, in any order."""
     (tmp_path / "nodes").mkdir()

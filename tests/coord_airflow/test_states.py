@@ -21,6 +21,7 @@ from coord_core.testing.real_cluster import RealCluster
 from tests.cli.running import is_running, until
 from tests.coord_airflow.runs import Api, Run, seldom
 from tests.coord_airflow.stack import Stack
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
 
@@ -208,11 +209,6 @@ class Section:
 @pytest.fixture
 def section(client: coord_core.Client, request: pytest.FixtureRequest) -> Section:
     return Section(client, f"/{re.sub('[^a-z]+', '-', request.node.name)}")
-
-
-def slow(*values: Any) -> Any:
-    """Return another variant of a row, for which a build need not wait."""
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 ROWS: list[str] = []

@@ -15,12 +15,12 @@ from tests.coord_celery.queued import waiting_at_the_broker
 from tests.coord_celery.test_events import listening_in, worked_off
 from tests.coord_celery.test_worker import until_new
 from tests.coord_celery.waiting import until
+from tests.tiers import slow
 
 pytestmark = pytest.mark.xdist_group("celery")
 
 
-OTHERS = "eventlet-redis", "gevent-rabbitmq", "eventlet-rabbitmq"
-KINDS = ["gevent-redis", *(pytest.param(kind, marks=pytest.mark.more) for kind in OTHERS)]
+KINDS = ["gevent-redis", pytest.param("eventlet-rabbitmq", marks=pytest.mark.more), slow("eventlet-redis"), slow("gevent-rabbitmq")]
 
 
 @pytest.fixture(scope="module", params=KINDS)
@@ -141,7 +141,7 @@ def test_worker_that_is_shut_down_closes_its_session(shop, name):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize("pool", ["gevent", slow("eventlet")])
 def test_task_that_computes_does_not_hold_up_the_waiting_tasks_of_other_workers(make_shop, pool):
     """The first worker sends waiting tasks to the broker, until it is blocked.  It keeps its session."""
     shop = make_shop()

@@ -12,10 +12,10 @@ from coord_celery.paths import lock_path, permits_path
 
 from tests.cli.running import written
 from tests.cluster.releases import ROOT, released
-from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.waiting import until
+from tests.tiers import slow
 
-pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more, on_both_brokers]
+pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
 
 APP = str(Path(__file__).with_name("deployed.py"))
 
@@ -41,7 +41,11 @@ def worker(shop, release):
             process.terminate()
 
 
-@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
+@pytest.mark.parametrize(
+    ("direction", "broker_url"),
+    [("upgrade", "redis"), ("downgrade", "rabbitmq"), slow("upgrade", "rabbitmq"), slow("downgrade", "redis")],
+    indirect=["broker_url"],
+)
 def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, direction):
     old = released("88bb08f0", tmp_path / "old", "integrations/celery").path
     before, after = (old, ROOT) if direction == "upgrade" else (ROOT, old)

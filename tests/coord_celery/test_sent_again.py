@@ -176,7 +176,7 @@ CASES = [
     case("calls during its run are sent", switches=1, options={"rerun_if_dirty": True}),
     case("its first message is a retry", switches=1, retries=1, options={"on_conflict": "skip"}),
     case("a process is killed", switches=0, kills=1),
-    case("its first message is late, more orders", pytest.mark.more, switches=2),
+    case("its first message is late, more orders", pytest.mark.slow, switches=2),
     case("it has no lock, more orders", pytest.mark.slow, switches=2, options={"scope": "queued"}),
     case("it has no lock, and a process is killed", pytest.mark.more, switches=0, kills=1, options={"scope": "queued"}),
     case("it is skipped if another runs", pytest.mark.slow, switches=2, options={"on_conflict": "skip"}),

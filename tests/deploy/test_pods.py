@@ -104,6 +104,7 @@ def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -
         program.end()
 
 
+@pytest.mark.slow
 def test_program_keeps_its_lock_while_new_pods_replace_those_on_a_database(tmp_path: Path) -> None:
     with postgresql() as database, Pods(tmp_path, 6) as pods, Relay(pods.network, database.port) as relay:
         engine = {"url": f"postgresql://coord@{relay.address}/postgres"}

@@ -15,6 +15,8 @@ from tests.mutants.table import BUGS, Bug
 from tests.simulator.named_mixes import NAMED_MIXES
 
 SIMULATED = [(bug, catcher) for bug in BUGS for catcher in bug.catchers if (seeds := seeds_of(catcher)) and seeds[-1]]
+#: `make mutants` tries all of them.
+SAMPLE = SIMULATED[::8]
 
 
 @pytest.mark.more
@@ -60,7 +62,7 @@ def test_no_number_is_left_out() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("bug", "catcher"), SIMULATED, ids=[f"{bug.name}: {catcher}" for bug, catcher in SIMULATED])
+@pytest.mark.parametrize(("bug", "catcher"), SAMPLE, ids=[f"{bug.name}: {catcher}" for bug, catcher in SAMPLE])
 def test_some_seed_finds_the_bug(bug: Bug, catcher: str) -> None:
     """The simulator's checkers prove nothing if they find nothing in a broken cluster."""
     outcome = run_catchers(catcher, edits=bug.edits)

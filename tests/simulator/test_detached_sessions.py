@@ -6,11 +6,12 @@ import pytest
 
 from tests.simulator.named_mixes import DETACHED_SESSIONS
 from tests.simulator.run import run
+from tests.tiers import slow
 
 pytestmark = pytest.mark.more
 
 
-@pytest.mark.parametrize("first", range(1, 11, 5))
+@pytest.mark.parametrize("first", [1, slow(6)])
 def test_work_passes_from_process_to_process(first: int) -> None:
     """Actors are killed, stopped, and succeeded while they run; leaders change; machines come out of snapshots."""
     seen: Counter[str] = Counter()

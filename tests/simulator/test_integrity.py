@@ -17,6 +17,7 @@ from tests.simulator.named_mixes import CRASHES, CUTS, PARTITIONS, SNAPSHOTS, TO
 from tests.simulator.node import Node
 from tests.simulator.run import Failure, _Run, run
 from tests.simulator.simulator import SECOND
+from tests.tiers import slow
 
 #: Until then, the runs here have faults.
 FAULTS_US = 20 * SECOND
@@ -153,7 +154,7 @@ class FlippedBits:
     ("mix", "seeds"),
     [
         pytest.param(replace(CRASHES, snapshots=FEW), range(1, 5), id="five nodes that crash"),
-        pytest.param(replace(CRASHES, snapshots=FEW), range(5, 13), id="more seeds"),
+        slow(replace(CRASHES, snapshots=FEW), range(5, 13), id="more seeds"),
         pytest.param(PARTITIONS, range(1, 9), id="partitions"),
         pytest.param(SNAPSHOTS, range(1, 9), id="snapshots"),
         pytest.param(TOPICS, range(1, 9), id="topics"),

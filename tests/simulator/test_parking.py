@@ -7,6 +7,7 @@ import pytest
 from coord_core.replica import record_buffer as bounds
 from tests.simulator.named_mixes import MEMBERSHIP, PARKING
 from tests.simulator.run import run
+from tests.tiers import slow
 
 pytestmark = pytest.mark.more
 
@@ -19,7 +20,7 @@ def _tail(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.usefixtures("_tail")
-@pytest.mark.parametrize("first", range(1, 17, 4))
+@pytest.mark.parametrize("first", [1, *map(slow, range(5, 17, 4))])
 def test_every_task_runs_once_expires_or_is_revoked_whoever_dies(first: int) -> None:
     """Between being parked, called, handed out, sent on, committed and run; and each key's line moves in order."""
     parked = called = copies = 0

@@ -13,6 +13,7 @@ from coord_core.types import LogIndex, NodeId, Term
 from tests.simulator.memory_storage import MemoryStorage
 from tests.storage.building import BOOTSTRAP, FOUNDING_STATE, content, entries, random_batches, state
 from tests.storage.places import Place
+from tests.tiers import slow
 
 
 def test_a_fresh_storage_holds_no_node(place: Place) -> None:
@@ -79,8 +80,8 @@ def test_entries_at_or_below_the_last_index_replace_the_rest_of_the_log(formed_p
     assert content(formed_place.restart()) == (FOUNDING_STATE, expected + entries(first + 2, 1, term=2))
 
 
-@pytest.mark.quick(6)
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 8))])
 def test_any_row_of_writes_leaves_what_it_says(formed_place: Place, seed: int) -> None:
     """Appends, replacements and hard states in any order, with restarts between them."""
     for step, (batch, expected) in enumerate(islice(random_batches(seed), 60)):

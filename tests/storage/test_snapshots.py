@@ -17,6 +17,7 @@ from coord_core.storage.sqlite import IDLE_CHUNKS, SqliteStorage
 from coord_core.types import LogIndex, NodeId, Term
 from tests.storage.building import BOOTSTRAP, FOUNDING_STATE, MEMBERS, content, copy_as_after_a_crash, entries, state
 from tests.storage.places import Place
+from tests.tiers import slow
 
 Open = Callable[[Path], SqliteStorage]
 
@@ -263,8 +264,8 @@ class Random:
         return found
 
 
-@pytest.mark.quick(7)
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 10))])
 def test_any_row_of_writes_with_snapshots_leaves_what_it_says(formed_place: Place, seed: int) -> None:
     """Appends, cuts, stagings, publishings, installs and discards in any order, with restarts between them."""
     model = Random(seed)

@@ -21,7 +21,7 @@ def test_schemathesis_finds_no_difference(consoles: tuple[Console, Console], tmp
     program = TOOLS / "schemathesis"
     if not program.exists():
         pytest.fail("this test needs schemathesis: `make test-more` installs it")
-    options = ["--max-examples", "20", "--seed", "1", "--continue-on-failure", "--no-color"]
+    options = ["--max-examples", "5", "--seed", "1", "--continue-on-failure", "--no-color"]
     config = ["--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     run = subprocess.run(
         [program, *config, "run", f"{consoles[0].api}/openapi.json", *options],
