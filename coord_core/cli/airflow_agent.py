@@ -191,6 +191,7 @@ async def _take_part(participation: Participation, client: "AsyncClient", hooks:
             await participation.health.wait_healthy(report)
             tell_systemd(f"STATUS={participation.member} is a candidate in {participation.election}")
             await _retry_until_answered(participation, partial(election.on_election, elected, lost))
+            participation.settings.note(f"coord: {participation.member} is a candidate in {participation.election}")
             tell_systemd("READY=1")
             report(f"{await participation.health.wait_unhealthy(report)}; resigning")
             await lost()  # before another deployment leads

@@ -43,6 +43,7 @@ def small_dag() -> DAG:
     return dag
 
 
+@pytest.mark.more
 def test_topic_is_told_what_becomes_of_tasks_and_runs(
     client: coord_core.Client, run: Any, listener: EventListener, monkeypatch: pytest.MonkeyPatch
 ):

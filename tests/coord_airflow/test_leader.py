@@ -167,6 +167,7 @@ def section(dag_id: str, look: Callable[[], Any] = lambda: None, **options: Any)
     return dag
 
 
+@pytest.mark.more
 def test_run_that_finds_another_one_at_work_is_skipped(client: coord_core.Client, run: Any):
     """The runs may belong to one DAG or to several."""
     inner: list[Any] = []

@@ -116,6 +116,7 @@ def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any
     assert steps == ["killed"]
 
 
+@pytest.mark.more
 def test_process_of_a_task_that_loses_its_lock_is_killed(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     """The operator of `@task.virtualenv` waits for it in the same way."""
     monkeypatch.setattr("coord_airflow.watchdog._CHECK_S", 0.1)
@@ -274,6 +275,23 @@ def test_wait_for_another_dag_fails_if_the_lock_is_lost(client: coord_core.Clien
         TriggerDagRunOperator(task_id="start", trigger_dag_id="started", **how)
     threading.Thread(target=lose_soon).start()
     assert (run(dag).states["start"], errors) == ("failed", [coord_core.LockLost])
+
+
+@pytest.mark.more
+def test_short_lease_lasts_until_the_trigger_starts(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
+    class Deferring(BaseOperator):
+        def execute(self, context: Any) -> None:
+            self.defer(trigger=Query(42), method_name="execute_complete")
+
+        def execute_complete(self, context: Any, event: Any) -> None: ...
+
+    left = []
+    Query.is_done.set()
+    monkeypatch.setattr(RenewingTrigger, "around", lambda trigger, _: left.append(left_s(client)) or trigger)
+    with DAG("short", schedule=None) as dag, locked_section("/orders", hold=20, ttl=500):
+        Deferring(task_id="query")
+    assert run(dag).state == "success"
+    assert left[0] > 400
 
 
 def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(

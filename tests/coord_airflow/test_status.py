@@ -146,6 +146,7 @@ def test_page_shows_first_what_is_waited_for(client: coord_core.Client, browser:
     waiter.join()
 
 
+@pytest.mark.more
 def test_page_shows_control_characters_escaped(client: coord_core.Client, browser: TestClient):
     with client.lock("/orders\n\x1b[2J", label="\u202eload"):
         page = browser.get("/coord/", headers=credentials("VIEWER"))

@@ -157,6 +157,7 @@ async def test_sensors_that_wait_beside_each_other_for_their_run_to_lead_look_no
     await second.stop()
 
 
+@pytest.mark.more
 async def test_outage_of_the_cluster_is_waited_out(client: coord_core.Client, cluster: RealCluster):
     """The trigger must not report a lock that the cluster has not granted."""
     for number in (0, 1):

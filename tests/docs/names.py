@@ -49,6 +49,7 @@ ELSEWHERE = {
     "idle_in_transaction_session_timeout",
     "idle_transaction_timeout",
     "lock.is_still_owner",  # of tooz
+    "include_deferred",  # of a pool of Airflow
     "lock.output",  # of an operator of Airflow
     "max_active_runs",
     "on_failure_fail_dagrun",

@@ -17,6 +17,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -220,7 +221,12 @@ class SectionGuard:
     def _renew_in_trigger(self, deferral: TaskDeferred) -> None:
         from coord_airflow.triggers.renewing import RenewingTrigger
 
-        deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
+        # A triggerer needs time to start the trigger, or to restart, however short `hold` is.
+        leases = [replace(lease, hold=max(lease.hold, lease.ttl)) for lease in self._leases.values()]
+        for lease in leases:
+            with contextlib.suppress(CoordError):  # the trigger tries again
+                lease.renew(self._client(lease.held))
+        deferral.trigger = RenewingTrigger.around(deferral.trigger, leases)
 
 
 def _interrupt(number: int, _frame: Any) -> None:

@@ -5,6 +5,7 @@ about to end, it may be dead and counts as no leader.  Without a leader, all run
 same interval to the other one, and none would run it.
 """
 
+import shlex
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
     from coord_core.protocol.elections import Candidate
 
+CLAIMS = "/airflow/claims/"
 #: Seconds for which the cluster remembers the claim of an interval.  Without a limit, claims would accumulate.
 CLAIM_TTL_S = 90 * 86_400.0
 
@@ -113,7 +115,8 @@ class LeaderCheck:
 
     def _claimed_by(self, by: bytes) -> MustNotRun:
         why = f"another DAG run has claimed this interval: {self.claim} belongs to {by.decode()}"
-        return MustNotRun(f"{why}; to repeat it, use `coord airflow-claims free`", is_claimed=True)
+        name = str(self.claim).removeprefix(CLAIMS)
+        return MustNotRun(f"{why}; to repeat it, use `coord airflow-claims free {shlex.quote(name)}`", is_claimed=True)
 
 
 async def _ttl_s(client: "AsyncClient", session: int) -> float | None:

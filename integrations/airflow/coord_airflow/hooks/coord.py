@@ -5,6 +5,7 @@ moment may never return.
 """
 
 import contextlib
+import logging
 import math
 import secrets
 import time
@@ -89,10 +90,12 @@ class CoordHook(BaseHook):
 
         The caller closes it.  `ttl`: in seconds.  None: that of the connection.
         """
+        _quiet_sessions()
         return coord_core.Client(_with_ttl(self.url, ttl), label=label, detached=detached)
 
     async def aopen(self, *, ttl: Seconds | None = None, label: str = "", detached: "Detached | None" = None) -> "AsyncClient":
         """`open` for triggers."""
+        _quiet_sessions()
         return coord_core.AsyncClient(_with_ttl(await self.aurl(), ttl), label=label, detached=detached)
 
     def close(self) -> None:
@@ -257,6 +260,13 @@ def _label_of_task() -> str:
         return label_of(get_current_context()["ti"])
     except (RuntimeError, AirflowException):
         return ""
+
+
+def _quiet_sessions() -> None:
+    """Keep the start and the end of each session out of a task's log, unless the user has chosen a level.  Each renewal has one."""
+    log = logging.getLogger("coord.client")
+    if log.level == logging.NOTSET and log.getEffectiveLevel() == logging.INFO:
+        log.setLevel(logging.WARNING)
 
 
 def _with_ttl(url: "ClientUrl", ttl: Seconds | None) -> "ClientUrl":

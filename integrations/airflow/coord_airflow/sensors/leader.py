@@ -32,7 +32,7 @@ from coord_airflow.compat import (
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.intervals import claim_name
-from coord_airflow.leader_check import CLAIM_TTL_S, LeaderCheck, MustNotRun
+from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
 from coord_airflow.sensors.base import Interruptible, defer_until
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 
     from coord_core import AsyncClient
 
-_CLAIMS = "/airflow/claims/"
 _CLAIM_TTL_S_MIN = 3600
 
 
@@ -118,7 +117,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.on_not_leader = one_of("on_not_leader", on_not_leader, "wait", "skip", "fail")
         self.on_unavailable = one_of("on_unavailable", on_unavailable, "fail", "wait")
         self.min_remaining = duration("min_remaining", min_remaining)
-        self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=_CLAIMS)
+        self.claim = claim if isinstance(claim, bool) else path_template("claim", claim, self, below=CLAIMS)
         self.claim_ttl = duration("claim_ttl", claim_ttl)
         if self.claim_ttl < _CLAIM_TTL_S_MIN:
             raise InvalidRequest("claim_ttl must be an hour or more: a standby could repeat the interval", field="claim_ttl")
@@ -152,7 +151,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         claim = self.claim or None if isinstance(self.claim, bool) else optional_text("claim", self.claim)
         self.claim = None if claim is None else claim_name(claim, context["dag"], run)
         if self.claim is not None:
-            self._literal_claim = _CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
+            self._literal_claim = CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
         if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` stands for a scheduled one
             self._unscheduled_run = run
             self._is_only_run = self.unscheduled_timeout is not None
@@ -248,7 +247,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             stands=self.scope != "deployment",
             patient=self.on_not_leader == "wait" and self.scope != "deployment",  # for a deployment, see `_waits_until`
             min_remaining=self.min_remaining,
-            claim=None if self.claim is None else _CLAIMS + str(self.claim).strip("/"),
+            claim=None if self.claim is None else CLAIMS + str(self.claim).strip("/"),
             claimant=json.dumps([member, run.dag_id, run.run_id]),
         )
 
@@ -370,6 +369,8 @@ class LeaderSensor(HoldLimit, Interruptible):
                 await self._finish_session(client, session, answer, keep_s)
         if answer is None or isinstance(answer, MustNotRun):
             return answer
+        claimed = f", and has the claim {check.claim.removeprefix(CLAIMS)}" if check.claim else ""
+        self.log.info("%s", escaped(f"this run continues in epoch {answer} of {check.election}{claimed}"))
         return {
             "election": check.election,
             "member": check.member,

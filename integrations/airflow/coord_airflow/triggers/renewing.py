@@ -89,5 +89,6 @@ class RenewingTrigger(BaseTrigger):
                     changes.report(f"{error}; trying again")
                     wait_s = PAUSE_S
                 except TimeoutError:
-                    raise LockLost(f"{name_of(lease.held)} could not be renewed", token=lease.held["token"]) from None
+                    why = f"could not be renewed in {lease.hold_s():.0f} s: the cluster did not answer, or the triggerer is busy"
+                    raise LockLost(f"{name_of(lease.held)} {why}", token=lease.held["token"]) from None
             await asyncio.sleep(wait_s)
