@@ -1,5 +1,6 @@
 """The task that takes a run's lock agrees with the later tasks of its run, which can take it, too."""
 
+import asyncio
 import time
 from typing import Any
 
@@ -15,6 +16,7 @@ from coord_airflow.shape import section_from
 import coord_core
 from coord_core.errors import Unavailable
 from tests.coord_airflow.test_lock import instance
+from tests.coord_airflow.test_triggers import Triggerer, until
 
 
 def sensor_before(state: str | None = "running", rule: str = "all_success", **options: Any) -> tuple[LockSensor, Any]:
@@ -45,6 +47,20 @@ def turn_of(client: coord_core.Client, context: Any) -> coord_core.DistributedLo
 def test_only_a_task_that_can_be_overtaken_needs_the_turn(state: str | None, rule: str, can: bool):
     sensor, context = sensor_before(state, rule)
     assert can_be_overtaken(section_from(sensor), context["ti"]) is can
+
+
+async def test_trigger_waits_only_while_its_session_has_the_turn(client: coord_core.Client):
+    """The triggerer was down for longer than `ttl`.  Another task may have taken the lock for the run in the meantime."""
+    sensor, context = sensor_before(deferrable=True)
+    stranger = client.lock("/orders")
+    await asyncio.to_thread(stranger.acquire)
+    with pytest.raises(TaskDeferred) as deferral:
+        await asyncio.to_thread(sensor.execute, context)
+    first = Triggerer(deferral.value.trigger)
+    await until(stranger.waiters, "the trigger waits")
+    await first.stop(by_user=True)  # this ends the session, as its lease would
+    async with asyncio.timeout(30):
+        assert await Triggerer(deferral.value.trigger).event()
 
 
 def test_deferred_task_keeps_the_turn_until_its_time_is_over(client: coord_core.Client):

@@ -290,7 +290,7 @@ def _free_port() -> tuple[socket.socket, int]:
 
 @contextlib.contextmanager
 def _connected(url: str) -> Iterator[sa.engine.Connection]:
-    engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    engine = sa.create_engine(url, poolclass=sa.pool.NullPool, isolation_level="AUTOCOMMIT")
     with engine.connect() as connection:
         yield connection
 

@@ -94,6 +94,8 @@ class HoldingSensor(HoldLimit, Interruptible):
     _section: Section | None = None
     _wait = Wait()
     _has_turn = True
+    #: The path of the turn, if the session keeps it for a trigger.
+    _kept_turn: str | None = None
 
     def __init__(
         self,
@@ -203,14 +205,13 @@ class HoldingSensor(HoldLimit, Interruptible):
                     return None
                 slot.leave(slot.absences)
             self.will_defer = bool(may_defer and left_s and (self.deferrable or has_triggerer()))
-            self._has_turn = True
+            self._has_turn, self._kept_turn = True, None
             held = self._try(session, 0 if self.will_defer else left_s)
             if held is not None or deadline is None or time.time() >= deadline:
                 return held
             if self.will_defer and self._has_turn:
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
-                if wait.had_turn:  # the triggerer may still run an earlier release, which does not know the argument
-                    common["had_turn"] = True
+                common |= {"had_turn": wait.had_turn, "turn": self._kept_turn}
                 self._name_waiting_session(session)
                 defer_until(self, deadline, self.next_trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):
@@ -241,6 +242,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
         elif needs_turn and self.will_defer:
             client.hand_off(self.handoff_ttl)
+            self._kept_turn = agreement.turn.path
         return held
 
     def _obtain_own(self, context: Any, deadline: float | None, *, had_turn: bool = False) -> dict[str, Any] | None:
