@@ -4,6 +4,7 @@ Rule: a hook reads the connection once.  Code that runs when a task is killed mu
 moment may never return.
 """
 
+import asyncio
 import contextlib
 import logging
 import math
@@ -68,7 +69,8 @@ class CoordHook(BaseHook):
     async def aurl(self) -> "ClientUrl":
         """`url` for triggers: does not block the event loop."""
         if self._url is None:
-            self._url = parsed(await self.aget_connection(self.coord_conn_id))
+            # The triggerer of Airflow 3.1 ends if a request is cancelled before its answer has come.
+            self._url = parsed(await asyncio.shield(self.aget_connection(self.coord_conn_id)))
         return self._url
 
     def get_conn(self) -> "Client":
