@@ -98,6 +98,23 @@ def has_session(client: coord_core.Client, label: str) -> bool:
     return any(row.owner is not None and row.owner.label == label for row in client.list_sessions().rows)
 
 
+async def test_cancelled_trigger_still_reads_the_answer_of_airflow(monkeypatch: pytest.MonkeyPatch):
+    """In Airflow 3.1, the next request would get that answer, and the triggerer would end."""
+    is_asked, is_answered, is_read = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def ask(*_: Any) -> None:
+        is_asked.set()
+        await is_answered.wait()
+        is_read.set()
+
+    monkeypatch.setattr(CoordHook, "aget_connection", ask)
+    triggerer = wait_for_lock()
+    await is_asked.wait()
+    await triggerer.stop()
+    is_answered.set()
+    await asyncio.wait_for(is_read.wait(), 30)
+
+
 async def test_place_in_the_queue_outlives_the_triggerer(client: coord_core.Client):
     """A later task does not overtake it while its triggerer restarts."""
     holder = client.lock("/orders")

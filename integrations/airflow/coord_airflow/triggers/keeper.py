@@ -87,7 +87,8 @@ class KeeperTrigger(SessionTrigger):
         if ti is None:
             return []
         try:
-            return await sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers])
+            # Shielded for the same reason as in `CoordHook.aurl`.
+            return await asyncio.shield(sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers]))
         except Exception as error:  # noqa: BLE001 -- the other tasks may still be running
             self.log.warning("could not ask Airflow for the other tasks: %s", escaped(str(error)))
             return []
