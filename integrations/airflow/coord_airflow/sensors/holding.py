@@ -211,7 +211,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 return held
             if self.will_defer and self._has_turn:
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
-                common |= {"had_turn": wait.had_turn, "turn": self._kept_turn}
+                common |= {"had_turn": wait.had_turn, "agreement_lock": self._kept_turn}
                 self._name_waiting_session(session)
                 defer_until(self, deadline, self.next_trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):

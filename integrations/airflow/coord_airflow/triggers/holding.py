@@ -33,15 +33,17 @@ class HoldingTrigger(SessionTrigger):
     So a task that `had_turn` keeps the lock for `handoff_ttl`: otherwise it might never get it.
 
     `order`: sorts the waiting tasks.
-    `turn`: a lock that the session had when the task was deferred (`coord_airflow.agreement`).  If the session has ended since
+    `agreement_lock`: the session had it when the task was deferred (`Agreement.turn`).  If the session has ended since
     then, the run may have got what the task waits for.  So the trigger sends its event at once, and the worker looks again.
     """
 
-    def __init__(self, *, order: str | None = None, had_turn: bool = False, turn: str | None = None, **common: Any) -> None:
+    def __init__(
+        self, *, order: str | None = None, had_turn: bool = False, agreement_lock: str | None = None, **common: Any
+    ) -> None:
         super().__init__(**common)
         self.order = order
         self.had_turn = had_turn
-        self.turn = turn
+        self.agreement_lock = agreement_lock
 
     @abstractmethod
     def handle(self, client: AsyncClient) -> "AsyncDistributedLock | AsyncDistributedSemaphore":
@@ -49,11 +51,11 @@ class HoldingTrigger(SessionTrigger):
 
     def arguments(self) -> dict[str, Any]:
         # The triggerer may still run an earlier release, which does not know these.
-        return {name: value for name in ("order", "had_turn", "turn") if (value := getattr(self, name))}
+        return {name: value for name in ("order", "had_turn", "agreement_lock") if (value := getattr(self, name))}
 
     async def wait(self, client: AsyncClient, timeout: float | None) -> bool:
-        if self.turn is not None:
-            holder = await client.lock(self.turn).holder()
+        if self.agreement_lock is not None:
+            holder = await client.lock(self.agreement_lock).holder()
             if holder is None or holder.owner.label != self.session["label"]:
                 return False
         grant = await self.handle(client).acquire(timeout)
