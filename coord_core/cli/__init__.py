@@ -2,6 +2,7 @@
 
 - `main`: the list of commands, the global options, and how errors are printed.
 - `server`, `config`, `dev`, `status`, `lock`, ...: the commands.  `dev_nodes` has the nodes of `coord dev`.
+- `own_node`: finds the settings and the secret of this machine's node.  `systemd_unit`: the unit that `install` writes.
 - `settings`, `output`, `lists`, `exits`: shared by the commands.  `durations`, `names`, `places`: types of arguments and options.
 - `leased_command`, `lease_times`, `child`, `guard`, `processes`: run a command under a lease, for `coord lock` and others.
   `starting` starts it as it would start without coord, and `background` ends the processes that it leaves.

@@ -10,6 +10,7 @@ import logging
 import threading
 from collections import deque
 
+from coord_core.cli.own_node import with_secret
 from coord_core.client.blocking.client import Client
 from coord_core.client.resources.topic_data import OutgoingMessage
 from coord_core.client.url import ClientUrl
@@ -69,11 +70,14 @@ class AuditTopic:
 
     def _run(self) -> None:
         config, log_limiter = self._server.config, LogLimiter(600.0)
-        client = Client(_url_of(config, self._server), label=f"audit log of {config.name}")
-        topic = client.topic(config.audit_topic)
+        url, label = _url_of(config, self._server), f"audit log of {config.name}"
+        client = Client(url, label=label)
         while batch := self._next():
+            if url != (url := _url_of(config, self._server)):  # the secret has changed
+                client.close(STOP_S / 2)
+                client = Client(url, label=label)
             try:
-                topic.publish_all([OutgoingMessage(text.encode()) for text in batch])
+                client.topic(config.audit_topic).publish_all([OutgoingMessage(text.encode()) for text in batch])
             except CoordError as error:
                 if log_limiter.should_log(error.code):
                     what = "node %s cannot publish its audit log to %s, and tries again: %s"
@@ -106,6 +110,8 @@ class AuditTopic:
 
 def _url_of(config: ServerConfig, server: Server) -> ClientUrl:
     """Return the URL of the node's own cluster, with the node's own token."""
+    if secret := server.own_secret():
+        return with_secret(ClientUrl((server.client_address,)), secret)
     piped = server.piped_token()
     token_file = "" if config.token_file is None or piped else str(config.token_file)
     ca = "" if config.tls.ca is None else str(config.tls.ca)

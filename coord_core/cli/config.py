@@ -72,7 +72,7 @@ def warnings_of(loaded: "ServerConfig", config_file: Path | None) -> Iterator[st
 def show(settings: Settings, /, origin: bool, config_file: Path | None, **flags: object) -> None:
     """Show the value of every setting.
 
-    The token and the URL of the engine are not shown, because they are secret.
+    The secret, the token and the URL of the engine are not shown.
     """
     from coord_core.config import load_with_origins
 
@@ -91,22 +91,11 @@ def show(settings: Settings, /, origin: bool, config_file: Path | None, **flags:
 def _values(loaded: "ServerConfig") -> Iterator[tuple[str, Any]]:
     """Yield every setting and its value, as a user writes it."""
     from coord_core.config import HIDDEN, OPTIONS
+    from coord_core.config.load import value_of
 
-    for key, (field_path, _parse) in OPTIONS.items():
-        value: Any = loaded
-        for name in field_path.split("."):
-            value = getattr(value, name)
-        if key in HIDDEN and value:
-            value = "(set)"
-        yield key, _written(field_path, value)
-
-
-def _written(field_path: str, value: Any) -> Any:
-    if isinstance(value, tuple):
-        return ",".join(value)
-    if isinstance(value, Path):
-        return str(value)
-    return f"{value}ms" if field_path.endswith("_ms") else value
+    for key in OPTIONS:
+        value = value_of(loaded, key)
+        yield key, "(set)" if key in HIDDEN and value else value
 
 
 def _show_table(settings: Settings, rows: list[tuple[Any, ...]], headings: tuple[str, ...]) -> None:

@@ -20,6 +20,7 @@ Examples:
 @click.option("--listen", default=DEFAULT_LISTEN, show_default=True, help="host:port on which the console listens.")
 @click.option("--tls-cert", type=_FILE, help="Certificate of the console (PEM), for HTTPS.")
 @click.option("--tls-key", type=_FILE, help="Private key of --tls-cert (PEM).")
+@click.option("--tls-host", "tls_hosts", multiple=True, help="With COORD_SECRET: a host name for the console's own certificate.")
 @click.option("--root-path", default="", help="The path at which a proxy shows the console, such as /coord.")
 @click.option(
     "--secret-file",
@@ -34,6 +35,7 @@ def console(
     listen: str,
     tls_cert: Path | None,
     tls_key: Path | None,
+    tls_hosts: tuple[str, ...],
     root_path: str,
     secret_file: Path | None,
     audit_topic: str,
@@ -45,16 +47,26 @@ def console(
 
     If the cluster needs a token, each visitor logs in with one, and can see and do what this token allows.  The console itself does
     not use a token: one in --url, or --token-file, is ignored.
+
+    For other machines, it serves HTTPS: with --tls-cert, which it reads again when it changes; or, if it has the cluster's secret
+    (COORD_SECRET, COORD_SECRET_FILE), with a certificate that it makes itself.
     """
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key go together: give both or none")
     is_open = _is_open(listen)
-    if is_open and tls_cert is None and not insecure:
+    from coord_core.cli.own_node import own_secrets
+
+    needs_certificate = tls_cert is None and (bool(tls_hosts) or (is_open and not insecure))
+    own = own_secrets() if needs_certificate else None
+    if tls_hosts and own is None:
+        raise click.UsageError("--tls-host is for the certificate that the console makes: set COORD_SECRET, and no --tls-cert")
+    if needs_certificate and own is None:
         raise click.UsageError(
-            f"--listen {listen} can be reached from other machines without TLS: give --tls-cert and --tls-key (`coord tls` makes "
-            "these files), or listen on 127.0.0.1, or, in a network that you trust, use --insecure"
+            f"--listen {listen} can be reached from other machines without TLS: give --tls-cert and --tls-key, or set "
+            "COORD_SECRET, or listen on 127.0.0.1, or, in a network that you trust, use --insecure"
         )
     try:
+        from coord_core.console import certificate
         from coord_core.console.app import create_app
         from coord_core.console.serving import Listening, serve
     except ImportError as error:
@@ -63,8 +75,15 @@ def console(
         ) from error
     from coord_core.cli.logs import log_as_node
     from coord_core.cli.target import target_of
+    from coord_core.config.faults import host_of
 
-    target = target_of(settings)
+    target = target_of(settings, own=own)
+    tls = None
+    if tls_cert is not None and tls_key is not None:
+        tls = certificate.changing(certificate.FromFiles(tls_cert, tls_key))
+    elif own is not None:
+        hosts = (*tls_hosts, *filter(None, (host_of(listen), host_of(own.config.advertise))))
+        tls = certificate.changing(certificate.from_secret(own.secrets[-1], hosts))
     log_as_node(settings)
     path = f"/{root_path.strip('/')}".rstrip("/")
     app = create_app(
@@ -76,7 +95,7 @@ def console(
         audit_topic=audit_topic,
         next_due=_next_due,
     )
-    serve(app, Listening(listen, tls_cert, tls_key, path), lambda url: click.echo(f"The console is at {url}"))
+    serve(app, Listening(listen, tls, path), lambda url: click.echo(f"The console is at {url}"))
 
 
 def _is_open(listen: str) -> bool:

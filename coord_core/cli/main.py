@@ -40,6 +40,8 @@ NOUNS = {
     "elect": "Run a command while this process is the leader of an election.",
     "elections": "Show elections with their leaders and candidates, and transfer leadership.",
     "group": "Join a group, list its members, and watch them change.",
+    "init": "Make the secret of a new cluster, and the URL for its programs.",
+    "install": "Run a node as a service of systemd.",
     "lock": "Run a command while holding a lock.",
     "locks": "Show who holds locks and who waits for them, and break a lock.",
     "members": "List the nodes of the cluster, remove a node, and transfer leadership.",
@@ -48,9 +50,10 @@ NOUNS = {
     "server": "Run one node of a cluster.",
     "sessions": "List the sessions of the cluster, and end a session.",
     "status": "Show the leader, every node, and what is wrong.",
-    "tls": "Make the certificates and the token for a cluster of several machines.",
+    "tls": "Print the certificate of the cluster's authority, or run an authority of your own.",
     "tokens": "Give each program a token of its own, with a role and namespaces.",
     "topic": "Publish and read messages of topics, and show consumer groups.",
+    "url": "Print the URL for programs again.",
 }
 
 #: More commands than this are not listed in a message.

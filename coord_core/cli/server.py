@@ -15,11 +15,13 @@ from coord_core.cli.settings import Settings, pass_settings
 
 #: Setting -> what it means, in one line.
 KEYS: Mapping[str, str] = {
+    "nodes": "All nodes, each as [NAME=]HOST[:PORT], with commas.  Gives defaults for the name, the addresses and --data-dir.",
+    "secret_file": "File with the cluster's secret from `coord init`, which gives TLS and tokens.  Or set COORD_SECRET.",
     "name": "Name of this node, unique in the cluster and never changed.  {host} means the machine's name, also in other settings.",
-    "data_dir": "Directory for this node's data.",
+    "data_dir": "Directory for this node's data.  [default with --nodes: /var/lib/coord]",
     "engine": "Instead of --data-dir: URL of a PostgreSQL that keeps the data of all nodes.  Prefer --engine-file.",
     "engine_file": "File with this URL, which may have a password.",
-    "listen": "host:port on which this node listens for clients and other nodes.  [default: 127.0.0.1:7400]",
+    "listen": "host:port on which this node listens for clients and other nodes.  [default: 127.0.0.1:7400, or as in --nodes]",
     "peer_listen": "host:port on which this node listens for other nodes.  [default: --listen]",
     "advertise": "host:port to which clients connect.  Required if --listen is 0.0.0.0.  [default: --listen]",
     "peer_advertise": "host:port to which other nodes connect.  [default: --peer-listen, or --advertise]",
@@ -37,6 +39,8 @@ KEYS: Mapping[str, str] = {
     "tls.cert": "Certificate of this node (PEM).",
     "tls.key": "Private key of --tls.cert (PEM).",
     "tls.ca": "Certificate authority that must have signed the certificates of other nodes (PEM).",
+    "tls.hosts": "With a secret: more host names for the certificate, for browsers, curl and Prometheus, with commas.",
+    "tls.lifetime": "With a secret: how long the node's certificate is valid.  It renews it after a third.  [default: 7d]",
     "raft.tick": "Clock tick of Raft.  Election timeout and heartbeat must be multiples of it.  [default: 50ms]",
     "raft.election_timeout": "A follower that does not hear from the leader for this time starts an election.  [default: 300ms]",
     "raft.heartbeat": "Interval between the heartbeats of a leader.  [default: 50ms]",
@@ -57,7 +61,7 @@ KEYS: Mapping[str, str] = {
 }
 SWITCHES = frozenset({"init", "insecure", "replace"})
 #: Not available as flags: every user of the machine could read them.
-SECRETS = frozenset({"token"})
+SECRETS = frozenset({"token", "secret"})
 
 
 def config_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -89,6 +93,7 @@ def _parameter(key: str) -> str:
 @click.command(
     epilog="""\b
 Examples:
+  COORD_SECRET=... coord server --nodes 10.0.0.1,10.0.0.2,10.0.0.3
   coord server --name n1 --data-dir n1 --listen 127.0.0.1:7401 --init --founders n1,n2,n3
   coord server --name n2 --data-dir n2 --listen 127.0.0.1:7402 --join 127.0.0.1:7401
   coord server --name n3 --data-dir n3 --listen 127.0.0.1:7403 --join 127.0.0.1:7401
@@ -98,9 +103,11 @@ Examples:
 @config_options
 @pass_settings
 def server(settings: Settings, /, config_file: Path | None, **flags: object) -> None:
-    """Run one node of a cluster, until SIGTERM or SIGINT.  SIGHUP makes it read its tokens and certificates again.
+    """Run one node of a cluster, until SIGTERM or SIGINT.  SIGHUP makes it read its secret, tokens and certificates again.
 
-    To form a cluster, start one node with --init and --founders, and all others with --join and the address of the first one.
+    To form a cluster, give all nodes the same COORD_SECRET (`coord init` makes one) and the same --nodes.
+
+    Without --nodes, start one node with --init and --founders, and all others with --join and the address of the first one.
     Or start all nodes with the same --founders, and --join with all addresses: then they can share one configuration file.
     The same command starts a node again later.  To add a node to a running cluster, use --join with the address of any node.
 

@@ -11,9 +11,10 @@ from typing import Any
 
 import click
 
+from coord_core.cli.own_node import OwnSecrets, addresses_of, own_secrets, with_secret
 from coord_core.cli.settings import Settings
 from coord_core.client.token import read_tokens
-from coord_core.client.url import ClientUrl, check_namespace, parse_url
+from coord_core.client.url import DEFAULT_PORT, ClientUrl, check_namespace, parse_url
 from coord_core.config.stamps import ONCE, stamp_of
 from coord_core.errors import InvalidUrl
 from coord_core.typos import encode
@@ -63,15 +64,15 @@ class Target:
 
 def default_hint(settings: Settings) -> str:
     """Return a hint for the case that no node answers and no URL was given; otherwise an empty string."""
-    if settings.url is not None:
+    if settings.url is not None or own_secrets() is not None:
         return ""
     return (
         f"; no URL was given (--url or COORD_URL), so the default {DEFAULT_URL} was used.  `coord dev` starts a cluster for tests"
     )
 
 
-def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
-    """Apply the options to the URL.
+def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets | None = None) -> Target:
+    """Apply the options to the URL.  `own`: the secrets of this machine's node, if they were read already.
 
     Raises:
         InvalidUrl: the URL, or what an option made of it.
@@ -79,11 +80,15 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
         AuthenticationFailed: the token's file cannot be read.
     """
     url = given = parse_url(settings.url or DEFAULT_URL)
+    is_bare = settings.url is None or (url.tls and not (url.token or url.token_file or url.ca))
+    if is_bare and not settings.cacert and (own := own or own_secrets()):
+        url = _completed(url if settings.url else ClientUrl(addresses_of(own.config)), own)
     if (settings.cacert or settings.cert or settings.key) and not url.tls:
         raise click.UsageError("--cacert, --cert and --key need TLS: use a URL that begins with coords://")
     url = replace(
         url,
         ca=settings.cacert or url.ca,
+        trust="" if settings.cacert else url.trust,
         cert=settings.cert or url.cert,
         key=settings.key or url.key,
         timeout_ms=round(settings.timeout * 1000),
@@ -106,16 +111,26 @@ def target_of(settings: Settings, *, ttl: float | None = None) -> Target:
     return Target(parse_url(format_url(url)), None if is_pipe else settings.token_file, given)
 
 
+def _completed(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
+    """Return the URL with the token and the authority of this machine's node, unless it is for another cluster's secret."""
+    secret = next((each for each in reversed(own.secrets) if url.trust in ("", each.trust)), None)
+    return url if secret is None else with_secret(url, secret)
+
+
 def format_url(url: ClientUrl) -> str:
     """Return the text that `parse_url` parses to `url`."""
     token = f"{encode(url.token, safe='')}@" if url.token else ""
     usual = ClientUrl(())
     times = {"ttl": (url.ttl_ms, usual.ttl_ms), "timeout": (url.timeout_ms, usual.timeout_ms)}
-    options = {name: f"{ms}ms" for name, (ms, usual_ms) in times.items() if ms != usual_ms}
+    options = {"trust": url.trust} if url.trust else {}
+    options |= {name: f"{ms}ms" for name, (ms, usual_ms) in times.items() if ms != usual_ms}
     options |= {name: encode(value) for name in _FILES if (value := getattr(url, name))}
     if url.embedded:
         options |= {"namespace": encode(url.namespace)} if url.namespace else {}
     query = "?" + "&".join(f"{name}={value}" for name, value in options.items()) if options else ""
     if url.embedded:
         return f"coord+embedded://{encode(url.addresses[0])}{query}"
-    return f"coord{'s' if url.tls else ''}://{token}{','.join(url.addresses)}{encode(url.namespace)}{query}"
+    hosts = ",".join(url.addresses)
+    if url.trust:  # in this form, it is also the URI of a connection in Airflow
+        token, hosts = token and f":{token}", ",".join(each.removesuffix(f":{DEFAULT_PORT}") for each in url.addresses)
+    return f"coord{'s' if url.tls else ''}://{token}{hosts}{encode(url.namespace)}{query}"

@@ -1,4 +1,4 @@
-"""`coord tls`: makes a certificate authority, a token and certificates, without OpenSSL commands."""
+"""`coord tls`: prints the authority of a secret; makes an authority, a token and certificates, without OpenSSL commands."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,11 +23,34 @@ _directory_option = click.option(
 
 @click.group(epilog="Example:  coord tls init && coord tls node n1 --host 10.0.0.1")
 def tls() -> None:
-    """Make the certificates and the token for a cluster of several machines.
+    """Print the certificate of the cluster's authority, or run an authority of your own.
 
-    `init` makes a certificate authority and a token, once.  `node` makes a certificate for each node, and `client` for each program
-    that needs one.
+    A cluster with a secret from `coord init` needs no files: `ca` prints its authority for other programs.
+
+    For an authority of your own, `init` makes it and a token, once.  `node` makes a certificate for each node, and `client` for
+    each program that needs one.
     """
+
+
+@tls.command(epilog="Example:  coord tls ca > ca.pem && curl --cacert ca.pem https://10.0.0.1:7480/readyz")
+@pass_settings
+def ca(settings: Settings) -> None:
+    """Print the certificate of the authority that follows from the cluster's secret, for curl, browsers and Prometheus.
+
+    The command needs the URL of the cluster, or the secret: then it prints a certificate for each of the node's secrets.  It asks
+    no node.
+    """
+    from coord_core.cli.own_node import own_secrets
+    from coord_core.client.runtime.tls import trusted_authority
+    from coord_core.client.url import parse_url
+
+    trust, own = settings.url and parse_url(settings.url).trust, own_secrets()
+    if own is not None and (not trust or trust in [each.trust for each in own.secrets]):
+        click.echo("".join(each.authority for each in own.secrets), nl=False)
+    elif trust:
+        click.echo(trusted_authority(trust), nl=False)
+    else:
+        raise CommandFailed(Exit.USAGE, "set COORD_URL to the URL from `coord init`, or run this as root on a node with a secret")
 
 
 @tls.command(epilog="Example:  coord tls init --dir secrets")
@@ -82,7 +105,7 @@ def node(settings: Settings, name: str, hosts: tuple[str, ...], renew: bool, dir
 def client(settings: Settings, name: str, hosts: tuple[str, ...], renew: bool, directory: Path) -> None:
     """Make a certificate for the client NAME (NAME.pem, NAME.key).
 
-    Clients need one for a message bus that listens on a network, and for proxies that require it.  No node accepts it from another
+    Clients need one only for proxies that require it.  No node accepts it from another
     node, so a program that has it cannot join the cluster.  It is valid for 825 days.
     """
     certificate = _authority(directory).issue(name, hosts, renew=renew, for_client=True)
@@ -94,8 +117,6 @@ def client(settings: Settings, name: str, hosts: tuple[str, ...], renew: bool, d
 
 
 def _authority(directory: Path) -> "Authority":
-    try:
-        from coord_core.cli.authority import Authority
-    except ImportError as error:
-        raise CommandFailed(Exit.FAILED, f"`coord tls` needs another package ({error}): pip install cryptography") from error
+    from coord_core.cli.authority import Authority
+
     return Authority(directory)

@@ -20,6 +20,7 @@ from coord_core.cli.settings import F, Settings, output_option, pass_settings
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
+    from coord_core.client.url import ClientUrl
     from coord_core.config.access import NamedToken
 
 #: Where the access file is if neither an option nor a configuration file says it.
@@ -131,6 +132,7 @@ Examples:
 @click.option(
     "--out", type=click.Path(dir_okay=False, path_type=Path), help="Write the token into this new file instead of printing it."
 )
+@click.option("--token-only", is_flag=True, help="Print the token instead of a URL, for Prometheus and the HTTP API.")
 @_file_options
 @output_option
 @pass_settings
@@ -141,10 +143,14 @@ def add(
     namespaces: tuple[str, ...],
     expires: datetime | str | None,
     out: Path | None,
+    token_only: bool,
     file: Path | None,
     config_file: Path | None,
 ) -> None:
     """Make a token for NAME and print it.  It cannot be shown again.
+
+    If the cluster has a secret, the command prints the whole URL for the program instead.  It takes the rest of it from COORD_URL,
+    or from the settings of this machine's node.
 
     If NAME has a token already, both are valid, so that you can change the token while the program runs.  Role, namespaces and
     expiry belong to the name: they stay as they are, unless you give others.
@@ -161,13 +167,15 @@ def add(
     if out is not None and out.exists():
         raise CommandFailed(Exit.CONFLICT, f"{out} already exists, and a program may use it; give --out a new file")
     path, token = _access_file(file, config_file), secrets.token_hex(32)
+    cluster = None if token_only else _cluster_with_secret(settings)
     with changing(path) as access:
         entry = _with_token(access.get(name), token, name, role, spaces, expires)
         access.put(entry, None if out is None else {out: f"{token}\n".encode()})
+    url = cluster and _url_for(cluster, entry, token, out)
     if settings.output in ("json", "jsonl"):
-        write_json(_row(entry) | ({"token": token} if out is None else {"file": str(out)}))
-    elif out is None:
-        click.echo(token)
+        write_json(_row(entry) | ({"token": token} if out is None else {"file": str(out)}) | ({"url": url} if url else {}))
+    elif url or out is None:
+        click.echo(url or token)
     settings.note(f"coord: {path}: {_described(entry)}; copy this file to all nodes")
 
 
@@ -223,6 +231,28 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
         settings.note(f"coord: {path}: removed {removed} token{'s'[: removed > 1]} of {name}; copy this file to all nodes")
     else:
         settings.note(f"coord: {path}: {name} has only one token, so there is nothing to remove")
+
+
+def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
+    """Return the URL of the cluster if it has all that a program must trust."""
+    from coord_core.cli.target import target_of
+    from coord_core.errors import InvalidUrl
+
+    try:
+        url = target_of(Settings(settings.url)).url
+    except InvalidUrl:
+        return None  # this command asks no cluster
+    return url if url.trust else None
+
+
+def _url_for(cluster: "ClientUrl", entry: "NamedToken", token: str, file: Path | None) -> str:
+    """Return the URL of a program with this token.  It has a namespace if the token has only one."""
+    from coord_core.cli.target import format_url
+    from coord_core.client.url import ClientUrl
+
+    namespace = entry.rights.namespaces[0] if len(entry.rights.namespaces) == 1 else ""
+    url = ClientUrl(cluster.addresses, namespace, tls=True, trust=cluster.trust)
+    return format_url(replace(url, token=token) if file is None else replace(url, token_file=str(file.absolute())))
 
 
 def _check_name(name: str) -> None:

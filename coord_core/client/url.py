@@ -17,6 +17,7 @@ from typing import Any, ParamSpec, TypeVar
 from urllib.parse import unquote
 
 from coord_core import typos
+from coord_core.config.secret import SECRET, TRUST
 from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
@@ -28,10 +29,11 @@ T = TypeVar("T")
 DEFAULT_PORT = 7400
 #: Half of what a path may have, so that half remains for the names inside the namespace.
 NAMESPACE_BYTES_MAX = PATH_BYTES_MAX // 2
+TRUST_FAULT = "the option 'trust' is cut off or has a typo: copy the URL again"
 _TIMEOUT_MS_MAX = 24 * 3600 * 1000
 
 _SCHEMES = {"coord": False, "coords": True}
-_TLS_OPTIONS = ("ca", "cert", "key")
+_TLS_OPTIONS = ("ca", "cert", "key", "trust")
 _OPTIONS = ("ttl", "timeout", "token_file", *_TLS_OPTIONS)
 _EMBEDDED = "coord+embedded"
 _EMBEDDED_OPTIONS = ("namespace", "ttl", "timeout")
@@ -69,6 +71,8 @@ class ClientUrl:
     machine: str = ""
     #: Nodes of other clusters are refused; "": the first node that answers decides.  No part of the text.
     cluster_id: str = ""
+    #: Instead of `ca`: the public key of the authority that follows from the cluster's secret.
+    trust: str = ""
 
     def __copy__(self) -> "ClientUrl":
         return self
@@ -105,6 +109,8 @@ def parse_url(text: str) -> ClientUrl:
     """Return the parsed URL. Raises `InvalidUrl`."""
     if not isinstance(text, str):
         raise InvalidUrl(f"the URL must be text, not {type(text).__name__}", part="url")
+    if SECRET.search(text):
+        raise InvalidUrl("this is the secret of the nodes, which programs must not have: `coord url` prints their URL", part="url")
     if text and not text[0].isalnum():
         raise InvalidUrl(f"the URL must start with coord:// or coords://, not with {typos.describe(text[0])}", part="scheme")
     if text.lower().startswith(f"{_EMBEDDED}:"):
@@ -139,6 +145,9 @@ def _parse(text: str) -> ClientUrl:
     options = _options(query, _OPTIONS, tls)
     if at and "token_file" in options:
         raise InvalidUrl("the URL has both a token before the hosts and the option 'token_file': remove one of them", part="token")
+    if "trust" in options:
+        # The token may be where other URLs have their password, because Airflow and others hide only that.
+        userinfo = userinfo.removeprefix(":")
     return ClientUrl(
         addresses=_addresses(hosts),
         namespace=_namespace(path) if slash else "",
@@ -150,6 +159,7 @@ def _parse(text: str) -> ClientUrl:
         ca=options.get("ca", ""),
         cert=options.get("cert", ""),
         key=options.get("key", ""),
+        trust=options.get("trust", ""),
     )
 
 
@@ -312,6 +322,10 @@ def _options(query: str, known: tuple[str, ...], tls: bool) -> dict[str, str]:
             raise InvalidUrl(f"the option {name!r} has no value", part="options", option=name)
     if ("cert" in options) != ("key" in options):
         raise InvalidUrl("the options 'cert' and 'key' must be given together", part="options", option="cert")
+    if "trust" in options and "ca" in options:
+        raise InvalidUrl("the options 'trust' and 'ca' exclude each other: remove one of them", part="options", option="trust")
+    if "trust" in options and not TRUST.fullmatch(options["trust"]):
+        raise InvalidUrl(f"{TRUST_FAULT}, and write a namespace before the '?'", part="options", option="trust")
     return options
 
 

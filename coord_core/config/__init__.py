@@ -9,6 +9,9 @@ reads the environment or the file.
 - `access`: reads the access file, which has a role for each token.
 - `files`: checks the files that they name; `pem`: loads certificates and keys, and explains what is wrong with them.
 - `certificates`: checks whether others will accept the node's certificate.
+- `secret`: the text of a cluster's secret; `derived`: the authority and the tokens that follow from it.
+- `issuing`: makes certificates.
+- `own_address`: finds the node's name and addresses, if all nodes have the same settings.
 - `text_files`: reads files as people save them, and names an encoding that is not UTF-8.
 - `load`: reads the settings from flags, environment and file.
 - `values`: parses a single value.

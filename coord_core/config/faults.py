@@ -20,6 +20,9 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 WILDCARDS: Final = ("", "0.0.0.0", "::")
 #: Enough for a checkpoint of an idle node and a few transactions.
 RESERVE_BYTES_MIN: Final = 1024 * 1024
+#: Of a certificate that a node makes.  Its dates count whole seconds.
+LIFETIME_MS_MIN, LIFETIME_MS_MAX = 3_000, 365 * 86_400_000
+_HOST = re.compile(r"[A-Za-z0-9*_:][A-Za-z0-9_.:-]{0,252}")
 #: Schemes of the URLs of engines, without their drivers.
 ENGINES: Final = ("postgresql", "mysql", "mariadb", "etcd")
 #: Parts of error messages: what to do with a node that has lost its data, and why a founder does not start on an empty directory.
@@ -51,7 +54,7 @@ def refuse(faults: list[str]) -> None:
 
 def _identity_faults(config: "ServerConfig") -> Iterator[str]:
     if not config.name:
-        yield "name is missing: give this node a name that no other node of the cluster has"
+        yield "name is missing: give the addresses of all nodes with nodes, or a name that no other node of the cluster has"
     elif not NAME.fullmatch(config.name):
         yield f"name {config.name!r} must be 1 to 64 letters, digits, dots, dashes or underscores, a letter or digit first"
     if config.data_dir is None and not config.has_engine:
@@ -152,19 +155,30 @@ def _secrecy_faults(config: "ServerConfig") -> Iterator[str]:
         yield "tls.ca needs tls.cert and tls.key"
     if config.token and config.token_file is not None:
         yield "token and token_file exclude each other"
-    has_token = bool(config.token) or config.token_file is not None
+    if config.secret and config.secret_file is not None:
+        yield "secret and secret_file exclude each other"
+    if config.has_secret and tls.enabled and tls.ca is None:
+        yield "a secret together with tls.cert needs tls.ca, with which the nodes verify each other"
+    if not config.has_secret and (tls.hosts or tls.lifetime_ms != type(tls)().lifetime_ms):
+        yield "tls.hosts and tls.lifetime need a secret: they are for the certificate that the node makes from it"
+    if not LIFETIME_MS_MIN <= tls.lifetime_ms <= LIFETIME_MS_MAX:
+        yield "tls.lifetime must be from 3s to 365d"
+    for host in tls.hosts:
+        if not _HOST.fullmatch(host) or host.count(":") == 1:
+            yield f"tls.hosts {host!r} is neither an address nor a host name; write it without a port"
+    has_token = bool(config.token) or config.token_file is not None or config.has_secret
     if config.access_file is not None and not has_token:
-        yield "access_file needs token_file: a token for nodes and administrators"
-    if config.insecure or (tls.enabled and has_token):
+        yield "access_file needs token_file or a secret: a token for nodes and administrators"
+    if config.insecure or (config.has_tls and has_token):
         return
     missing = [what for what, there in (("tls.cert and tls.key", tls.enabled), ("token_file", has_token)) if not there]
     for key in ("listen", "peer_listen", "http"):
         address = getattr(config, key)
         if address and not _is_loopback(address):
             yield (
-                f"{key} {address!r} can be reached from other machines without {' and '.join(missing)}: set "
-                f"{' and '.join(missing)} (`coord tls` makes these files), or listen on 127.0.0.1, or, in a network that you "
-                "trust, set insecure"
+                f"{key} {address!r} can be reached from other machines without {' and '.join(missing)}: set COORD_SECRET "
+                f"(`coord init` makes one), or {' and '.join(missing)} (`coord tls` makes these files), or listen on 127.0.0.1, "
+                "or, in a network that you trust, set insecure"
             )
 
 

@@ -36,10 +36,11 @@ def file_faults(config: "ServerConfig") -> list[str]:
 
 
 def _token_faults(config: "ServerConfig") -> Iterator[str]:
-    try:
-        config.tokens()
-    except InvalidConfig as error:
-        yield from error.details["faults"]
+    for read in (config.tokens, config.secrets):
+        try:
+            read()
+        except InvalidConfig as error:
+            yield from error.details["faults"]
 
 
 def _access_faults(config: "ServerConfig") -> Iterator[str]:
@@ -65,7 +66,8 @@ def secret_warnings(config: "ServerConfig", config_file: Path | None = None) -> 
     """
     where, advice = f"the token in {config.token_file or config_file}", "use a random one, such as `openssl rand -hex 32` prints"
     weak = [f"{where} {why}: {advice}" for why in map(_weakness, config.tokens()) if why]
-    files = (config.token_file, config.tls.key, config.engine_file, config_file if config.token or config.engine else None)
+    with_secrets = config_file if config.token or config.engine or config.secret else None
+    files = (config.token_file, config.secret_file, config.tls.key, config.engine_file, with_secrets)
     open_files = [f"other users can read {file}: run chmod o-r {file}" for file in files if _allows(file, stat.S_IROTH)]
     return [*dict.fromkeys(weak), *open_files]
 

@@ -11,16 +11,19 @@ import re
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
 from coord_core.config.faults import faults_of, refuse
 from coord_core.config.model import LimitsConfig, RaftTimes, ServerConfig, SnapshotsConfig, StorageConfig, TlsConfig
+from coord_core.config.own_address import defaults_of
+from coord_core.config.secret import SECRET
 from coord_core.config.text_files import Unreadable, parse_toml, read_text
 
 ENVIRONMENT_PREFIX: Final = "COORD_"
 #: Settings whose values are never shown.
-HIDDEN: Final = frozenset({"token", "engine"})
+HIDDEN: Final = frozenset({"token", "engine", "secret"})
 #: Variables with this prefix that are not settings of a node: of the command line, of the client, and for commands that run under
 #: a lock, as a leader or as a member.
 OTHER_VARIABLES: Final = frozenset(
@@ -40,8 +43,17 @@ OTHER_VARIABLES: Final = frozenset(
         "COORD_URL",
     }
 )
-#: Where the data is: each setting overrides these in the environment or the file.  So an image can have a `data_dir`.
-_PLACES: Final = {"data_dir": ("engine", "engine_file"), "engine": ("data_dir",), "engine_file": ("data_dir",)}
+#: Where the data and the secret are: each setting overrides these in the environment or the file.  So an image can have a
+#: `data_dir`.
+_PLACES: Final = {
+    "data_dir": ("engine", "engine_file"),
+    "engine": ("data_dir",),
+    "engine_file": ("data_dir",),
+    "secret": ("secret_file",),
+    "secret_file": ("secret",),
+}
+#: The origin of a value that nobody has given.
+DEFAULT: Final = "default"
 #: Variables that Kubernetes sets in every container for services named coord...
 _KUBERNETES_VARIABLE = re.compile(r"(^|_)SERVICE_(HOST|PORT)(_|$)|(^|_)PORT(_\d+_(TCP|UDP)(_\w+)?)?$")
 
@@ -62,6 +74,17 @@ def _options(kind: type, prefix: str = "") -> dict[str, tuple[str, Callable[[Any
 
 
 OPTIONS: Final = _options(ServerConfig)
+
+
+def value_of(config: ServerConfig, key: str) -> Any:
+    """Return the value of a setting, as a user writes it."""
+    field_path = OPTIONS[key][0]
+    value = attrgetter(field_path)(config)
+    if isinstance(value, tuple):
+        return ",".join(value)
+    if isinstance(value, Path):
+        return str(value)
+    return f"{value}ms" if field_path.endswith("_ms") else value
 
 
 def load_config(
@@ -91,12 +114,14 @@ def read_settings(
     faults: list[str] = []
     given: dict[str, tuple[str, object]] = {}
     in_file = list(_from_file(path, faults))
-    is_readable = not faults
+    is_complete = not faults
     for source in (in_file, _from_environment(environ or {}, faults), _from_flags(flags or {})):
         said: dict[str, tuple[str, object]] = {}
         for origin, key, value in source:
             if key not in OPTIONS:
                 faults.append(f"{origin}: unknown setting{_nearest(key)}")
+            elif key != "secret" and SECRET.search(str(value)):
+                faults.append(f"{origin} has the cluster's secret: give it in COORD_SECRET, or in a file that secret_file names")
             else:
                 said[key] = (origin, value)
         if "join" in said and "init" in given:
@@ -107,10 +132,20 @@ def read_settings(
             for other in _PLACES[place]:
                 given.pop(other, None)
         given |= said
+    if given.keys() & {"nodes", "secret", "secret_file"}:
+        try:
+            defaults = defaults_of(_build(_filled_in(given, name_by_default=False), []), given)
+            given = {key: (DEFAULT, value) for key, value in defaults.items()} | given
+        except ValueError as error:
+            faults.append(str(error))
+            is_complete = False
     config = _build(_filled_in(given), faults)
     if not given and not faults:
-        faults.append("there are no settings: name the node's file (--config /etc/coord/coord.toml), or give --name and --data-dir")
-    elif is_readable:  # otherwise, settings seem to be missing that are in the file
+        faults.append(
+            "there are no settings: give COORD_SECRET and --nodes (`coord init` prints both), name the node's file (--config "
+            "/etc/coord/coord.toml), or give --name and --data-dir"
+        )
+    elif is_complete and ("nodes" not in given or config.nodes):  # otherwise, other settings seem to be missing
         faults += faults_of(config)
     return config, {key: origin for key, (origin, _) in given.items()}, faults
 
@@ -155,7 +190,7 @@ def _nearest(key: str) -> str:
     return f"; did you mean {near[0]}?" if near else f" (known: {', '.join(OPTIONS)})"
 
 
-def _filled_in(given: Mapping[str, tuple[str, object]]) -> dict[str, tuple[str, object]]:
+def _filled_in(given: Mapping[str, tuple[str, object]], *, name_by_default: bool = True) -> dict[str, tuple[str, object]]:
     """Replace `{host}` and `{name}` in all values but these: a token can have any characters, and founders are other nodes, too."""
     host = socket.gethostname().partition(".")[0]
 
@@ -164,9 +199,9 @@ def _filled_in(given: Mapping[str, tuple[str, object]]) -> dict[str, tuple[str, 
             return [fill_in(one, name) for one in value]
         return value.replace("{host}", host).replace("{name}", name) if isinstance(value, str) else value
 
-    if "name" not in given and ("engine" in given or "engine_file" in given):
+    if name_by_default and "name" not in given and ("engine" in given or "engine_file" in given):
         # These nodes need no name of their own: it is only for people.
-        given = {**given, "name": ("default", f"{{host}}-{_port(given)}")}
+        given = {**given, "name": (DEFAULT, f"{{host}}-{_port(given)}")}
     name = str(fill_in(given.get("name", ("", ""))[1], "{name}"))
     kept = ("token", "founders", "engine")
     return {key: (origin, value if key in kept else fill_in(value, name)) for key, (origin, value) in given.items()}
@@ -177,6 +212,11 @@ def _port(given: Mapping[str, tuple[str, object]]) -> str:
     return str(given.get("listen", ("", ServerConfig().listen))[1]).rpartition(":")[2]
 
 
+def _is_secret(key: str, value: object) -> bool:
+    """A URL with a token or a password may be in the place of another setting."""
+    return key in HIDDEN or "token" in key or "@" in str(value)
+
+
 def _build(given: Mapping[str, tuple[str, object]], faults: list[str]) -> ServerConfig:
     sections: dict[str, dict[str, Any]] = {"": {}, "raft": {}, "limits": {}, "snapshots": {}, "storage": {}, "tls": {}}
     for key, (origin, value) in given.items():
@@ -185,7 +225,7 @@ def _build(given: Mapping[str, tuple[str, object]], faults: list[str]) -> Server
         try:
             sections[section][name] = parse(value)
         except ValueError as error:
-            faults.append(f"{origin}: {error}, not {'that' if key in HIDDEN or 'token' in key else repr(value)}")
+            faults.append(f"{origin}: {error}, not {'that' if _is_secret(key, value) else repr(value)}")
     return ServerConfig(
         **sections[""],
         raft=RaftTimes(**sections["raft"]),

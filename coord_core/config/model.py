@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from coord_core.config.faults import engine_fault, faults_of, refuse
+from coord_core.config.own_address import parse_nodes
+from coord_core.config.secret import parse_secrets, secrets_in
 from coord_core.config.text_files import Unreadable, read_text
 from coord_core.config.values import parse_duration_ms, parse_list, parse_number, parse_path, parse_switch, parse_text, tokens_in
 from coord_core.errors import InvalidConfig
@@ -87,15 +89,20 @@ class StorageConfig:
 
 @dataclass(frozen=True, slots=True)
 class TlsConfig:
-    """PEM files.  `cert` and `key` need each other; without them there is no TLS."""
+    """PEM files, of which `cert` and `key` need each other; and the certificate that a node makes from its `secret`."""
 
     cert: Path | None = option(parse_path, None)
     key: Path | None = option(parse_path, None)
     #: If set, nodes accept only nodes with a certificate from this authority (mutual TLS).
     ca: Path | None = option(parse_path, None)
+    #: With a secret: more host names and addresses for the certificate, by which browsers, curl or Prometheus reach the node.
+    hosts: tuple[str, ...] = option(parse_list, ())
+    #: With a secret: how long the certificate is valid.  The node makes a new one after a third of this time.
+    lifetime_ms: int = option(parse_duration_ms, 7 * 86_400_000)
 
     @property
     def enabled(self) -> bool:
+        """Whether there is a certificate in files.  See also `ServerConfig.has_tls`."""
         return self.cert is not None and self.key is not None
 
 
@@ -155,6 +162,26 @@ class ServerConfig:
     engine: str = option(parse_text, "", repr=False)
     #: A file with that URL.
     engine_file: Path | None = option(parse_path, None)
+    #: The cluster's secret, from which the node makes its certificate and the tokens; several while it is changed.
+    secret: tuple[str, ...] = option(parse_secrets, (), repr=False)
+    #: A file with them, which can change while the node runs.
+    secret_file: Path | None = option(parse_path, None)
+    #: All nodes, each as [NAME=]HOST[:PORT].  `load_config` takes defaults for `name`, `data_dir`, `listen`, `advertise`,
+    #: `founders` and `join` from it.
+    nodes: tuple[str, ...] = option(parse_nodes, ())
+
+    @property
+    def has_secret(self) -> bool:
+        return bool(self.secret) or self.secret_file is not None
+
+    @property
+    def has_tls(self) -> bool:
+        return self.has_secret or self.tls.enabled
+
+    @property
+    def has_authority(self) -> bool:
+        """Whether other nodes must show a certificate."""
+        return self.has_secret or self.tls.ca is not None
 
     @property
     def shares_port(self) -> bool:
@@ -167,7 +194,7 @@ class ServerConfig:
 
         With an engine, the database says which node is the owner.  Its nodes may have one certificate, and names that change.
         """
-        return self.access_file is not None and self.tls.ca is not None and not self.has_engine
+        return self.access_file is not None and self.has_authority and not self.has_engine
 
     @property
     def has_engine(self) -> bool:
@@ -207,6 +234,18 @@ class ServerConfig:
         if len(tokens) > TOKENS_MAX:
             refuse([f"token_file {self.token_file} has {len(tokens)} lines, but may have {TOKENS_MAX}"])
         return tokens
+
+    def secrets(self) -> tuple[str, ...]:
+        """Return the cluster's secrets; empty if there is none.  Raises `InvalidConfig` if their file cannot be used."""
+        if self.secret_file is None:
+            return self.secret
+        try:
+            return secrets_in(read_text(self.secret_file))
+        except Unreadable as error:
+            fault = f"secret_file {self.secret_file} cannot be read: {error}"
+        except ValueError as error:
+            fault = f"secret_file {self.secret_file}: {error}"
+        raise InvalidConfig(fault, faults=[fault])
 
     def validate(self) -> None:
         """Raise `InvalidConfig` with every fault in `details["faults"]`, or return."""

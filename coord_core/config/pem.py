@@ -6,6 +6,7 @@ OpenSSL's own errors are of little help: for swapped files, an encrypted key and
 import codecs
 import os
 import ssl
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,6 +24,12 @@ def load_pair(context: ssl.SSLContext, cert: str | Path, key: str | Path) -> Non
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
 
 
+def load_from_memory(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
+    """Load a certificate and its key, which the standard library takes only from a file.  Raises `OSError`."""
+    with _in_memory(certificate + key) as file:
+        context.load_cert_chain(file)
+
+
 def load_authorities(context: ssl.SSLContext, ca: str | Path) -> None:
     """Load the certificates that the context trusts.  Raises `OSError`; see `faults_of_files`."""
     with unmarked(ca) as file:
@@ -31,20 +38,26 @@ def load_authorities(context: ssl.SSLContext, ca: str | Path) -> None:
 
 @contextmanager
 def unmarked(path: str | Path) -> Iterator[str | Path]:
-    """Yield the path of the file, or of a copy in memory without byte-order marks: OpenSSL skips a certificate behind one.
-
-    Systems without `memfd_create` get the file itself.
-    """
-    if not os.path.isfile(path) or not hasattr(os, "memfd_create"):  # a pipe can be read only once
-        yield path
-        return
-    content = Path(path).read_bytes()
+    """Yield the path of the file, or of a copy without byte-order marks: OpenSSL skips a certificate behind one."""
+    content = Path(path).read_bytes() if os.path.isfile(path) else b""  # a pipe can be read only once
     if codecs.BOM_UTF8 not in content:
         yield path
         return
-    with open(os.memfd_create("pem"), "wb", buffering=0) as copy:
-        copy.write(content.replace(codecs.BOM_UTF8, b""))
-        yield f"/proc/self/fd/{copy.fileno()}"
+    with _in_memory(content.replace(codecs.BOM_UTF8, b"")) as copy:
+        yield copy
+
+
+@contextmanager
+def _in_memory(content: bytes) -> Iterator[str]:
+    """Yield the path of a file with this content.  Without `memfd_create`, it is a temporary one that only this user can read."""
+    if hasattr(os, "memfd_create"):
+        with open(os.memfd_create("pem"), "wb", buffering=0) as file:
+            file.write(content)
+            yield f"/proc/self/fd/{file.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(buffering=0) as named:
+            named.write(content)
+            yield named.name
 
 
 def faults_of_files(

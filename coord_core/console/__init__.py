@@ -4,6 +4,7 @@ It uses the cluster as any other client does, with the token of each visitor.  S
 and do, and keeps all state: several consoles can run, and each can answer the next request.
 
 - `app`: puts the parts together.  `serving`: runs it until SIGTERM.
+- `certificate`: its certificate for HTTPS.
 - `clients`: a client of the cluster for each token.
 - `api`: the HTTP API.
 

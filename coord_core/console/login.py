@@ -9,6 +9,7 @@ Scripts cannot read the cookie, and browsers send it only with requests that the
 
 import base64
 import hashlib
+from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import parse_qsl
@@ -18,9 +19,10 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
+from coord_core.client.url import parse_url
 from coord_core.console.clients import Clients
 from coord_core.console.rendering import render
-from coord_core.errors import AuthenticationFailed, Busy, InvalidConfig
+from coord_core.errors import AuthenticationFailed, Busy, InvalidConfig, InvalidUrl
 
 COOKIE = "coord_console"
 #: After this time, visitors log in again.
@@ -85,6 +87,8 @@ async def _log_in(request: Request) -> Response:
     token, following = form.get("token", "").strip(), form.get("next", "/")
     clients: Clients = request.app.state.clients
     seal: Seal = request.app.state.seal
+    with suppress(InvalidUrl):
+        token = parse_url(token).token  # the URL is all that many people have
     if not token:
         return _page(request, "Enter a token.", following, HTTPStatus.BAD_REQUEST)
     try:

@@ -8,9 +8,9 @@ import asyncio
 import contextlib
 import signal
 import socket
+import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import uvicorn
 from starlette.applications import Starlette
@@ -34,9 +34,8 @@ class Listening:
 
     #: host:port.  Port 0: a free one.
     address: str
-    #: PEM files.  None: no TLS.
-    cert: Path | None = None
-    key: Path | None = None
+    #: None: no TLS.
+    tls: ssl.SSLContext | None = None
     #: The path below which a proxy shows the console, such as "/coord".
     root_path: str = ""
 
@@ -51,7 +50,7 @@ class _Server(uvicorn.Server):
 def serve(app: Starlette, listening: Listening, announce: Callable[[str], object]) -> None:
     """Run the application.  Call this in the main thread.  `announce` gets its URL when it listens.
 
-    Raises `InvalidConfig` if the address or a file cannot be used.
+    Raises `InvalidConfig` if the address cannot be used.
     """
     asyncio.run(_serve(app, listening, announce))
 
@@ -62,16 +61,12 @@ async def _serve(app: Starlette, listening: Listening, announce: Callable[[str],
         log_config=None,
         access_log=False,
         server_header=False,
-        ssl_certfile=listening.cert,
-        ssl_keyfile=listening.key,
         limit_concurrency=CONNECTIONS_MAX,
         timeout_graceful_shutdown=1,
         timeout_keep_alive=IDLE_S,
     )
-    try:
-        config.load()
-    except OSError as error:  # also `ssl.SSLError`
-        raise _refused(f"the certificate {listening.cert} or its key cannot be used: {error.strerror or error}") from error
+    config.load()
+    config.ssl = listening.tls
     server, loop = _Server(config), asyncio.get_running_loop()
 
     def stop() -> None:
@@ -83,7 +78,7 @@ async def _serve(app: Starlette, listening: Listening, announce: Callable[[str],
         loop.add_signal_handler(number, stop)
     with _listen(listening.address) as listener:
         host, port = listener.getsockname()[:2]
-        announce(f"http{'s' if config.is_ssl else ''}://{format_address(host, port)}{listening.root_path}/")
+        announce(f"http{'s' if listening.tls else ''}://{format_address(host, port)}{listening.root_path}/")
         await server.serve(sockets=[listener])
 
 

@@ -38,7 +38,7 @@ class CredentialReloader:
         self._loop = asyncio.get_running_loop()
         self._wake = threading.Event()
         self._is_asked = self._is_stopped = False
-        self._watched = [_Watched(files) for files in (credentials.token_files, credentials.tls_files) if files.seen]
+        self._watched = [_Watched(files) for files in credentials.all_files if files.seen]
 
     def start(self) -> None:
         """Do nothing if the node has no such files."""

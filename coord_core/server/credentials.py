@@ -2,27 +2,35 @@
 
 They are read from their files at the start, and again when these change (`credential_reloader`).  All other parts of the node ask
 for them when they need them, and keep no copy.
+
+A node has a certificate and tokens for each of its secrets, and those of its TLS files and its token file.  These are independent
+of each other, and one in common is enough for two nodes, or for a node and a client.
 """
 
 import hmac
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from ssl import SSLContext
-from typing import Generic, TypeVar
+from typing import Generic, Literal, TypeAlias, TypeVar
 
 from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
+from coord_core.access.identity import NODE_URI
 from coord_core.config import ServerConfig, TlsConfig, certificate_fault
 from coord_core.config.access import END, NamedToken, hash_of, hash_of_entries, is_complete, parse_access, read_access_text
 from coord_core.config.certificates import shown_by
-from coord_core.config.pem import faults_of_files, load_authorities, load_pair
+from coord_core.config.faults import WILDCARDS, host_of
+from coord_core.config.pem import faults_of_files, load_authorities, load_from_memory, load_pair
+from coord_core.config.secret import server_name
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
 
 T = TypeVar("T")
+_Purpose: TypeAlias = Literal["for_clients", "for_nodes", "for_all"]
 
 #: Of the cluster's token, if there is an access file.  While this token is changed, programs that have had it can get tokens of
 #: their own, and keep their sessions: until the old one is removed, sessions that are opened with either of them belong to nobody.
@@ -59,6 +67,33 @@ class Contexts:
 
     def authorities(self) -> set[bytes]:
         return set() if self.for_nodes is None else set(self.for_nodes.get_ca_certs(binary_form=True))
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """One way in which this node can connect to another."""
+
+    token: str = field(repr=False)
+    #: None: no TLS.
+    tls: SSLContext | None
+    #: The name that the other node's certificate must have.  Empty: its host.
+    server_name: str = ""
+
+
+class FromSecret:
+    """The tokens and the certificate that a node has from one secret."""
+
+    def __init__(self, secret: str, config: ServerConfig) -> None:
+        from coord_core.config.derived import Derived, Renewed  # a node without a secret starts faster
+
+        self.derived = Derived(secret)
+        self.server_name = server_name(self.derived.trust)
+        self.token_hash, self.node_token_hash = hash_of(self.derived.token), hash_of(self.derived.node_token)
+        addresses = (config.advertise, config.peer_advertise, config.listen, config.peer_listen, config.http)
+        hosts = [*config.tls.hosts, *(host for host in map(host_of, addresses) if host and host not in WILDCARDS)]
+        lifetime = timedelta(milliseconds=config.tls.lifetime_ms)
+        issue = partial(self.derived.issue, NODE_URI, config.name, hosts, lifetime)
+        self.contexts = Renewed(lambda: _contexts_with(*issue(), self.derived.authority), lifetime)
 
 
 class CredentialFiles(Generic[T]):
@@ -107,10 +142,13 @@ class Credentials:
         #: Tokens and TLS are independent: if a new certificate cannot be used, a token can be revoked nevertheless.
         self.token_files = self._known_tokens = CredentialFiles(self._read_tokens, config.token_file, config.access_file)
         self.tls_files = self._contexts = CredentialFiles(self._read_contexts, config.tls.cert, config.tls.key, config.tls.ca)
+        self._known_secrets: CredentialFiles[dict[str, FromSecret]] | None = None
+        self.secret_files = self._known_secrets = CredentialFiles(self._read_secrets, config.secret_file)
+        self.all_files = (self.token_files, self.tls_files, self.secret_files)
 
     def read(self) -> None:
         """Read all files again.  If one cannot be used, this raises `InvalidConfig`, and changes nothing."""
-        for use in [files.load() for files in (self.token_files, self.tls_files)]:
+        for use in [files.load() for files in self.all_files]:
             use()
 
     def _read_tokens(self, has_settled: bool) -> Tokens:
@@ -128,6 +166,19 @@ class Credentials:
         if self._known_tokens is not None:
             _check_complete(config, self._known_tokens.content, found, has_settled=has_settled)
         return found
+
+    def _read_secrets(self, has_settled: bool) -> dict[str, FromSecret]:
+        config, present = self._config, {} if self._known_secrets is None else self._known_secrets.content
+        if present and config.secret_file is not None and stamp_of(config.secret_file) == ONCE:
+            return present
+        found = {secret: present.get(secret) or FromSecret(secret, config) for secret in config.secrets()}
+        if not has_settled and not present.keys() <= found.keys():
+            raise NotSettled(f"secret_file {config.secret_file} takes a secret away")
+        return found
+
+    @property
+    def secrets(self) -> list[FromSecret]:
+        return [*self.secret_files.content.values()]
 
     def _read_contexts(self, has_settled: bool) -> Contexts:
         """Also raises `InvalidConfig` if others will refuse a new certificate, but accept the present one."""
@@ -152,33 +203,55 @@ class Credentials:
     @property
     def fault(self) -> str:
         """Why changed files cannot be used; empty if all are used."""
-        return "; ".join(filter(None, (self.token_files.fault, self.tls_files.fault)))
+        return "; ".join(files.fault for files in self.all_files if files.fault)
 
     # --- TLS ----------------------------------------------------------------------------------------------------------------------
 
     @property
     def for_clients(self) -> SSLContext | None:
         """Of an address for clients only.  None: no TLS."""
-        return self.tls_files.content.for_clients
+        return self._accepting("for_clients")
 
     @property
     def for_nodes(self) -> SSLContext | None:
         """Of an address for nodes only."""
-        return self.tls_files.content.for_nodes
+        return self._accepting("for_nodes")
 
     @property
     def for_all(self) -> SSLContext | None:
         """Of an address for clients and nodes."""
-        return self.tls_files.content.for_all
+        return self._accepting("for_all")
+
+    def _accepting(self, purpose: _Purpose) -> SSLContext | None:
+        """Return the context for a caller that asks for no secret's certificate: that of the files, or of the first secret."""
+        secrets = self.secrets
+        contexts = secrets[0].contexts.get() if secrets and not self._config.tls.enabled else self.tls_files.content
+        context: SSLContext | None = getattr(contexts, purpose)
+        if secrets and context is not None and context.sni_callback is None:
+            context.sni_callback = partial(self._choose, purpose)
+        return context
+
+    def _choose(self, purpose: _Purpose, connection: ssl.SSLObject, name: str | None, _: SSLContext) -> None:
+        """Show the certificate that the caller asks for, and verify the caller's own with the same authority."""
+        for secret in self.secrets:
+            if secret.server_name == name:
+                connection.context = getattr(secret.contexts.get(), purpose)
+
+    def logins(self) -> list[Login]:
+        """Return the ways to connect to another node.  While something is changed, that node accepts only some of them."""
+        found = [Login(each.derived.node_token, each.contexts.get().to_nodes, each.server_name) for each in self.secrets]
+        if self._config.tls.enabled or not found:
+            found += [Login(token, self.to_nodes) for token in self.tokens or ("",)]
+        return found
 
     @property
     def to_nodes(self) -> SSLContext | None:
-        """Of connections to other nodes."""
+        """Of connections to other nodes, with the certificate of the files."""
         return self.tls_files.content.to_nodes
 
     @property
     def certificate_ends(self) -> float | None:
-        """When the node's own certificate expires, in Unix time; None: it has none."""
+        """When the certificate in the node's files expires, in Unix time; None: it has none.  Others renew themselves."""
         return self.tls_files.content.ends
 
     # --- tokens -------------------------------------------------------------------------------------------------------------------
@@ -189,11 +262,11 @@ class Credentials:
 
     @property
     def need_token(self) -> bool:
-        return bool(self._tokens.cluster or self._tokens.named)
+        return bool(self._tokens.cluster or self._tokens.named or self.secrets)
 
     @property
     def tokens(self) -> tuple[str, ...]:
-        """The cluster's tokens.  This node shows the first one to others, and the next if it is refused."""
+        """The cluster's tokens, without those of secrets."""
         return tuple(self._tokens.cluster)
 
     @property
@@ -223,7 +296,10 @@ class Credentials:
 
     def check_node(self, shown: str) -> None:
         """Raise `AuthenticationFailed` if this is not the cluster's token, which nodes need."""
-        if self._tokens.cluster and not self._is_the_clusters(hash_of(shown)):
+        of_nodes = [*self._tokens.cluster.values(), *(each.node_token_hash for each in self.secrets)]
+        if of_nodes and not _is_among(hash_of(shown), of_nodes):
+            if _is_among(hash_of(shown), [each.token_hash for each in self.secrets]):
+                raise AuthenticationFailed("this token is from the URL for programs, but a node needs the secret", wrong_token=True)
             entry = self._tokens.named.get(hash_of(shown))
             if entry is None:
                 raise _refusal(shown)
@@ -245,19 +321,21 @@ class Credentials:
         """
         if not self.need_token:
             return FULL_RIGHTS
-        if self._is_the_clusters(shown):
+        of_clients = [*self._tokens.cluster.values(), *(each.token_hash for each in self.secrets)]
+        if _is_among(shown, [*of_clients, *(each.node_token_hash for each in self.secrets)]):
             if self._config.access_file is None:
                 return FULL_RIGHTS
-            return _OF_CLUSTER if len(self._tokens.cluster) == 1 else _OF_CHANGING_TOKEN
+            return _OF_CLUSTER if len(of_clients) == 1 else _OF_CHANGING_TOKEN
         entry = self._tokens.named.get(shown)
         if entry is not None and entry.expires is not None and entry.expires <= datetime.now(UTC):
             why = f"the token {entry.rights.name!r} expired on {entry.expires:%Y-%m-%d %H:%M %Z}"
             raise AuthenticationFailed(why, wrong_token=True, token=entry.rights.name)
         return None if entry is None else entry.rights
 
-    def _is_the_clusters(self, shown: str) -> bool:
-        """Compare in constant time, so that the duration does not show how much of a hash was right."""
-        return sum(hmac.compare_digest(shown, each) for each in self._tokens.cluster.values()) > 0
+
+def _is_among(shown: str, hashes: list[str]) -> bool:
+    """Compare in constant time, so that the duration does not show how much of a hash was right."""
+    return sum(hmac.compare_digest(shown, each) for each in hashes) > 0
 
 
 def _check_complete(config: ServerConfig, present: Tokens, found: Tokens, *, has_settled: bool) -> None:
@@ -333,6 +411,24 @@ def dialling(config: ServerConfig) -> ssl.SSLContext | None:
         # Verify the other node before sending the token; without tls.ca, with the system's authorities.
         context.load_default_certs()
     return context
+
+
+def _contexts_with(certificate: bytes, key: bytes, authority: str) -> Contexts:
+    """Return the contexts for a certificate that the node has made itself."""
+
+    def make(protocol: int, verify_mode: ssl.VerifyMode) -> SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, verify_mode
+        load_from_memory(context, certificate, key)
+        context.load_verify_locations(cadata=authority)
+        return context
+
+    return Contexts(
+        for_clients=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE),
+        for_nodes=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED),
+        for_all=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL),
+        to_nodes=make(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED),
+    )
 
 
 def _with_own_certificate(protocol: int, tls: TlsConfig) -> ssl.SSLContext:

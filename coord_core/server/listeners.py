@@ -37,7 +37,7 @@ class Listeners:
     async def bind(self, credentials: Credentials) -> None:
         """Reserve the addresses.  Connections wait until `serve`.  Raises `NodeError` if an address cannot be used."""
         config = self._config
-        needs_certificate = config.tls.ca is not None
+        needs_certificate = config.has_authority
         if config.shares_port:
             roles = {CLIENT, PEER, JOIN} | ({STANDBY} if config.has_engine else set())
             everyone = ListenerPolicy(frozenset(roles), credentials, needs_certificate)

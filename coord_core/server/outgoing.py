@@ -12,8 +12,8 @@ from coord_core.access.identity import CertificateNames
 from coord_core.config import parse_address
 from coord_core.errors import AuthenticationFailed, CoordError, Unavailable
 from coord_core.protocol.messages import Hello, Welcome
-from coord_core.server.credentials import Credentials
-from coord_core.wire.certificates import fault_of
+from coord_core.server.credentials import Credentials, Login
+from coord_core.wire.certificates import fault_of, has_other_authority
 from coord_core.wire.greeting import NoWelcome, OutgoingConnection, greet
 from coord_core.wire.keepalive import set_keepalive
 
@@ -34,8 +34,8 @@ async def connect_to_node(
 ) -> tuple[OutgoingConnection, Welcome]:
     """Connect, do the handshake, and return the connection.
 
-    While the cluster's token is changed, the other node may not know this node's first token yet, or its second one any more.  So
-    the node shows all its tokens, one after the other, until one is accepted.
+    While the cluster's token or secret is changed, the other node may not know this node's first one yet, or its second one any
+    more.  So the node tries all of them, one after the other, until one is accepted.
 
     Raises `Unavailable` if the other side does not answer in time.  If the reason is TLS, which somebody must fix, `details` has
     `tls`. Also raises the error with which the other side has refused.
@@ -44,18 +44,22 @@ async def connect_to_node(
     def make(token: str) -> OutgoingConnection:
         return OutgoingConnection(msgspec.structs.replace(hello, token=token), frame_bytes_max, on_payload, fault_of_names)
 
-    refused: AuthenticationFailed | None = None
-    for token in credentials.tokens or ("",):
+    refused: CoordError | None = None
+    for login in credentials.logins():
         try:
-            return await _connect(address, partial(make, token), credentials.to_nodes, timeout_s)
+            return await _connect(address, partial(make, login.token), login, timeout_s)
         except AuthenticationFailed as error:
+            refused = refused if isinstance(refused, AuthenticationFailed) else error
+        except Unavailable as error:
+            if not error.details.get("other_secret"):
+                raise
             refused = refused or error
     assert refused is not None
     raise refused
 
 
 async def _connect(
-    address: str, make: Callable[[], OutgoingConnection], tls: ssl.SSLContext | None, timeout_s: float
+    address: str, make: Callable[[], OutgoingConnection], login: Login, timeout_s: float
 ) -> tuple[OutgoingConnection, Welcome]:
     try:
         host, port = parse_address(address)
@@ -63,19 +67,24 @@ async def _connect(
         raise Unavailable(f"{address!r} is not an address: {error}") from error
     try:
         async with asyncio.timeout(timeout_s):
-            connection, welcome = await greet(make, host, port, tls)
+            connection, welcome = await greet(make, host, port, login.tls, server_name=login.server_name)
     except TimeoutError as error:
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s") from error
     except CoordError:
         raise  # the other node refuses this one, maybe with an `InvalidRequest`, which is a `ValueError`
     except NoWelcome as error:
-        raise _unanswered(error, has_tls=tls is not None) from error
+        raise _unanswered(error, has_tls=login.tls is not None) from error
     except ssl.SSLCertVerificationError as error:
+        if login.server_name and has_other_authority(error):
+            fault = f"the node at {address} has another secret than this one, or none: give all nodes the same secret"
+            raise Unavailable(fault, tls=True, other_secret=True) from error
         fault = fault_of(error, "it must come from this cluster's authority (tls.ca)")
         raise Unavailable(f"the certificate of the node at {address} is not valid: {fault}", tls=True) from error
     except ssl.SSLError as error:
         failed = f"{address} cannot be reached over TLS ({error.reason or error})"
-        raise Unavailable(f"{failed}; if that node does not use TLS, set tls.cert, tls.key and tls.ca there", tls=True) from error
+        raise Unavailable(
+            f"{failed}; if that node does not use TLS, give it the secret, or set tls.cert, tls.key and tls.ca there", tls=True
+        ) from error
     except (OSError, ValueError) as error:  # ValueError: the host name is invalid for `getaddrinfo` or TLS
         why = getattr(error, "strerror", None) or error
         raise Unavailable(f"{address} cannot be reached: {why}") from error
@@ -89,5 +98,5 @@ def _unanswered(error: NoWelcome, *, has_tls: bool) -> Unavailable:
     if isinstance(error.reason, ssl.SSLError):
         return Unavailable(f"{what}; it may need a certificate from this cluster's authority (tls.cert, tls.ca)", tls=True)
     if not has_tls:
-        return Unavailable(f"{what}; it may need TLS (tls.cert, tls.key and tls.ca)", tls=True)
+        return Unavailable(f"{what}; it may need TLS (tls.cert, tls.key and tls.ca), or the cluster's secret", tls=True)
     return Unavailable(f"{what}; if it refuses this node's certificate, its log says why")

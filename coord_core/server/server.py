@@ -38,6 +38,7 @@ from coord_core.storage.api import Storage
 from coord_core.storage.shared import SharedStorage
 
 if TYPE_CHECKING:
+    from coord_core.config.derived import Derived
     from coord_core.server.monitoring.monitor import Monitor
 
 log = logging.getLogger("coord.server")
@@ -213,6 +214,10 @@ class Server:
         """Read the files with tokens and certificates again now.  The node does so by itself a few seconds after they change."""
         if self._credential_reloader is not None:
             self._credential_reloader.read_now()
+
+    def own_secret(self) -> "Derived | None":
+        """Return what follows from the node's first secret at present; None if it has none."""
+        return next((each.derived for each in self._credentials.secrets), None)
 
     def piped_token(self) -> str:
         """Return the cluster's token if it came from a pipe, which cannot be read again; otherwise an empty text."""

@@ -13,15 +13,21 @@ _OTHER_ADDRESS = 64
 _NOT_STRICT = frozenset(range(80, 95))
 
 
+def has_other_authority(error: ssl.SSLCertVerificationError) -> bool:
+    return error.verify_code in _NO_AUTHORITY
+
+
 def fault_of(error: ssl.SSLCertVerificationError, authority: str) -> str:
     """Return the reason and the solution.  `authority`: the solution if this side does not know the certificate's authority."""
     reason = error.verify_message.rstrip(".")
-    if error.verify_code in _NO_AUTHORITY:
+    if has_other_authority(error):
         return f"{reason}; {authority}"
+    clocks = "compare the clocks of the machines"
     if error.verify_code == _NOT_YET_VALID:
-        return f"{reason}; compare the clocks of the machines"
+        return f"{reason}; {clocks}"
     if error.verify_code == _EXPIRED:
-        return f"{reason}; make a new certificate for that node with `coord tls node NAME --renew`, and install it there"
+        renew = "make a new certificate for that node with `coord tls node NAME --renew`, and install it there"
+        return f"{reason}; {clocks}; if they agree, {renew}"
     if error.verify_code == _OTHER_PURPOSE:
         return f"{reason}; a node's certificate must be for TLS servers and for TLS clients (extendedKeyUsage)"
     if error.verify_code in (_OTHER_HOST, _OTHER_ADDRESS):

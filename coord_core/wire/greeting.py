@@ -122,10 +122,17 @@ def _decode_welcome(payload: bytes) -> Welcome:
 
 
 async def greet(
-    make: Callable[[], OutgoingConnection], host: str, port: int, tls: ssl.SSLContext | None, *, connect_s: float | None = None
+    make: Callable[[], OutgoingConnection],
+    host: str,
+    port: int,
+    tls: ssl.SSLContext | None,
+    *,
+    server_name: str = "",
+    connect_s: float | None = None,
 ) -> tuple[OutgoingConnection, Welcome]:
     """Connect, do the handshake, and return the connection.  The caller sets the time limit for all of it.
 
+    `server_name`: what the certificate must name, if not `host`.
     `connect_s`: the longest time until the other machine accepts the connection.
 
     Raises `OSError` if no connection can be made, `NoWelcome` if the other side closes it, or the error with which it has refused.
@@ -136,7 +143,7 @@ async def greet(
             make,
             **await connection_arguments(host, port, connect=connect_s is not None, connect_s=connect_s),
             ssl=tls,
-            server_hostname=host if tls else None,
+            server_hostname=(server_name or host) if tls else None,
         )
         return connection, await connection.welcome
     except BaseException:

@@ -161,7 +161,7 @@ def _fault_of_answer(facts: Facts, endpoint: ExaminedAddress) -> Finding | None:
     if listener.speaks == "other":
         return Finding(f"{where} is not a node of coord: another program listens there", "Correct the port, or stop that program")
     if listener.uses_tls and not facts.url.tls:
-        to_do = "Write coords:// in the URL, and name the file with the cluster's authority with ?ca=FILE or --cacert"
+        to_do = "Write coords:// in the URL, with the cluster's authority: as `coord url` prints it, or with ?ca=FILE or --cacert"
         return Finding(f"{where} uses TLS, but the URL begins with coord://", to_do)
     if listener.speaks == "nothing":
         return Finding(f"{where} accepts connections, but does not answer", _SILENT, _level(facts))
@@ -334,8 +334,8 @@ def _ownership(found: DataDir) -> Iterator[Finding]:
 
 def _secrets(node: OwnNode, found: DataDir) -> Iterator[Finding]:
     """Yield the files that the owner of the data directory cannot read: the node runs as that user."""
-    config = node.config
-    for file in (node.file, config.token_file, config.access_file, config.tls.cert, config.tls.key, config.tls.ca):
+    config, tls = node.config, node.config.tls
+    for file in (node.file, config.secret_file, config.token_file, config.access_file, tls.cert, tls.key, tls.ca):
         if file is not None and file.exists() and not may_read(found.owner, file):
             user = user_name(found.owner)
             yield Finding(

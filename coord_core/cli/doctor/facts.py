@@ -14,13 +14,13 @@ from typing import Final
 
 from coord_core.cli.doctor.data_dir import DataDir, examine
 from coord_core.cli.doctor.survey import ExaminedAddress, Survey
+from coord_core.cli.own_node import CONFIG_FILE, addresses_of, with_secret
 from coord_core.cli.settings import Settings
 from coord_core.cli.target import format_url, target_of
 from coord_core.client.runtime.tls import NodeTls, tls_of
 from coord_core.client.token import Token, read_tokens
 from coord_core.client.url import ClientUrl
-from coord_core.config import ServerConfig, file_faults, parse_address, read_settings
-from coord_core.config.faults import WILDCARDS
+from coord_core.config import ServerConfig, file_faults, read_settings
 from coord_core.errors import AuthenticationFailed, CoordError, InvalidConfig, Unavailable
 from coord_core.health.report import ClusterReport
 from coord_core.health.verdict import Verdict, judge
@@ -33,10 +33,8 @@ STEP_S: Final = 3.0
 INTERIM_S: Final = 1.0
 #: The longest time for the data directory.  On a busy machine, the process that examines it needs seconds to start.
 DISK_S: Final = 8.0
-#: Where the documentation puts a node's configuration.
-CONFIG_FILE: Final = Path("/etc/coord/coord.toml")
 #: A node whose settings are in the environment has one of these.
-_IN_ENVIRONMENT: Final = frozenset({"COORD_DATA_DIR", "COORD_ENGINE", "COORD_ENGINE_FILE"})
+_IN_ENVIRONMENT: Final = frozenset({"COORD_DATA_DIR", "COORD_NODES", "COORD_ENGINE", "COORD_ENGINE_FILE"})
 
 
 @dataclass(slots=True)
@@ -111,7 +109,7 @@ def _may_examine(file: Path) -> bool:
     if not os.access(file, os.R_OK):
         return False
     config = read_settings(file, environ=os.environ)[0]
-    secrets = [each for each in (config.token_file, config.tls.key) if each is not None and each.exists()]
+    secrets = [each for each in (config.token_file, config.secret_file, config.tls.key) if each is not None and each.exists()]
     return all(os.access(each, os.R_OK) for each in secrets)
 
 
@@ -168,23 +166,18 @@ def examine_engine(url: str) -> Engine:
 
 def _url_of(config: ServerConfig) -> ClientUrl:
     """Return the URL of the cluster as far as a node's configuration names it."""
-    addresses = [config.advertise or config.listen, *(config.join if config.shares_port else ())]
-    usable = [address for address in addresses if _can_be_dialled(address)]
+    with suppress(InvalidConfig):  # it is among the node's faults
+        if secrets := config.secrets():
+            from coord_core.config.derived import Derived
+
+            return with_secret(ClientUrl(addresses_of(config)), Derived(secrets[-1]))
     return ClientUrl(
-        tuple(usable) or ("127.0.0.1:7400",),
+        addresses_of(config),
         token=config.token,
         token_file=str(config.token_file or ""),
-        tls=config.tls.enabled,
+        tls=config.has_tls,
         ca=str(config.tls.ca or "") if config.tls.enabled else "",
     )
-
-
-def _can_be_dialled(address: str) -> bool:
-    try:
-        host, port = parse_address(address)
-    except ValueError:
-        return False
-    return host not in WILDCARDS and port > 0
 
 
 def _client_of(settings: Settings, facts: Facts) -> tuple[ClientUrl, Sequence[Token]]:
@@ -204,4 +197,4 @@ def _tls_of(facts: Facts) -> NodeTls | None:
         return tls_of(facts.url)
     except InvalidConfig as error:
         facts.tls_faults = error.details["faults"]
-        return tls_of(replace(facts.url, ca="", cert="", key=""))
+        return tls_of(replace(facts.url, ca="", cert="", key="", trust=""))

@@ -2,7 +2,7 @@
 
 The rule is that of the servers: an address that other machines can reach needs TLS, unless the application says that the
 network is trusted. Callers compare the certificate with the fingerprint in the registry, which they get from the cluster. So
-any certificate will do.
+any certificate will do: if the URL names none, the endpoint makes one.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from coord_core.client.runtime.tls import unusable
 from coord_core.client.url import ClientUrl
-from coord_core.config.pem import load_pair
+from coord_core.config.pem import load_from_memory, load_pair
 from coord_core.config.values import format_address, is_loopback, parse_address
 from coord_core.errors import InvalidRequest, ProtocolError
 from coord_core.protocol.bus import Station
@@ -52,14 +52,14 @@ def choose_listen_address(listen: str, advertise: str, own_host: str, url: Clien
             f"listen={listen!r} means every address: name the one that other processes connect to with advertise=HOST:PORT",
             field="advertise",
         )
-    has_tls = url.tls and bool(url.cert)
-    if not is_loopback(host) and not has_tls and not insecure:
+    needs_tls = not is_loopback(host) and not insecure
+    if needs_tls and not url.tls:
         raise InvalidRequest(
-            f"other machines can reach {host}, so the bus needs TLS: give the URL a certificate (coords://...?cert=FILE&key=FILE). "
+            f"other machines can reach {host}, so the bus needs TLS: use a cluster with TLS (coords://). "
             "Or open the bus with listen='127.0.0.1:0' for this machine only, or with insecure=True in a network that you trust",
             field="listen",
         )
-    if not has_tls:
+    if not needs_tls and not url.cert:
         return ListenAddress(host, port, advertise)
     tls, fingerprint = _certificate(url)
     return ListenAddress(host, port, advertise, tls, fingerprint)
@@ -85,9 +85,16 @@ def _certificate(url: ClientUrl) -> tuple[ssl.SSLContext, bytes]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        load_pair(context, url.cert, url.key)
-        with open(url.cert, encoding="ascii", errors="replace") as file:
-            text = file.read()
+        if url.cert:
+            load_pair(context, url.cert, url.key)
+            with open(url.cert, encoding="ascii", errors="replace") as file:
+                text = file.read()
+        else:
+            from coord_core.config.issuing import unknown_pair
+
+            certificate, key = unknown_pair("coord bus")
+            load_from_memory(context, certificate, key)
+            text = certificate.decode()
         first = text[text.index(_BEGIN) : text.index(_END) + len(_END)]
         return context, hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).digest()
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError

@@ -66,6 +66,8 @@ def load(url: ClientUrl) -> None:
     """Import what `resolver_of` needs, now: imports in the background and a fork at the same time do not go together."""
     if url.embedded:
         import_module("coord_core.embedded")
+    if url.trust:
+        import_module("coord_core.config.derived")
 
 
 def resolver_of(url: ClientUrl) -> AddressResolver:

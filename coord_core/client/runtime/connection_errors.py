@@ -4,10 +4,14 @@ import os
 import ssl
 
 from coord_core.client.runtime.tls import NodeTls
-from coord_core.wire.certificates import fault_of
+from coord_core.wire.certificates import fault_of, has_other_authority
 
 CLOSED = "the node closed the connection"
 _MAY_NEED_CERTIFICATE = "a proxy in front of it may need a certificate (?cert=FILE&key=FILE)"
+_NAME_AUTHORITY = (
+    "use the whole URL that `coord url` prints on a node, or name the file with the cluster's present authority with ?ca=FILE in "
+    "the URL (or --cacert)"
+)
 #: OpenSSL's reasons if the other side answers without TLS.
 NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"})
 
@@ -23,10 +27,12 @@ def closed_unheard(tls: NodeTls | None) -> str:
     return f"{CLOSED} without an answer; {hint}"
 
 
-def reason_of(error: BaseException) -> str:
+def reason_of(error: BaseException, tls: NodeTls | None = None) -> str:
     """Write in a few words why a connection could not be made."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        fault = fault_of(error, "name the file with the cluster's present authority with ?ca=FILE in the URL (or --cacert)")
+        if tls is not None and tls.server_name and has_other_authority(error):
+            return "TLS: the URL is for another secret than the node has: use the URL that `coord url` prints on a node"
+        fault = fault_of(error, _NAME_AUTHORITY)
         return f"TLS: the node's certificate is not valid: {fault}"
     if isinstance(error, ssl.SSLError) and error.reason in NO_TLS:
         return "the node does not use TLS: write coord:// in the URL, or set tls.cert and tls.key on the node"

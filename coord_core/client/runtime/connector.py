@@ -145,7 +145,7 @@ class Connector:
     async def _dial(self, connection: ServerConnection) -> None:
         try:
             host, port = await self._resolver.resolve(connection.address)
-            tls: dict[str, Any] = {"ssl": connection.tls, "server_hostname": host} if connection.tls else {}
+            tls: dict[str, Any] = {"ssl": connection.tls, "server_hostname": self.tls.server_name or host} if self.tls else {}
             way = await connection_arguments(host, port, connect=connection.tls is not None)
             if connection.tls is not None and self._pending is connection:
                 self.session.securing(clock_ms())
@@ -153,7 +153,7 @@ class Connector:
         except (OSError, ValueError, CoordError) as error:  # OSError: also of TLS; ValueError: a name that cannot be looked up
             if self._pending is connection and not self.repeat(connection, error):
                 self._pending = None
-                reason, by_certificate = reason_of(error), isinstance(error, ssl.SSLCertVerificationError)
+                reason, by_certificate = reason_of(error, self.tls), isinstance(error, ssl.SSLCertVerificationError)
                 self.outage_log.no_connection(connection.address, reason)
                 self.session.connection_failed(connection.address, clock_ms(), reason, by_certificate=by_certificate)
                 self._failed()

@@ -52,7 +52,7 @@ async def converse(
         raise  # the node refuses this, maybe with an `InvalidRequest`, which is a `ValueError`
     except (OSError, ValueError) as error:
         details = {"certificate": True} if isinstance(error, ssl.SSLCertVerificationError) else {}
-        raise Unavailable(f"{shown_address(address)}: {reason_of(error)}", **details) from error
+        raise Unavailable(f"{shown_address(address)}: {reason_of(error, tls)}", **details) from error
     finally:
         if conversation.welcomed is not None:
             on_sent()
@@ -107,9 +107,9 @@ class Conversation:
     async def _connect(self) -> tuple[OutgoingConnection, Welcome]:
         host, port = split_address(self._address)
         while True:
-            context = None if self._tls is None else self._tls.context
+            context, name = (None, "") if self._tls is None else (self._tls.context, self._tls.server_name)
             try:
-                connection, welcome = await greet(self._prepare, host, port, context, connect_s=CONNECT_S)
+                connection, welcome = await greet(self._prepare, host, port, context, server_name=name, connect_s=CONNECT_S)
             except AuthenticationFailed as error:
                 refused = self._tokens.pop(0)
                 if not self._tokens:

@@ -14,8 +14,9 @@ import functools
 import logging
 import ssl
 
-from coord_core.client.url import ClientUrl
+from coord_core.client.url import TRUST_FAULT, ClientUrl
 from coord_core.config.pem import faults_of_files, load_pair, unmarked
+from coord_core.config.secret import server_name
 from coord_core.config.stamps import stamp_of
 from coord_core.errors import InvalidConfig
 
@@ -31,6 +32,8 @@ class NodeTls:
     def __init__(self, url: ClientUrl) -> None:
         """Raises `InvalidConfig` if a file of the URL cannot be used."""
         self._url = url
+        #: What the nodes' certificates must name.  Empty: their hosts.  A secret's authority signs for no other cluster.
+        self.server_name = url.trust and server_name(url.trust)
         self._files = [file for file in (url.ca, url.cert, url.key) if file]
         self._stamps = [stamp_of(file) for file in self._files]
         # The context with the client's certificate, if it has one; and the same without it.
@@ -85,22 +88,36 @@ def tls_of(url: ClientUrl) -> NodeTls | None:
 
 def _contexts(url: ClientUrl) -> tuple[ssl.SSLContext, ssl.SSLContext | None]:
     """Return the context with the client's certificate, and the one without it; if it has none, only the latter."""
-    if not (url.ca or url.cert):
-        return _system_tls(), None
     try:
-        bare = _trusting(url.ca) if url.ca else _system_tls()
+        bare = _trusting(url) if url.ca or url.trust else _system_tls()
         if not url.cert:
             return bare, None
-        showing = _trusting(url.ca) if url.ca else ssl.create_default_context()
+        showing = _trusting(url)
         load_pair(showing, url.cert, url.key)
+    except InvalidConfig:
+        raise
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         raise unusable(url, error) from error
     return showing, bare
 
 
-def _trusting(ca: str) -> ssl.SSLContext:
-    with unmarked(ca) as file:
+def _trusting(url: ClientUrl) -> ssl.SSLContext:
+    if url.trust:
+        return ssl.create_default_context(cadata=trusted_authority(url.trust))
+    if not url.ca:
+        return ssl.create_default_context()
+    with unmarked(url.ca) as file:
         return ssl.create_default_context(cafile=file)
+
+
+def trusted_authority(trust: str) -> str:
+    """Return the certificate, as PEM, for the option `trust` of a URL.  Raises `InvalidConfig`."""
+    from coord_core.config.derived import authority_of
+
+    try:
+        return authority_of(trust)
+    except ValueError:
+        raise InvalidConfig(TRUST_FAULT, faults=[TRUST_FAULT]) from None
 
 
 def unusable(url: ClientUrl, error: Exception) -> InvalidConfig:

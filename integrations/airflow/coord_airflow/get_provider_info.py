@@ -45,6 +45,7 @@ _CONNECTION = {
     "conn-fields": {
         "ttl": _field("Session TTL", "Time until a lock is free after its process is gone, such as 15s."),
         "timeout": _field("Timeout", "Time to wait for an answer of the cluster, such as 10s."),
+        "trust": _field("Trusted key", "The value of `trust` in the cluster's URL.  Turns TLS on."),
         "tls": _field("TLS", "Encrypt the connection.  Each of the files below turns this on as well.", "boolean"),
         "ca": _field("CA file", "Path of the nodes' certificate authority, in PEM.  Empty: the system's authorities."),
         "cert": _field("Certificate file", "Path of a client certificate, in PEM, if a proxy in front of the nodes requires one."),

@@ -4,7 +4,7 @@
     port       port of the nodes that are listed without one
     schema     the namespace
     password   the token
-    extra      ttl, timeout, token_file, and for TLS tls, ca, cert, key
+    extra      ttl, timeout, token_file, and for TLS trust, tls, ca, cert, key
 
 Rule: no mistake in a connection may turn TLS off, because the token would be sent unencrypted.  So an unknown extra is refused if
 it looks like an option for TLS or the token.  Others only cause a warning, because people also keep notes there.  No
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 escape_log(__name__)
 
-_TLS_FILES = ("ca", "cert", "key")
+_TLS_OPTIONS = ("trust", "ca", "cert", "key")
 _DURATIONS = ("ttl", "timeout")
-_OPTIONS = (*_DURATIONS, "token_file", *_TLS_FILES)
+_OPTIONS = (*_DURATIONS, "token_file", *_TLS_OPTIONS)
 _KNOWN = (*_OPTIONS, "tls")
 
 #: What the names of options for TLS or the token contain, here and in other programs.
 _SECURITY = re.compile(
     r"tls|ssl|https|secure|encrypt|verif|cert|crt|token|passw|secret|pem|(^|_)(ca|key)(_|$|file|path|bundle|dir)"
 )
-_SECURITY_OPTIONS = ("token_file", "tls", *_TLS_FILES)
+_SECURITY_OPTIONS = ("token_file", "tls", *_TLS_OPTIONS)
 
 _NAMESPACE_NAMES = ("namespace", "schema", "ns", "coord_namespace")
 
@@ -82,7 +82,7 @@ def url_of(connection: "Connection") -> str:
     _check_namespace(connection)
     if not is_url:
         # Airflow makes the scheme of a URI the connection's type.
-        wants_tls = connection.conn_type == "coords" or tls or any(name in options for name in _TLS_FILES)
+        wants_tls = connection.conn_type == "coords" or tls or any(name in options for name in _TLS_OPTIONS)
         scheme = "coords" if wants_tls else "coord"
         rest = f"{_nodes(connection)}/{quote(connection.schema or '')}?{urlencode(options, quote_via=quote)}"
     token = f"{quote(connection.password, safe='')}@" if connection.password else ""
@@ -131,7 +131,7 @@ def _concerns_security(name: str) -> bool:
 def _unknown(name: str) -> str:
     return (
         f"the connection has an unknown extra {name[:40]!r}. It is refused because TLS might be off without it. For TLS, use the"
-        " extras tls, ca, cert and key; for the token, the connection's password or the extra token_file"
+        " extras trust, tls, ca, cert and key; for the token, the connection's password or the extra token_file"
     )
 
 
@@ -140,7 +140,7 @@ def _text(name: str, value: object) -> str:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if isinstance(value, str) or (is_number and name in _DURATIONS):
         return str(value)
-    what = "a duration, such as 15s" if name in _DURATIONS else "the path of a file"
+    what = "a duration, such as 15s" if name in _DURATIONS else "text" if name == "trust" else "the path of a file"
     raise InvalidUrl(f"the connection's extra {name!r} must be {what}, not {value!r:.40}", part="options", option=name)
 
 

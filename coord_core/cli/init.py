@@ -1,0 +1,46 @@
+"""`coord init`: makes the secret of a new cluster, and the URL for its programs."""
+
+import click
+
+from coord_core.cli.output import write_json
+from coord_core.cli.settings import Settings, output_option, pass_settings
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  coord init 10.0.0.1
+  coord init 10.0.0.1,10.0.0.2,10.0.0.3
+  coord init n1,n2,n3 > .env"""
+)
+@click.argument("nodes", nargs=-1, required=True)
+@output_option
+@pass_settings
+def init(settings: Settings, nodes: tuple[str, ...]) -> None:
+    """Print a new secret for the NODES of a cluster, and the URL for its programs.
+
+    NODES are the addresses at which the nodes will listen: HOST, HOST:PORT or NAME=HOST:PORT.  The default port is 7400.
+
+    The command writes no file and asks no node, so it can run anywhere.  Give the secret only to the nodes, with `coord install`
+    or `coord server`.  The URL has a token that gives access to everything: keep it like a password, too.
+    """
+    from coord_core.cli.own_node import with_secret
+    from coord_core.cli.target import format_url
+    from coord_core.client.url import ClientUrl, check_namespace, parse_url
+    from coord_core.config.derived import Derived
+    from coord_core.config.own_address import entry_of, parse_nodes
+    from coord_core.config.secret import new_secret
+
+    try:
+        entries = parse_nodes(",".join(nodes))
+    except ValueError as error:
+        raise click.UsageError(f"NODES: {error}") from None
+    check_namespace(namespace := settings.namespace or "", "--namespace", is_encoded=False)
+    secret, addresses = new_secret(), tuple(entry_of(each).address for each in entries)
+    url = format_url(with_secret(ClientUrl(addresses, f"/{namespace.strip('/')}".rstrip("/")), Derived(secret)))
+    parse_url(url)  # raises if programs could not use it
+    if settings.output in ("json", "jsonl"):
+        write_json({"secret": secret, "nodes": list(entries), "url": url})
+        return
+    click.echo(f"COORD_SECRET={secret}\nCOORD_NODES={','.join(entries)}\nCOORD_URL={url}")
+    settings.note(f"coord: on each node, run `coord install --nodes {','.join(entries)}` as root; programs need only COORD_URL")

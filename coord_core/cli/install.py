@@ -1,0 +1,182 @@
+"""`coord install`: runs a node as a service of systemd.
+
+Rules: everything is checked before anything is changed.  A file with other content is replaced only with --force: it may have the
+cluster's only secret, or settings that somebody has added.
+"""
+
+import json
+import os
+import pwd
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coord_core.cli.exits import CommandFailed, Exit
+from coord_core.cli.server import config_options, flags_by_key
+from coord_core.cli.settings import Settings, pass_settings
+
+if TYPE_CHECKING:
+    from coord_core.config import ServerConfig
+
+USER: Final = "coord"
+UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
+#: Settings that go into files of their own, beside the configuration file, which only the node may read.
+_PRIVATE: Final = ("secret", "engine")
+#: With one of these variables, the environment describes a node.
+_SAYS_WHERE: Final = frozenset({"COORD_NODES", "COORD_NAME", "COORD_ENGINE", "COORD_ENGINE_FILE"})
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  coord install --nodes 10.0.0.1,10.0.0.2,10.0.0.3
+  coord install --engine postgresql://app@db.example.com/app
+  coord install --config /etc/coord/coord.toml"""
+)
+@click.option("--force", is_flag=True, help="Replace the unit, the settings and the secret if they exist with other content.")
+@click.option("--print", "only_print", is_flag=True, help="Only print the unit, and change nothing.")
+@config_options
+@pass_settings
+def install(settings: Settings, /, force: bool, only_print: bool, config_file: Path | None, **flags: object) -> None:
+    """Run a node as the systemd service `coord`, now and after each boot.  This needs root.
+
+    The options are those of `coord server`.  The command writes them to /etc/coord/coord.toml, unless --config names your own file.
+    It takes the cluster's secret from COORD_SECRET or /etc/coord/secret, or else asks for it.  Then it makes the user `coord`,
+    writes the unit, and starts or restarts the node.
+
+    Exit code 6: a file exists with other content.
+    """
+    from coord_core.cli.own_node import CONFIG_FILE
+    from coord_core.cli.systemd_unit import unit_text
+    from coord_core.config.secret import new_secret
+
+    if not only_print:
+        _check_machine()
+    given, config_file = flags_by_key(flags), config_file and config_file.absolute()
+    has_settings = any(value is not None for value in given.values())
+    if config_file is not None and has_settings:
+        raise click.UsageError("--config and other settings exclude each other: write them into that file")
+    if config_file is None and not has_settings and not _SAYS_WHERE & os.environ.keys() and CONFIG_FILE.exists():
+        config_file = CONFIG_FILE
+    if config_file is None:
+        config_file = CONFIG_FILE
+        config, files = _new_settings(config_file, given, new_secret if only_print else partial(_secret, asks_again=force))
+    else:
+        config, files = _own_settings(config_file), {}
+    files[UNIT_FILE] = unit_text(config, config_file)
+    if only_print:
+        click.echo(files[UNIT_FILE], nl=False)
+        return
+    if not force and (other := [str(file) for file, text in files.items() if file.exists() and file.read_text() != text]):
+        advice = "edit it and run `systemctl restart coord`, or replace it with --force"
+        raise CommandFailed(Exit.CONFLICT, f"{' and '.join(other)} exists with other content, so nothing was changed: {advice}")
+    _write(config, files)
+    for words in (["daemon-reload"], ["--quiet", "enable", "coord"], ["restart", "coord"]):
+        _run("systemctl", *words, advice="`journalctl -u coord` says why")
+    settings.note(f"coord: node {config.name} runs as the service coord, with {config_file}; `coord status` shows the cluster")
+
+
+def _check_machine() -> None:
+    if shutil.which("systemctl") is None:
+        raise CommandFailed(Exit.FAILED, "this machine has no systemd: let your supervisor run `coord server` with these options")
+    if os.geteuid() != 0:
+        raise CommandFailed(Exit.FAILED, "only root can install a service: use sudo, or run `coord server` with these options")
+
+
+def _own_settings(file: Path) -> "ServerConfig":
+    """Return the settings of a file, as the service will see them: without this environment."""
+    from coord_core.config import file_faults, read_settings
+    from coord_core.config.faults import refuse
+
+    config, _, faults = read_settings(file)
+    refuse(faults + file_faults(config))
+    return config
+
+
+def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], str]) -> "tuple[ServerConfig, dict[Path, str]]":
+    """Return the settings of the flags and the environment, and the files that the service needs for them."""
+    from coord_core.config import OPTIONS, file_faults, read_settings
+    from coord_core.config.faults import refuse
+    from coord_core.config.load import DEFAULT, value_of
+
+    flags = {key: os.path.abspath(str(value)) if value and _is_path(key) else value for key, value in flags.items()}
+    environ = dict(os.environ)
+    config, origins, faults = read_settings(environ=environ, flags=flags)
+    if origins and not (origins.keys() & {"secret", "secret_file", "tls.cert", "insecure"}):
+        environ["COORD_SECRET"] = secret()
+        config, origins, faults = read_settings(environ=environ, flags=flags)
+    refuse(faults + file_faults(config))
+    values = {key: value_of(config, key) for key in OPTIONS if origins.get(key, DEFAULT) != DEFAULT}
+    files: dict[Path, str] = {}
+    # The user coord may not be able to read the file that was given.
+    for key, lines in (("secret", config.secrets()), ("engine", [config.engine_url()] if config.has_engine else [])):
+        if lines:
+            values.pop(key, None)
+            values[f"{key}_file"] = str(file.with_name(key))
+            files[file.with_name(key)] = "".join(f"{line}\n" for line in lines)
+    files[file] = "# The settings of this node: `coord server --help` lists all.  After a change, run `systemctl restart coord`.\n"
+    files[file] += "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
+    return config, files
+
+
+def _is_path(key: str) -> bool:
+    return key.endswith(("_file", "_dir")) or key in ("tls.cert", "tls.key", "tls.ca")
+
+
+def _secret(*, asks_again: bool) -> str:
+    """Return the secret of an earlier installation, or ask for it: an argument of sudo would be in its log."""
+    from coord_core.cli.own_node import CONFIG_FILE
+
+    file = CONFIG_FILE.with_name("secret")
+    present = file.read_text() if file.exists() else ""
+    if present and not asks_again:
+        return present
+    if sys.stdin.isatty():
+        question = f"COORD_SECRET from `coord init`{' (Enter keeps the present one)' if present else ''}"
+        return str(click.prompt(question, default=present or None, show_default=False, hide_input=True, err=True))
+    if text := sys.stdin.read() or present:
+        return text
+    raise CommandFailed(
+        Exit.USAGE, "the cluster's secret is missing: set COORD_SECRET, or write it to stdin; `coord init` makes one"
+    )
+
+
+def _write(config: "ServerConfig", files: Mapping[Path, str]) -> None:
+    from coord_core.cli.files import write
+    from coord_core.config.own_address import DATA_DIR
+
+    try:
+        user = pwd.getpwnam(USER)
+    except KeyError:
+        _run("useradd", "--system", "--user-group", "--home-dir", DATA_DIR, "--shell", "/usr/sbin/nologin", USER)
+        user = pwd.getpwnam(USER)
+    umask = os.umask(0o022)
+    try:
+        for file in files:
+            file.parent.mkdir(parents=True, exist_ok=True)
+        if config.data_dir is not None and not config.data_dir.exists():
+            config.data_dir.mkdir(0o700, parents=True)
+            os.chown(config.data_dir, user.pw_uid, user.pw_gid)
+    finally:
+        os.umask(umask)
+    write({file: text.encode() for file, text in files.items()})
+    for file in files:
+        if file.name in _PRIVATE:
+            os.chown(file, user.pw_uid, user.pw_gid)
+        file.chmod(0o600 if file.name in _PRIVATE else 0o644)
+
+
+def _run(*command: str, advice: str = "") -> None:
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+    )
+    if done.returncode:
+        raise CommandFailed(
+            Exit.FAILED, "; ".join(filter(None, (f"`{' '.join(command)}` has failed", done.stdout.strip(), advice)))
+        )

@@ -1,0 +1,71 @@
+"""The node of this machine or container, as commands find it: its settings, its secrets, and the URL of its cluster."""
+
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from coord_core.client.url import ClientUrl
+from coord_core.config import ServerConfig, parse_address, read_settings
+from coord_core.config.faults import WILDCARDS
+from coord_core.config.own_address import entry_of
+from coord_core.config.secret import secrets_in
+from coord_core.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from coord_core.config.derived import Derived
+
+#: Where `coord install` puts a node's configuration.
+CONFIG_FILE: Final = Path("/etc/coord/coord.toml")
+NO_SECRET: Final = "the cluster's secret is missing: set COORD_SECRET or COORD_SECRET_FILE, or run this as root on a node"
+
+
+@dataclass(frozen=True, slots=True)
+class OwnSecrets:
+    config: ServerConfig
+    #: The newest is the last.
+    secrets: "list[Derived]"
+
+
+def own_secrets() -> OwnSecrets | None:
+    """Return the secrets of the environment, or of the node's file; None if there are none, or this user may not read the file's.
+
+    Raises `InvalidConfig` if those of the environment cannot be used.
+    """
+    file, environ = Path(os.environ.get("COORD_CONFIG") or CONFIG_FILE), os.environ
+    is_given = bool(environ.get("COORD_SECRET") or environ.get("COORD_SECRET_FILE"))
+    has_file = os.access(file, os.R_OK)
+    if not is_given and not has_file:
+        return None
+    config = read_settings(file if has_file else None, environ=environ)[0]
+    if not is_given and (not config.has_secret or (config.secret_file and not os.access(config.secret_file, os.R_OK))):
+        return None
+    from coord_core.config.derived import Derived
+
+    try:
+        texts = config.secrets() or secrets_in(environ.get("COORD_SECRET", ""))
+    except ValueError as error:
+        fault = error.message if isinstance(error, InvalidConfig) else f"COORD_SECRET: {error}"
+        raise InvalidConfig(fault, faults=[fault]) from None
+    return OwnSecrets(config, [*map(Derived, texts)])
+
+
+def addresses_of(config: ServerConfig) -> tuple[str, ...]:
+    """Return where clients reach the cluster, as far as a node's settings name it."""
+    if config.nodes:
+        return tuple(entry_of(each).address for each in config.nodes)
+    addresses = [config.advertise or config.listen, *(config.join if config.shares_port else ())]
+    return tuple(dict.fromkeys(filter(_can_be_dialled, addresses))) or ("127.0.0.1:7400",)
+
+
+def with_secret(url: ClientUrl, secret: "Derived") -> ClientUrl:
+    """Return the URL with the token and the authority of this secret."""
+    return replace(url, tls=True, trust=secret.trust, token=secret.token, token_file="", ca="")
+
+
+def _can_be_dialled(address: str) -> bool:
+    try:
+        host, port = parse_address(address)
+    except ValueError:
+        return False
+    return host not in WILDCARDS and port > 0

@@ -1,0 +1,137 @@
+"""Gives a node its name and its addresses, so that all nodes can have the same settings.
+
+With `nodes`, a node finds its own entry in this list.  With an engine and a secret, it needs no list: it takes the address from
+which it reaches the database.  All of these are defaults, which the settings themselves override.
+"""
+
+import socket
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from coord_core.config.faults import NAME, WILDCARDS, host_of
+from coord_core.config.stamps import ONCE, stamp_of
+from coord_core.config.values import format_address, is_loopback, parse_address, parse_list
+from coord_core.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from coord_core.config.model import ServerConfig
+
+PORT: Final = 7400
+DATA_DIR: Final = "/var/lib/coord"
+#: Addresses that only a default route leads to (RFC 5737, RFC 3849).  Nothing is sent to them.
+_ELSEWHERE: Final = ("192.0.2.1", "2001:db8::1")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeEntry:
+    name: str
+    host: str
+    port: int
+
+    @property
+    def address(self) -> str:
+        return format_address(self.host, self.port)
+
+
+def entry_of(text: str) -> NodeEntry:
+    """Return what `[NAME=]HOST[:PORT]` means.  Raises `ValueError`."""
+    name, _, address = text.rpartition("=")
+    has_port = not address.endswith("]") and address.count(":") > 0 and (address.count(":") == 1 or address.startswith("["))
+    try:
+        host, port = parse_address(address if has_port else f"{address}:{PORT}")
+    except ValueError:
+        host, port = "", 0
+    if host in WILDCARDS or not port or not all(each.isascii() and (each.isalnum() or each in "._-:") for each in host):
+        raise ValueError("expected the addresses of the nodes, with commas between them: HOST, HOST:PORT or NAME=HOST:PORT")
+    name = name or host.replace(":", "-").lstrip("-") + ("" if port == PORT else f"-{port}")
+    if not NAME.fullmatch(name):
+        raise ValueError("expected NAME=HOST, with a name of 1 to 64 letters, digits, dots, dashes or underscores")
+    return NodeEntry(name, host, port)
+
+
+def parse_nodes(value: object) -> tuple[str, ...]:
+    texts = parse_list(value)
+    entries = [*map(entry_of, texts)]
+    if len({each.name for each in entries}) < len(entries) or len({each.address for each in entries}) < len(entries):
+        raise ValueError("expected each name and each address only once")
+    return texts
+
+
+def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, object]:
+    """Return the defaults, by key, that follow from the settings with the keys `given`.
+
+    Raises `ValueError` if it is unknown which of `nodes` this node is.
+    """
+    entries, is_given = [*map(entry_of, config.nodes)], set(given).__contains__
+    own = _own_entries(entries, config, has_listen=is_given("listen"))
+    if len(own) == 1:
+        listen = own[0].address if is_loopback(own[0].host) else f":{own[0].port}"
+        found: dict[str, object] = {"name": own[0].name, "advertise": own[0].address, "listen": listen}
+        if config.has_engine:
+            return found
+        if config.name and config.name != own[0].name and not config.founders:
+            raise ValueError(f"nodes has no node {config.name!r}: leave out name, or write {config.name}={own[0].address} in nodes")
+        founders, join = [each.name for each in entries], [each.address for each in entries]
+        return found | {"founders": founders, "join": join, "data_dir": DATA_DIR}
+    if own:
+        several = ", ".join(each.address for each in own)
+        raise ValueError(f"nodes has several addresses of this machine ({several}): set advertise to the one of this node")
+    if config.has_engine and config.has_secret:
+        listen = config.listen if is_given("listen") else f":{PORT}"
+        host = _reachable_host(config) if host_of(listen) in WILDCARDS and not config.advertise else ""
+        return {"listen": listen} | ({"advertise": format_address(host, parse_address(listen)[1])} if host else {})
+    if entries and config.advertise:
+        raise ValueError(f"nodes does not have {config.advertise}, which is this node (advertise): add it")
+    if entries:
+        raise ValueError(
+            f"nodes has no address of this machine ({socket.gethostname()}): add it.  If others reach the machine by an address "
+            "that it does not have itself, as behind NAT, set advertise to that address and the port"
+        )
+    return {}
+
+
+def _own_entries(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_listen: bool) -> list[NodeEntry]:
+    if named := [each for each in entries if each.name == config.name]:
+        return named
+    if config.advertise:
+        return [each for each in entries if each.address == config.advertise]
+    if has_listen and (host := host_of(config.listen)) is not None:
+        same_port = [each for each in entries if each.port == parse_address(config.listen)[1]]
+        entries = [each for each in same_port if each.host == host] or same_port or entries
+    # The host name first: a name server may be slow, or not know a container that has just started.
+    machine = socket.gethostname().lower()
+    return [each for each in entries if each.host.lower() == machine] or [each for each in entries if _is_here(each.host)]
+
+
+def _is_here(host: str) -> bool:
+    """Return whether an address of the host is one of this machine's."""
+    for family, address in _addresses(host):
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+            return True
+    return False
+
+
+def _reachable_host(config: "ServerConfig") -> str:
+    """Return the address from which this machine reaches the database, or else other machines; empty if there is none."""
+    database = ""
+    if config.engine_file is None or stamp_of(config.engine_file) != ONCE:
+        with suppress(InvalidConfig, ValueError):
+            database = urlsplit(config.engine_url()).hostname or ""
+    for host in filter(None, (database, *_ELSEWHERE, socket.gethostname())):
+        for family, address in _addresses(host):
+            with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect((address, PORT))  # only chooses the route
+                if not is_loopback(own := str(probe.getsockname()[0])) and not own.startswith("fe80:"):
+                    return own
+    return ""
+
+
+def _addresses(host: str) -> list[tuple[int, str]]:
+    try:
+        return [(family, str(where[0])) for family, _, _, _, where in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
+    except (OSError, ValueError):
+        return []

@@ -1,0 +1,74 @@
+"""The console's certificate for HTTPS, which changes while it runs."""
+
+import logging
+import ssl
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from pathlib import Path
+from typing import Final
+
+from coord_core.access.identity import CLIENT_URI
+from coord_core.config.derived import Derived, Renewed
+from coord_core.config.pem import faults_of_files, load_from_memory, load_pair
+from coord_core.config.stamps import stamp_of
+from coord_core.errors import InvalidConfig
+
+_log = logging.getLogger("coord.console")
+
+LIFETIME: Final = timedelta(days=7)
+
+
+def changing(present: Callable[[], ssl.SSLContext]) -> ssl.SSLContext:
+    """Return a context for a listening socket.  Each handshake goes on with the context that `present` returns then."""
+
+    def choose(connection: ssl.SSLObject, *_: object) -> None:
+        connection.context = present()
+
+    context = _context()
+    context.sni_callback = choose  # OpenSSL also calls it if the client sends no name
+    return context
+
+
+def from_secret(secret: Derived, hosts: Iterable[str]) -> Callable[[], ssl.SSLContext]:
+    """Return the source of certificates that the cluster's authority signs."""
+    named = tuple(hosts)
+
+    def make() -> ssl.SSLContext:
+        load_from_memory(context := _context(), *secret.issue(CLIENT_URI, "console", named, LIFETIME))
+        return context
+
+    return Renewed(make, LIFETIME).get
+
+
+class FromFiles:
+    """Reads the files again when they have changed.  If they cannot be used, it keeps what they had."""
+
+    def __init__(self, cert: Path, key: Path) -> None:
+        """Raises `InvalidConfig`."""
+        self._files = cert, key
+        self._stamps = [*map(stamp_of, self._files)]
+        self._context = self._read()
+
+    def __call__(self) -> ssl.SSLContext:
+        if (stamps := [*map(stamp_of, self._files)]) != self._stamps:
+            self._stamps = stamps
+            try:
+                self._context = self._read()
+                _log.info("the console has read again: %s, %s", *self._files)
+            except InvalidConfig as error:
+                _log.warning("%s; the console goes on with what the files had", error.message)
+        return self._context
+
+    def _read(self) -> ssl.SSLContext:
+        cert, key = self._files
+        try:
+            load_pair(context := _context(), cert, key)
+        except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+            why = "; ".join(faults_of_files(cert, key, None, ("--tls-cert", "--tls-key", ""))) or error
+            fault = f"the certificate {cert} or its key cannot be used: {why}"
+            raise InvalidConfig(fault, faults=[fault]) from error
+        return context
+
+
+def _context() -> ssl.SSLContext:
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
