@@ -69,6 +69,7 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
         config, files = _new_settings(config_file, given, new_secret if only_print else partial(_secret, asks_again=force))
     else:
         config, files = _own_settings(config_file), {}
+        _check_same_secret(config)
     files[UNIT_FILE] = unit_text(config, config_file)
     if only_print:
         click.echo(files[UNIT_FILE], nl=False)
@@ -97,6 +98,16 @@ def _own_settings(file: Path) -> "ServerConfig":
     config, _, faults = read_settings(file)
     refuse(faults + file_faults(config))
     return config
+
+
+def _check_same_secret(config: "ServerConfig") -> None:
+    """The service does not get this environment, so a secret there would have no effect."""
+    from coord_core.cli.own_node import own_secrets
+
+    is_given = os.environ.keys() & {"COORD_SECRET", "COORD_SECRET_FILE"}
+    if is_given and (own := own_secrets()) and not set(own.config.secrets()) <= set(config.secrets()):
+        advice = "write it into the file that secret_file names, or give all settings again, with --force"
+        raise CommandFailed(Exit.CONFLICT, f"the node's settings do not have the secret of this environment: {advice}")
 
 
 def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], str]) -> "tuple[ServerConfig, dict[Path, str]]":

@@ -8,6 +8,7 @@ import contextlib
 import os
 from dataclasses import dataclass, replace
 from typing import Any
+from urllib.parse import quote
 
 import click
 
@@ -131,6 +132,8 @@ def format_url(url: ClientUrl) -> str:
     if url.embedded:
         return f"coord+embedded://{encode(url.addresses[0])}{query}"
     hosts = ",".join(url.addresses)
-    if url.trust:  # in this form, it is also the URI of a connection in Airflow
+    if url.trust:
+        # Other parsers, such as that of Airflow's connections, know a password and one port.
         token, hosts = token and f":{token}", ",".join(each.removesuffix(f":{DEFAULT_PORT}") for each in url.addresses)
+        hosts = quote(hosts, safe=",%") if len(url.addresses) > 1 else hosts
     return f"coord{'s' if url.tls else ''}://{token}{hosts}{encode(url.namespace)}{query}"

@@ -1,5 +1,7 @@
 """`coord url`: prints the URL for programs, from the cluster's secret."""
 
+from dataclasses import replace
+
 import click
 
 from coord_core.cli.exits import CommandFailed, Exit
@@ -24,4 +26,5 @@ def url(settings: Settings) -> None:
 
     if (own := own_secrets()) is None:
         raise CommandFailed(Exit.USAGE, NO_SECRET)
-    click.echo(format_url(with_secret(target_of(settings, own=own).url, own.secrets[-1])))
+    target = target_of(settings, own=own)
+    click.echo(format_url(with_secret(replace(target.url, timeout_ms=target.given.timeout_ms), own.secrets[-1])))

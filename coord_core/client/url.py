@@ -229,6 +229,7 @@ def _tls_of(scheme: str) -> bool:
 
 
 def _addresses(hosts: str) -> tuple[str, ...]:
+    hosts = re.sub("%(3A|5B|5D)", lambda found: unquote(found[0]), hosts, flags=re.IGNORECASE)  # as `coord init` writes : [ ]
     addresses = tuple(_address(part.strip()) for part in hosts.split(","))
     return tuple(dict.fromkeys(addresses))
 

@@ -145,7 +145,7 @@ def read_settings(
             "there are no settings: give COORD_SECRET and --nodes (`coord init` prints both), name the node's file (--config "
             "/etc/coord/coord.toml), or give --name and --data-dir"
         )
-    elif is_complete and ("nodes" not in given or config.nodes):  # otherwise, other settings seem to be missing
+    elif is_complete and all(getattr(config, key) for key in ("nodes", "secret") if key in given):  # or others seem to be missing
         faults += faults_of(config)
     return config, {key: origin for key, (origin, _) in given.items()}, faults
 

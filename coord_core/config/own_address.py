@@ -55,6 +55,8 @@ def entry_of(text: str) -> NodeEntry:
 def parse_nodes(value: object) -> tuple[str, ...]:
     texts = parse_list(value)
     entries = [*map(entry_of, texts)]
+    if not entries:
+        raise ValueError("expected the address of at least one node")
     if len({each.name for each in entries}) < len(entries) or len({each.address for each in entries}) < len(entries):
         raise ValueError("expected each name and each address only once")
     return texts

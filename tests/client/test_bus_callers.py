@@ -20,6 +20,7 @@ from coord_core.client.bus.endpoint import BusEndpoint
 from coord_core.client.bus.inbox import Inbox
 from coord_core.client.bus.listen_address import ListenAddress
 from coord_core.client.url import split_address
+from coord_core.config.secret import new_secret
 from coord_core.protocol.bus import (
     BUS_FRAME_BYTES_MAX,
     BUS_MAGIC,
@@ -192,6 +193,18 @@ async def test_member_that_is_no_part_of_the_bus_is_passed_over(shell: Shell, no
     bus = shell.connect(node).bus("/bus")
     assert await bus.producer("greet").send("hello") == "world!"
     assert len(await bus.instances()) == 1
+
+
+async def test_endpoint_on_a_network_makes_its_own_certificate(shell: Shell, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So the URL is all that it needs."""
+    monkeypatch.setattr("coord_core.client.bus.listen_address.is_loopback", lambda _: False)
+    (server,) = await nodes.cluster("n1", secret=(new_secret(),))
+    secret = server.own_secret()
+    shell.clients += [AsyncClient(f"coords://:{secret.token}@{server.client_address}/test?trust={secret.trust}") for _ in range(2)]
+    sender, worker = shell.clients[-2:]
+    await worker.bus("/bus").consumer("greet", lambda message: "world!")
+    assert await sender.bus("/bus").producer("greet").send("hello") == "world!"
+    assert (await registered(worker)).fingerprint
 
 
 async def test_messages_go_through_tls_where_the_cluster_has_it(shell: Shell, nodes: Nodes, tmp_path: Path) -> None:

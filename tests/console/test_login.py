@@ -44,6 +44,13 @@ async def test_visitor_logs_in_with_a_token(guarded: Nodes, open_console):
     assert (await browser.get("/locks")).status == 303
 
 
+async def test_visitor_logs_in_with_a_url(guarded: Nodes, open_console):
+    """Only its token counts: the console does not connect to its hosts."""
+    browser = open_console()
+    assert (await log_in(browser, f"coords://:{SECRET}@h1.invalid/shop?trust={'a' * 53}")).status == 303
+    assert "token ops, role operate" in (await browser.get("/locks")).text
+
+
 async def test_check_whether_a_token_is_needed_is_no_refusal(guarded: Nodes, open_console, caplog: pytest.LogCaptureFixture):
     """A visitor's wrong token is one."""
     browser = open_console()

@@ -1,13 +1,24 @@
 """`coord console` as a process."""
 
+import os
 import signal
+import socket
+import ssl
 import subprocess
 import time
 import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from urllib.parse import urlsplit
 
 import pytest
 
+from coord_core.config.derived import Derived
+from coord_core.config.secret import new_secret
 from tests.cli.running import COORD, Dev, coord
+from tests.server.authority import Authority
+from tests.server.support import install
 
 
 @pytest.mark.more
@@ -28,3 +39,43 @@ def test_other_machines_need_tls():
     refused = coord("console", "--listen", "0.0.0.0:7490")
     assert refused.returncode == 2
     assert "--tls-cert" in refused.stderr
+
+
+def shown_by(console: subprocess.Popen, port: int, authority: str, host: str = "127.0.0.1") -> bytes:
+    """Return the certificate, which a client with this authority must accept.  For an address, it asks for no name."""
+    context = ssl.create_default_context(cadata=authority)
+    with context.wrap_socket(socket.create_connection(("127.0.0.1", port)), server_hostname=host) as connection:
+        connection.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
+        assert connection.recv(100).startswith(b"HTTP/1.1 200"), console.poll()
+        return connection.getpeercert(True)
+
+
+@contextmanager
+def serving(*options: str, **variables: str) -> Iterator[Callable[..., bytes]]:
+    command = [*COORD, "--url", "coords://127.0.0.1:1", "console", "--listen", "127.0.0.1:0", *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | variables) as console:
+        try:
+            url = urlsplit(console.stdout.readline().split()[-1])
+            assert url.scheme == "https"
+            yield partial(shown_by, console, url.port)
+        finally:
+            console.terminate()
+
+
+@pytest.mark.more
+def test_console_shows_a_renewed_certificate_and_keeps_its_own_while_the_files_do_not_match(tmp_path):
+    authority = Authority(tmp_path / "ours")
+    files, new, trusted = authority.issue("old"), authority.issue("new"), authority.file.read_text()
+    with serving("--tls-cert", str(files.cert), "--tls-key", str(files.key)) as shown:
+        old = shown(trusted)
+        install(files.key, new.key.read_bytes())
+        assert shown(trusted) == old
+        install(files.cert, new.cert.read_bytes())
+        assert shown(trusted) == ssl.PEM_cert_to_DER_cert(new.cert.read_text())
+
+
+@pytest.mark.more
+def test_console_makes_its_certificate_from_the_secret():
+    secret = new_secret()
+    with serving("--tls-host", "coord.example.com", COORD_SECRET=secret) as shown:
+        assert shown(Derived(secret).authority, "coord.example.com") == shown(Derived(secret).authority)

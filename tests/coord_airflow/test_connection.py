@@ -8,6 +8,8 @@ import pytest
 from coord_airflow.hooks.connection import parsed, url_of
 
 import coord_core
+from coord_core.cli.main import run
+from coord_core.client.url import parse_url
 from tests.typos import SECRET, STRAY
 
 try:
@@ -42,6 +44,15 @@ def test_connection_that_is_given_as_a_uri_keeps_its_encryption():
     """Airflow turns the URI's scheme into the connection's type.  Ignoring it would send the token without encryption."""
     connection = from_uri("coords://:a-token@h1:7400/app?ttl=20s", conn_id="c")
     assert url_of(connection) == "coords://a-token@h1:7400/app?ttl=20s"
+
+
+@pytest.mark.parametrize("nodes", ["10.0.0.1", "h1:7500", "10.0.0.1,h2.org", "h1,h2:7500", "h:1,h:2", "::1", "[::1]:1,::2"])
+def test_url_of_coord_init_is_a_connection_as_it_is(nodes: str, capsys: pytest.CaptureFixture[str]):
+    assert run(["-n", "airflow", "-o", "json", "init", nodes]) == 0
+    url = json.loads(capsys.readouterr().out)["url"]
+    connection = from_uri(url, conn_id="c")
+    assert parsed(connection) == parse_url(url)
+    assert connection.password == parse_url(url).token
 
 
 @pytest.mark.parametrize(

@@ -18,13 +18,15 @@ from tests.deploy.service import ROOT
 ADDRESSES = {f"n{number}": f"10.0.0.{number}" for number in range(1, 5)}
 #: The machine of the programs, which is also the administrator's own.
 DESK = "desk"
+#: Starts a node for the first time.
+INSTALL = "coord install --config /etc/coord/coord.toml"
 #: Runs a node by hand.
 SERVER = "sudo -u coord /opt/coord/bin/coord server --config /etc/coord/coord.toml"
 
 
 PAGES = "".join(
     (ROOT / "docs" / name).read_text()
-    for name in ("running.md", "maintenance.md", "failures.md", "access.md", "monitoring.md", "database.md")
+    for name in ("running.md", "authority.md", "maintenance.md", "failures.md", "access.md", "monitoring.md", "database.md")
 )
 
 
@@ -103,6 +105,8 @@ class Administrator:
 
     def install(self, node: str, *, folder: str = ".", authority: str = "ca.pem") -> None:
         """Copy a node's files to its machine, and install them.  `folder`: where its certificate is, on the desk."""
+        if "coord" not in (self.machine(node).folder / "etc/passwd").read_text():
+            self.do(node, "useradd --system --home-dir /var/lib/coord --shell /usr/sbin/nologin coord")
         for file in ("token", f"{folder}/{node}.pem", f"{folder}/{node}.key"):
             self.copy(file, node)
         self.copy(authority, node, "ca.pem")
@@ -152,10 +156,9 @@ class Administrator:
             self.do(DESK, f"coord tls node {node} --host {address} --host {node}")
             self.install(node)
             self.configure(node)
-            self.do(node, "coord config check --config /etc/coord/coord.toml")
         self.install_client()
         for node in self.nodes:
-            self.do(node, "systemctl start coord")
+            self.do(node, INSTALL)
         self.wait_healthy()
 
     def url(self, **options: str) -> str:

@@ -1,7 +1,7 @@
 """Machines as the manual describes them, made of namespaces: they run the manual's commands as they stand there.
 
-Each machine has the address that the manual gives it, a user `coord`, processes of its own, and a `systemctl` that runs the
-manual's unit.  All processes of a machine end with it, and all machines end with the process that made them.
+Each machine has the address that the manual gives it, its own /etc, /var/lib and processes, and a `systemctl` that runs the
+unit of `coord install`.  All processes of a machine end with it, and all machines end with the process that made them.
 """
 
 import os
@@ -18,10 +18,11 @@ from tests.cli.running import COORD, PATIENCE_S, until
 from tests.cluster.namespaces import Namespaces, NotAllowed
 from tests.deploy.service import HERE, ROOT, located
 
-_USER_ID = 7400
+#: What programs need of /etc.
+_OF_THIS_MACHINE = ("alternatives", "ld.so.cache", "login.defs", "nsswitch.conf")
 _BOOT = """
-mount --bind "$0" /mnt && mount --bind /mnt/etc/passwd /etc/passwd && mount --bind /mnt/etc/group /etc/group &&
-mount --bind /mnt/etc/hosts /etc/hosts && hostname "$1" &&
+mount --bind "$0" /mnt && mount --bind /mnt/etc /etc && mount --bind /mnt/var/lib /var/lib && mount --bind /mnt/var/log /var/log &&
+hostname "$1" &&
 echo up && exec env --ignore-signal=CHLD cat
 """
 # Python and these sources may stand in somebody's home directory.  So the user `coord` may read everything, but write only its own.
@@ -65,10 +66,13 @@ class Machine:
         self._write_program("enter", self._entering(first))
 
     def _write_files(self) -> None:
-        for place in ("bin", "etc", "root", "opt/coord/bin"):
+        for place in ("bin", "etc/systemd/system", "root", "opt/coord/bin", "var/lib", "var/log"):
             (self.folder / place).mkdir(parents=True)
-        (self.folder / "etc/passwd").write_text(f"root:x:0:0::/root:/bin/sh\ncoord:x:{_USER_ID}:{_USER_ID}::/:/bin/false\n")
-        (self.folder / "etc/group").write_text(f"root:x:0:\ncoord:x:{_USER_ID}:\n")
+        for name in _OF_THIS_MACHINE:
+            if os.path.exists(f"/etc/{name}"):
+                subprocess.run(["cp", "-a", f"/etc/{name}", self.folder / "etc"], check=True)
+        (self.folder / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")
+        (self.folder / "etc/group").write_text("root:x:0:\n")
         (self.folder / "etc/hosts").write_text(self._hosts)
         for name, text in _PROGRAMS.items():
             self._write_program(name, text)

@@ -1,4 +1,4 @@
-"""Stands in for `systemctl` on a machine of `machines`: runs the unit that the manual shows.
+"""Stands in for `systemctl` on a machine of `machines`: runs the unit that `coord install` has written.
 
 Like systemd, `start` returns when the node has reported that it is ready.  It does not start a node that has ended again.
 """
@@ -19,6 +19,7 @@ HERE = "/mnt"
 _PLACES = re.compile(r"(?<![\w/])/(?:etc|mnt|opt|var/lib|var/backups)/coord\b")
 _SOCKET = "coord-service"
 _START_S_MAX = 90
+UNIT = Path("/etc/systemd/system/coord.service")
 _PID = Path(HERE, "pid")
 
 
@@ -29,8 +30,8 @@ def located(text: str) -> str:
 
 def unit(setting: str) -> str:
     """Return a setting of the unit."""
-    (found,) = re.findall(rf"^{setting}=(.+)$", (ROOT / "docs/running.md").read_text(), re.MULTILINE)
-    return located(found)
+    (found,) = re.findall(rf"^{setting}=(.+)$", UNIT.read_text(), re.MULTILINE)
+    return found
 
 
 def main_pid() -> int:
@@ -46,14 +47,14 @@ def start() -> int:
     if main_pid():
         return 0
     user = unit("User")
-    state = located(f"/var/lib/{unit('StateDirectory')}")
+    state = f"/var/lib/{unit('StateDirectory')}"
     subprocess.run(["install", "-d", "-o", user, "-g", user, "-m", unit("StateDirectoryMode"), state], check=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel, Path(HERE, "journal").open("ab") as journal:
         channel.bind(f"\0{_SOCKET}")
         channel.settimeout(0.1)
         node = subprocess.Popen(
             ["sudo", "-u", user, *unit("ExecStart").split()],
-            env={"PATH": os.environ["PATH"], "NOTIFY_SOCKET": f"@{_SOCKET}"},
+            env={"PATH": os.environ["PATH"], "NOTIFY_SOCKET": f"@{_SOCKET}"} | dict([unit("Environment").split("=")]),
             stdin=subprocess.DEVNULL,
             stdout=journal,
             stderr=journal,
@@ -84,6 +85,8 @@ def reload() -> int:
 
 
 if __name__ == "__main__":
+    if sys.argv[1:] in (["daemon-reload"], ["--quiet", "enable", "coord"]):
+        sys.exit(not UNIT.exists())
     verb, name = sys.argv[1:]
     assert name == "coord"
     sys.exit({"start": start, "stop": stop, "restart": lambda: stop() or start(), "reload": reload}[verb]())

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.running import until
-from tests.deploy.administrator import ADDRESSES, DESK, Administrator, blocks
+from tests.deploy.administrator import ADDRESSES, DESK, INSTALL, Administrator, blocks
 from tests.engines.processes import directory_of_servers
 from tests.engines.servers import postgresql
 
@@ -60,7 +60,7 @@ class WithTheSameFile(Administrator):
     """Its nodes have all settings in common."""
 
     def _own(self, node: str) -> dict[str, str]:
-        section = Path("docs/running.md").read_text().partition("## One file for all machines\n")[2].partition("\n## ")[0]
+        section = Path("docs/authority.md").read_text().partition("## One file for all machines\n")[2].partition("\n## ")[0]
         return dict(re.findall(r"^\| `(\w+)` \| `(.+?)` \|", section, re.MULTILINE))
 
 
@@ -93,7 +93,7 @@ class WithoutDisks(Administrator):
             install_access_file(self, node)
         self.install_client()
         for node in self.nodes:
-            self.do(node, "systemctl start coord")
+            self.do(node, INSTALL)
 
 
 def test_programs_use_their_own_tokens_at_nodes_without_a_disk(tmp_path: Path) -> None:

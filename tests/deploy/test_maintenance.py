@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.running import until
-from tests.deploy.administrator import ADDRESSES, DESK, SERVER, Administrator, blocks
+from tests.deploy.administrator import ADDRESSES, DESK, INSTALL, SERVER, Administrator, blocks
 from tests.deploy.holders import Programs
 
 pytestmark = [pytest.mark.more, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
@@ -49,7 +49,7 @@ def add_a_node(admin: Administrator) -> None:
     admin.do(DESK, "coord tls node n4 --host 10.0.0.4 --host n4")
     admin.install("n4")
     admin.configure("n4")
-    admin.do("n4", "systemctl start coord")
+    admin.do("n4", INSTALL)
     # The service counts as started, too, if it has not reached a running node yet.
     until(lambda: "n4" in admin.do("n4", "coord members ls"), what="the new member")
     admin.nodes["n4"] = ADDRESSES["n4"]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.docs.sources import ROOT
 
-PAGES = ("docs/running.md", "docs/maintenance.md", "docs/failures.md", "docs/access.md")
+PAGES = ("docs/running.md", "docs/authority.md", "docs/maintenance.md", "docs/failures.md", "docs/access.md")
 
 
 def sections() -> Iterator[str]:
@@ -23,7 +23,7 @@ def test_node_is_approved_before_it_is_started(section: str):
     """`systemctl start` waits for the approval, and fails after 90 s."""
     for approval in re.finditer(r"coord members add n(\d)", section):
         before = section[: approval.start()]
-        assert not re.search(rf"h{approval[1]}\$ .*(systemctl start coord|coord server )", before), before[-500:]
+        assert not re.search(rf"h{approval[1]}\$ .*(systemctl start coord|coord install |coord server )", before), before[-500:]
 
 
 def test_certificates_name_the_host_of_their_node():

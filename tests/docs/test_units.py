@@ -1,4 +1,4 @@
-"""Has systemd check the unit files that the pages show."""
+"""Has systemd check the unit files that the pages show, and that `coord install` writes."""
 
 import re
 import shutil
@@ -7,16 +7,25 @@ from pathlib import Path
 
 import pytest
 
+from coord_core.cli.systemd_unit import unit_text
+from coord_core.config import ServerConfig
+
 ROOT = Path(__file__).resolve().parent.parent.parent
-PAGES = ("docs/running.md", "integrations/airflow/leader.md")
+pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-@pytest.mark.parametrize("page", PAGES)
-def test_unit_has_no_fault(page: str, tmp_path: Path) -> None:
-    found = re.search(r"^```ini\n# /etc/systemd/system/(\S+)\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
+def test_unit_of_the_agent_has_no_fault(tmp_path: Path) -> None:
+    page = (ROOT / "integrations/airflow/leader.md").read_text()
+    found = re.search(r"^```ini\n# /etc/systemd/system/(\S+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert found is not None
-    name, text = found.groups()
+    verify(*found.groups(), tmp_path)
+
+
+def test_unit_of_a_node_has_no_fault(tmp_path: Path) -> None:
+    verify("coord.service", unit_text(ServerConfig(data_dir=Path("/srv/100% coord")), Path("/home/a b/coord.toml")), tmp_path)
+
+
+def verify(name: str, text: str, tmp_path: Path) -> None:
     unit = tmp_path / name
     # The programs needn't be installed here.
     unit.write_text(re.sub(r"^(ExecStart=)\S+", r"\1/bin/true", text, flags=re.MULTILINE))

@@ -242,7 +242,7 @@ def test_a_file_that_cannot_be_read_is_a_fault(tmp_path: Path) -> None:
 def test_the_files_of_the_guides_have_no_faults(tmp_path: Path) -> None:
     """People copy them.  Also on a machine whose name is not that of its node."""
     docs = Path(__file__).parents[2] / "docs"
-    guides = "".join((docs / name).read_text(encoding="utf-8") for name in ("running.md", "database.md"))
+    guides = "".join((docs / name).read_text(encoding="utf-8") for name in ("authority.md", "database.md"))
     files = re.findall(r"```toml\n(.+?)```", guides, re.DOTALL)
     assert len(files) == 2
     for text in files:

@@ -15,6 +15,8 @@ import difflib
 import logging
 import re
 from collections.abc import Mapping
+from contextlib import suppress
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
@@ -131,7 +133,7 @@ def _concerns_security(name: str) -> bool:
 def _unknown(name: str) -> str:
     return (
         f"the connection has an unknown extra {name[:40]!r}. It is refused because TLS might be off without it. For TLS, use the"
-        " extras trust, tls, ca, cert and key; for the token, the connection's password or the extra token_file"
+        " extras tls, ca, cert and key, or trust; for the token, the connection's password or the extra token_file"
     )
 
 
@@ -152,5 +154,7 @@ def _boolean(name: str, value: object) -> bool:
 
 
 def _with_port(node: str, port: int | None) -> str:
+    with suppress(ValueError):  # Airflow removes the brackets from the host of a URI
+        node = f"[{IPv6Address(node)}]"
     has_one = ":" in node.rpartition("]")[2]  # an IPv6 address is in brackets
     return node if has_one or not port else f"{node}:{port}"

@@ -1,0 +1,247 @@
+"""`coord init`, `url`, `tls ca`, `tokens add` and `install`, and how a node finds its settings.  None of them asks a node."""
+
+import io
+import json
+import os
+import pwd
+import socket
+import ssl
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from celery import Celery
+from coord_celery.settings import Settings as CelerySettings
+from coord_tooz.driver import client_url
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coord_core.cli import install, own_node
+from coord_core.cli.exits import Exit
+from coord_core.cli.main import run
+from coord_core.cli.settings import Settings
+from coord_core.cli.target import format_url, target_of
+from coord_core.client.runtime.tls import tls_of
+from coord_core.client.url import parse_url
+from coord_core.config import load_config, own_address
+from coord_core.config.derived import Derived
+from coord_core.errors import InvalidConfig, InvalidUrl
+
+A, B = (f"coord-secret-{digit * 64}" for digit in "ab")
+URL = f"coords://:{Derived(A).token}@h1,h2%3A7500?trust={Derived(A).trust}"
+
+
+@pytest.fixture(autouse=True)
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
+    """A machine h1 with the address 10.0.0.1, on which nothing is installed.  Returns the programs that are run."""
+    ran: list[tuple[str, ...]] = []
+    for name in [name for name in os.environ if name.startswith("COORD_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(socket, "gethostname", lambda: "h1")
+    monkeypatch.setattr(own_address, "_is_here", lambda host: host in ("10.0.0.1", "2001:db8::1", "127.0.0.1"))
+    monkeypatch.setattr(own_address, "_reachable_host", lambda _: "10.0.0.1")
+    monkeypatch.setattr(own_address, "DATA_DIR", str(tmp_path / "data"))
+    monkeypatch.setattr(own_node, "CONFIG_FILE", tmp_path / "etc/coord.toml")
+    monkeypatch.setattr(install, "UNIT_FILE", tmp_path / "coord.service")
+    monkeypatch.setattr(install, "USER", pwd.getpwuid(os.getuid()).pw_name)
+    monkeypatch.setattr(install, "_check_machine", lambda: None)
+    monkeypatch.setattr(install, "_run", lambda *command, **_: ran.append(command))
+    monkeypatch.setattr("sys.stdin", io.StringIO(""))
+    return ran
+
+
+@pytest.fixture
+def coord(capsys: pytest.CaptureFixture[str]):
+    """Returns what the command prints: on stdout, or on stderr if it is to fail."""
+
+    def call(*words: str, code: int = 0) -> str:
+        found, said = run(words), capsys.readouterr()
+        assert found == code, said.err
+        assert A not in said.err
+        return said.err if code else said.out
+
+    return call
+
+
+# --- the URL ----------------------------------------------------------------------------------------------------------------------
+
+
+def test_init_prints_a_new_secret_and_its_url(coord, monkeypatch: pytest.MonkeyPatch) -> None:
+    values = dict(line.split("=", 1) for line in coord("init", "n1=10.0.0.1,[2001:db8::2]:7500", "h3").splitlines())
+    url, secret = parse_url(values.pop("COORD_URL")), Derived(values["COORD_SECRET"])
+    assert url.addresses == ("10.0.0.1:7400", "[2001:db8::2]:7500", "h3:7400")
+    assert (url.tls, url.trust, url.token) == (True, secret.trust, secret.token)
+    assert load_config(environ=values).founders == ("n1", "2001-db8--2-7500", "h3")
+    assert json.loads(coord("init", "h1", "-o", "json"))["secret"] != values["COORD_SECRET"]
+    for name, value in values.items():
+        monkeypatch.setenv(name, value)
+    assert parse_url(coord("url").strip()) == url
+    assert parse_url(coord("-n", "shop", "url").strip()).namespace == "/shop"
+
+
+@pytest.mark.parametrize("nodes", ["h1,h1", "h1:x", "0.0.0.0", "coords://h1", "h 1", "a=h1,a=h2", "=", ",", "h1:0"])
+def test_init_refuses_what_is_no_list_of_nodes(coord, nodes: str) -> None:
+    assert "NODES: expected" in coord("init", nodes, code=Exit.USAGE)
+
+
+def test_url_is_the_same_for_commands_celery_and_tooz_and_hides_its_token() -> None:
+    url, app = parse_url(URL), Celery(set_as_current=False)
+    app.conf.update(coord_url=URL, coord_namespace="shop")
+    assert format_url(url) == URL
+    assert parse_url(client_url(urlsplit(URL), {})) == url
+    assert parse_url(CelerySettings.read(app).url) == parse_url(URL.replace("?", "/shop?"))
+    child = target_of(Settings(URL)).environment()
+    assert parse_url(child["COORD_URL"]).trust == url.trust
+    assert url.token not in f"{url!r} {app.conf.humanize()} {child}"
+
+
+@settings(max_examples=60)
+@given(st.integers(0, len(URL) - 1), st.sampled_from(["", "/", "?", " ", "A", "&", "@"]), st.booleans())
+def test_damaged_url_never_trusts_everybody_or_shows_its_token(place: int, stray: str, is_cut: bool) -> None:
+    """If it is cut off before the option, it trusts the system's authorities, of which none has signed for a node."""
+    text = URL[:place] + stray + ("" if is_cut else URL[place + 1 :])
+    try:
+        tls = tls_of(parse_url(text))
+    except (InvalidUrl, InvalidConfig) as error:
+        message = str(error)
+    else:
+        message = ""
+        assert text.startswith("coord:") or (tls.context.verify_mode, tls.context.check_hostname) == (ssl.CERT_REQUIRED, True)
+    assert Derived(A).token[:20] not in message
+
+
+def test_secret_in_place_of_the_url_is_named(coord) -> None:
+    for text in (A, f"coords://{A}@h1"):
+        assert "this is the secret of the nodes" in coord("--url", text, "status", code=Exit.USAGE)
+
+
+def test_commands_take_what_the_url_lacks_from_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORD_SECRET", f"{B},{A}")
+    assert target_of(Settings("coords://h1,h2:7500")).text == URL
+    assert target_of(Settings(f"coords://h1?trust={Derived(B).trust}")).url.token == Derived(B).token
+    for other in ("coord://h1", "coords://t0ken@h1", "coords://h1?ca=ca.pem", f"coords://h1?trust={'a' * 53}"):
+        assert target_of(Settings(other)).url == parse_url(other)
+
+
+def test_authority_is_printed_from_the_url_or_for_each_secret(coord, monkeypatch: pytest.MonkeyPatch) -> None:
+    def subjects(text: str) -> list[str]:
+        return sorted(each["subject"][0][0][1] for each in ssl.create_default_context(cadata=text).get_ca_certs())
+
+    assert "set COORD_URL" in coord("tls", "ca", code=Exit.USAGE)
+    assert subjects(coord("--url", URL, "tls", "ca")) == [f"coord {Derived(A).trust}"]
+    monkeypatch.setenv("COORD_SECRET", f"{A} {B}")
+    assert subjects(coord("tls", "ca")) == sorted(f"coord {Derived(each).trust}" for each in (A, B))
+
+
+def test_new_token_comes_as_a_url_only_if_the_cluster_has_a_secret(coord, tmp_path: Path) -> None:
+    add = ("tokens", "add", "--role", "use", "-n", "/shop")
+    url = parse_url(coord("--url", URL, *add, "a").strip())
+    assert (url.addresses, url.namespace, url.trust, len(url.token)) == (("h1:7400", "h2:7500"), "/shop", Derived(A).trust, 64)
+    assert parse_url(coord("--url", URL, *add, "b", "--out", "b.token").strip()).token_file == str(tmp_path / "b.token")
+    for words in (("--url", URL, *add, "c", "--token-only"), ("--url", "coords://h1?ca=ca.pem", *add, "d"), (*add, "e")):
+        assert len(coord(*words).strip()) == 64
+
+
+# --- the settings of a node -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("flags", "name", "listen", "advertise"),
+    [
+        ({"nodes": "10.0.0.2,10.0.0.1"}, "10.0.0.1", ":7400", "10.0.0.1:7400"),
+        ({"nodes": "h2,H1:7500"}, "H1-7500", ":7500", "H1:7500"),
+        ({"nodes": "a=[2001:db8::1],b=2001:db8::2"}, "a", ":7400", "[2001:db8::1]:7400"),
+        ({"nodes": "a=h8,b=h9", "name": "b"}, "b", ":7400", "h9:7400"),
+        ({"nodes": "h8,h9", "advertise": "h9:7400"}, "h9", ":7400", "h9:7400"),
+        ({"nodes": "127.0.0.1:1,127.0.0.1:2", "listen": "127.0.0.1:2"}, "127.0.0.1-2", "127.0.0.1:2", "127.0.0.1:2"),
+        ({"nodes": "127.0.0.1"}, "127.0.0.1", "127.0.0.1:7400", "127.0.0.1:7400"),
+        ({"engine": "postgres://db/app"}, "h1-7400", ":7400", "10.0.0.1:7400"),
+        ({"engine": "postgres://db/app", "listen": ":7500"}, "h1-7500", ":7500", "10.0.0.1:7500"),
+        ({"engine": "postgres://db/app", "listen": "127.0.0.1:1"}, "h1-1", "127.0.0.1:1", ""),
+        ({"engine": "postgres://db/app", "nodes": "h1,h2"}, "h1", ":7400", "h1:7400"),
+        ({"engine": "postgres://db/app", "nodes": "balancer"}, "h1-7400", ":7400", "10.0.0.1:7400"),
+        ({"name": "n1", "data_dir": "d"}, "n1", "127.0.0.1:7400", ""),
+    ],
+)
+def test_node_finds_its_name_and_addresses(flags: dict, name: str, listen: str, advertise: str) -> None:
+    config = load_config(environ={"COORD_SECRET": A}, flags=flags)
+    assert (config.name, config.listen, config.advertise) == (name, listen, advertise)
+    assert A not in repr(config)
+
+
+@pytest.mark.parametrize(
+    ("secret", "flags", "fault"),
+    [
+        (A, {"nodes": "h8,h9"}, "nodes has no address of this machine (h1)"),
+        (A, {"nodes": "10.0.0.1:1,10.0.0.1:2"}, "several addresses of this machine"),
+        (A, {"nodes": "h1,h2", "name": "n1"}, "write n1=h1:7400 in nodes"),
+        (A, {"nodes": "h1,h2", "advertise": "h3:7400"}, "nodes does not have h3:7400"),
+        (A, {"nodes": URL}, "expected the addresses of the nodes"),
+        (A, {"nodes": "h1", "secret_file": A}, "--secret-file has the cluster's secret"),
+        (A, {"nodes": "h1", "tls.cert": "c", "tls.key": "k"}, "needs tls.ca"),
+        (A, {"nodes": "h1", "tls.hosts": "h:1"}, "without a port"),
+        (A[:-1], {"nodes": "h1"}, "copy the secret again"),
+        (URL, {"nodes": "h1"}, "the URL is for programs"),
+        ("correct horse battery staple", {"nodes": "h1"}, "expected a secret from `coord init`"),
+        ("", {"nodes": "h1"}, "expected a secret from `coord init`"),
+        (None, {"nodes": "h1"}, "set COORD_SECRET (`coord init` makes one)"),
+    ],
+)
+def test_fault_is_named_alone_and_without_the_secret(secret: str | None, flags: dict, fault: str) -> None:
+    with pytest.raises(InvalidConfig) as raised:
+        load_config(environ={} if secret is None else {"COORD_SECRET": secret}, flags=flags)
+    (found,) = raised.value.details["faults"]
+    assert fault in found
+    assert "a" * 20 not in found
+    assert Derived(A).token not in found
+
+
+def test_secret_is_not_shown(coord, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORD_SECRET", A)
+    assert json.loads(coord("config", "show", "--nodes", "h1", "-o", "json"))["settings"]["secret"]["value"] == "(set)"
+
+
+# --- coord install ----------------------------------------------------------------------------------------------------------------
+
+
+def test_install_writes_what_the_service_needs_and_keeps_secrets_apart(coord, machine, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("COORD_ENGINE", "postgresql://app:passw0rd@db/app")
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"COORD_SECRET={A}\r\n"))
+    (tmp_path / "tokens.toml").write_text("# end\n")
+    coord("install", "--access-file", "tokens.toml", "--raft.heartbeat", "0.1", "--tls.hosts", "a,b")
+    config = load_config(tmp_path / "etc/coord.toml")
+    assert (config.secrets(), config.engine_url()) == ((A,), "postgresql://app:passw0rd@db/app")
+    assert (config.access_file, config.raft.heartbeat_ms, config.tls.hosts) == (tmp_path / "tokens.toml", 100, ("a", "b"))
+    public = [file for file in (*(tmp_path / "etc").iterdir(), install.UNIT_FILE) if file.stat().st_mode & 0o077]
+    assert sorted(file.name for file in public) == ["coord.service", "coord.toml"]
+    assert not [file for file in public for word in (A, "passw0rd") if word in file.read_text()]
+    assert machine[-1] == ("systemctl", "restart", "coord")
+    assert coord("install", "--print", "--config", "etc/coord.toml") == install.UNIT_FILE.read_text()
+    assert parse_url(coord("url").strip()).trust == Derived(A).trust
+
+
+def test_install_changes_nothing_after_a_fault_and_replaces_only_with_force(coord, machine, tmp_path: Path, monkeypatch) -> None:
+    assert "the cluster's secret is missing" in coord("install", "--nodes", "h1", code=Exit.USAGE)
+    monkeypatch.setenv("COORD_SECRET", A)
+    assert "no address of this machine" in coord("install", "--nodes", "h9", code=Exit.USAGE)
+    assert (machine, [*tmp_path.iterdir()]) == ([], [])
+    coord("install", "--nodes", "h1")
+    monkeypatch.delenv("COORD_SECRET")
+    coord("install", "--nodes", "h1")
+    coord("install")
+    assert "coord.toml exists with other content" in coord("install", "--nodes", "h1,h2", code=Exit.CONFLICT)
+    coord("install", "--nodes", "h1,h2", "--force")
+    monkeypatch.setenv("COORD_SECRET", B)
+    assert "secret exists with other content" in coord("install", "--nodes", "h1,h2", code=Exit.CONFLICT)
+    assert "do not have the secret of this environment" in coord("install", code=Exit.CONFLICT)
+    config = load_config(tmp_path / "etc/coord.toml")
+    assert (config.secrets(), config.nodes) == ((A,), ("h1", "h2"))
+
+
+def test_unit_shows_the_node_what_it_needs_of_a_home_directory(coord, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.prefix", "/home/anna/coord/.venv")
+    lines = coord("install", "--print", "--nodes", "h1", "--data-dir", "/srv/my coord").splitlines()
+    assert {"BindReadOnlyPaths=/home/anna/coord/.venv", 'ReadWritePaths="/srv/my coord"'} <= set(lines)
+    # libpq goes on without TLS if it may not look for its certificates.
+    assert {"ProtectHome=tmpfs", "Environment=HOME=/var/lib/coord"} <= set(lines)

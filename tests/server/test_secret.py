@@ -1,0 +1,373 @@
+"""One secret makes a cluster, and one URL is all that a program needs."""
+
+import asyncio
+import base64
+import hmac
+import logging
+import random
+import ssl
+import urllib.request
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+import coord_core
+from coord_core.access.identity import NODE_URI
+from coord_core.cli.audit_topic import AuditTopic
+from coord_core.cli.own_node import with_secret
+from coord_core.cli.target import format_url
+from coord_core.client.url import ClientUrl, parse_url
+from coord_core.config import TlsConfig, derived, issuing
+from coord_core.config.access import hash_of
+from coord_core.config.derived import Derived, authority_of
+from coord_core.config.pem import load_from_memory
+from coord_core.config.secret import server_name
+from coord_core.errors import AuthenticationFailed, PermissionDenied, Unavailable
+from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
+from coord_core.server import credential_reloader, peers
+from coord_core.server.audit import AuditRecord
+from tests.server.authority import Authority
+from tests.server.support import PATIENCE_S, Nodes, RawClient, hello, install, until
+from tests.tiers import slow
+
+A, B, C = (f"coord-secret-{digit * 64}" for digit in "abc")
+#: The key and the tokens of A.
+KNOWN = (
+    "altuigan7az73bm6k24q7y2ugxcofy3gfltnxbttsfhqozb2u66by",
+    "yoxomtoslnbh2hny23pufoqmxejakg7b",
+    "mlknm3ezg24ylt67lcyvkdhvephxqkrl",
+)
+NAMES = ("n1", "n2", "n3")
+
+
+@pytest.fixture(autouse=True)
+def often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(credential_reloader, "LOOK_S", 0.02)
+    monkeypatch.setattr(peers, "BACKOFF_S_MAX", 0.05)
+
+
+def url_of(nodes: Nodes, secret: str, **changes) -> str:
+    addresses = tuple(each.client_address for each in nodes.running.values())
+    return format_url(replace(with_secret(ClientUrl(addresses, ttl_ms=120_000, timeout_ms=45_000), Derived(secret)), **changes))
+
+
+def trusting(secret: str) -> dict:
+    """Return the arguments of a connection with what the URL has."""
+    trust = Derived(secret).trust
+    context = ssl.create_default_context(cadata=authority_of(trust))
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # as in Python 3.13
+    return {"ssl": context, "server_hostname": server_name(trust)}
+
+
+async def dial(address: str, **tls) -> RawClient:
+    host, _, port = address.rpartition(":")
+    return RawClient(*await asyncio.open_connection(host, int(port), **tls))
+
+
+async def refusal_of(url: str) -> str:
+    async with coord_core.AsyncClient(replace(parse_url(url), timeout_ms=1_000)) as client:
+        with pytest.raises((Unavailable, AuthenticationFailed)) as raised:
+            await client.value("/v").get()
+    return str(raised.value)
+
+
+def test_secret_gives_the_same_key_and_tokens_in_every_release() -> None:
+    """URLs and other nodes have them.  HKDF is written out here as in RFC 5869."""
+
+    def hkdf(purpose: str, length: int) -> bytes:
+        key, info = hmac.digest(bytes(32), A.encode(), "sha256"), f"coord {purpose}".encode()
+        first = hmac.digest(key, info + b"\1", "sha256")
+        return (first + hmac.digest(key, first + info + b"\2", "sha256"))[:length]
+
+    found = Derived(A)
+    assert (found.trust, found.token, found.node_token) == KNOWN
+    assert [base64.b32decode(each.upper()) for each in KNOWN[1:]] == [hkdf("client token", 20), hkdf("node token", 20)]
+    order = 2**256 - 2**224 + 2**192 - 89188191075325690597107910205041859247
+    key = ec.derive_private_key(int.from_bytes(hkdf("authority", 40)) % (order - 1) + 1, ec.SECP256R1())
+    for pem in (found.authority, authority_of(found.trust)):
+        certificate = x509.load_pem_x509_certificate(pem.encode())
+        assert (certificate.public_key(), certificate.subject.rfc4514_string()) == (key.public_key(), f"CN=coord {KNOWN[0]}")
+
+
+async def test_program_needs_only_the_url_and_other_tools_only_the_authority(nodes: Nodes) -> None:
+    await nodes.cluster("n1", "n2", secret=(A,), http="127.0.0.1:0", tls=TlsConfig(hosts=("coord.example.com",)))
+    async with coord_core.AsyncClient(url_of(nodes, A)) as client, client.lock("/a") as grant:
+        assert grant.token
+    leader = await nodes.leader()
+    assert isinstance(await (await dial(leader.client_address, **trusting(A))).greet(hello()), Refused)
+    for authority in (Derived(A).authority, authority_of(Derived(A).trust)):
+        context = ssl.create_default_context(cadata=authority)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        answer = await asyncio.to_thread(urllib.request.urlopen, f"https://{leader.http_address}/livez", context=context)
+        with answer:
+            assert answer.status == 200
+    await (await dial(leader.http_address, ssl=context, server_hostname="coord.example.com")).close()
+    assert leader.report().certificate_ends is None, "nobody must be told to renew it"
+
+
+# --- what the URL does not allow --------------------------------------------------------------------------------------------------
+
+
+def forged(secret: str, context: ssl.SSLContext) -> ssl.SSLContext:
+    """Load the best certificate that somebody with the URL can make: all its names are right."""
+    trust = Derived(secret).trust
+    authority, ends = x509.load_pem_x509_certificate(authority_of(trust).encode()), datetime.now(UTC) + timedelta(days=1)
+    load_from_memory(context, *issuing.issue(authority, issuing.new_key(), NODE_URI, "n2", [server_name(trust), "127.0.0.1"], ends))
+    return context
+
+
+@pytest.mark.parametrize("ports", [{}, {"peer_listen": "127.0.0.1:0"}], ids=["one port", "two ports"])
+async def test_program_with_the_url_cannot_join(nodes: Nodes, ports: dict) -> None:
+    """It has neither the certificate nor the token of a node, and either one alone is not enough."""
+    (node,) = await nodes.cluster("n1", secret=(A,), **ports)
+    secret = Derived(A)
+
+    async def answer(role: str, token: str, certificate: str):
+        tls = trusting(A)
+        if certificate == "forged":
+            forged(A, tls["ssl"])
+        elif certificate:
+            load_from_memory(tls["ssl"], *Derived(certificate).issue(NODE_URI, "n2", (), timedelta(days=1)))
+        try:
+            caller = await dial(node.peer_address, **tls)
+            heard = await caller.greet(hello(role=role, token=token, peer=PeerIdentity("n2", "x", "127.0.0.1:1", "127.0.0.1:1")))
+        except OSError:
+            return None
+        await caller.close()
+        return heard
+
+    for role in ("join", "peer", "standby"):
+        for token, certificate in [(each, "") for each in (secret.token, secret.node_token)] + [
+            (secret.token, "forged"),
+            (secret.node_token, "forged"),
+            (secret.node_token, B),
+            (secret.token, A),
+        ]:
+            assert not isinstance(await answer(role, token, certificate), Welcome), (role, certificate)
+    assert [each.name for each in node.status().members] == ["n1"]
+    assert isinstance(await answer("join", secret.node_token, A), Welcome)
+
+
+async def test_program_with_the_url_cannot_answer_other_clients() -> None:
+    heard = []
+
+    async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heard.append(await reader.read(100))
+        writer.close()
+
+    async with await asyncio.start_server(listen, "127.0.0.1", 0, ssl=forged(A, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))) as server:
+        url = with_secret(ClientUrl((f"127.0.0.1:{server.sockets[0].getsockname()[1]}",)), Derived(A))
+        assert "the URL is for another secret" in await refusal_of(format_url(url))
+    assert not any(heard)
+
+
+# --- mistakes ---------------------------------------------------------------------------------------------------------------------
+
+
+async def test_node_with_another_secret_is_refused_and_says_why(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    (first,) = await nodes.cluster("n1", secret=(A,))
+    await nodes.start("n2", join=(first.peer_address,), secret=(B,))
+    await until(lambda: [each for each in caplog.records if "has another secret" in each.message and each.levelname == "WARNING"])
+    assert [each.name for each in first.status().members] == ["n1"]
+    assert not [each for each in (A, B, Derived(A).token, Derived(A).node_token, Derived(B).node_token) if each in caplog.text]
+
+
+async def test_wrong_url_is_named(nodes: Nodes) -> None:
+    await nodes.cluster("n1", secret=(A,))
+    assert "the URL is for another secret than the node has" in await refusal_of(url_of(nodes, B))
+    assert "refused the token in the client's URL" in await refusal_of(url_of(nodes, A, token="typo"))
+    assert "use the whole URL that `coord url` prints" in await refusal_of(url_of(nodes, A, trust=""))
+
+
+def shift_clock(monkeypatch: pytest.MonkeyPatch, by: timedelta) -> None:
+    """Of the certificates that nodes make.  OpenSSL keeps the real time."""
+
+    class Shifted(datetime):
+        @classmethod
+        def now(cls, tz=None):
+            return datetime.now(tz) + by
+
+    for module in (derived, issuing):
+        monkeypatch.setattr(module, "datetime", Shifted)
+
+
+@pytest.mark.parametrize("days", [1, -8])
+async def test_wrong_clock_is_named_and_needs_no_restart_when_corrected(nodes: Nodes, monkeypatch, days: int) -> None:
+    shift_clock(monkeypatch, timedelta(days=days))
+    await nodes.cluster("n1", secret=(A,))
+    assert "compare the clocks of the machines" in await refusal_of(url_of(nodes, A))
+    shift_clock(monkeypatch, timedelta())
+    async with coord_core.AsyncClient(url_of(nodes, A)) as client:
+        await client.value("/v").set(b"1")
+
+
+# --- changes under load -----------------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def working(url: str, name: str) -> AsyncIterator[list[int]]:
+    """Hold one lock all the time, and take another one again and again.  Yields the fencing tokens of that one."""
+    tokens: list[int] = []
+
+    async def take_turns() -> None:
+        while True:
+            async with client.lock("/turns") as turn:
+                tokens.append(turn.token)
+            await asyncio.sleep(0.01)
+
+    async with coord_core.AsyncClient(url) as client, client.lock(f"/held/{name}") as grant, asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(take_turns())
+        yield tokens
+        task.cancel()
+        assert (await client.lock(f"/held/{name}").holder()).token == grant.token
+    assert tokens == sorted(set(tokens))
+
+
+async def connect_anew(nodes: Nodes, *loads: list[int]) -> None:
+    """End all connections, also those between nodes, and wait until every node and every program works again."""
+    nodes.disconnect_clients()
+    before = [len(each) for each in loads]
+    await until(lambda: all(len(each) > count + 1 for each, count in zip(loads, before, strict=True)), "more locks")
+    goal = max(each.status().commit_index for each in nodes.running.values())
+    await until(lambda: all(each.status().commit_index >= goal for each in nodes.running.values()), "all nodes catching up")
+
+
+@pytest.mark.more
+async def test_certificates_are_renewed_under_load(nodes: Nodes, tmp_path: Path) -> None:
+    """Even if the secret's file is gone."""
+    file = install(tmp_path / "secret", A)
+    await nodes.cluster(*NAMES, secret_file=file, tls=TlsConfig(lifetime_ms=4_000))
+    file.unlink()
+
+    async def certificate() -> x509.Certificate:
+        client = await dial(nodes.running["n1"].client_address, **trusting(A))
+        await client.close()
+        return x509.load_der_x509_certificate(client.writer.get_extra_info("ssl_object").getpeercert(True))
+
+    async with working(url_of(nodes, A), "a") as load:
+        first = await certificate()
+        while datetime.now(UTC) < first.not_valid_after_utc + timedelta(seconds=1):
+            await connect_anew(nodes, load)
+            await asyncio.sleep(0.5)
+        await connect_anew(nodes, load)
+        last = await certificate()
+    assert last.not_valid_after_utc > first.not_valid_after_utc
+    assert last.public_key() != first.public_key()
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("seed", [0, *map(slow, range(1, 8))])
+async def test_secret_is_changed_under_load(nodes: Nodes, tmp_path: Path, seed: int) -> None:
+    """The nodes get their files in any order, with the secrets in any order, and all connections end after each of them."""
+    chance = random.Random(seed)
+    files = {name: install(tmp_path / f"{name}.secret", A) for name in NAMES}
+    first = await nodes.start("n1", init=True, founders=NAMES, secret_file=files["n1"])
+    for name in NAMES[1:]:
+        await nodes.start(name, join=(first.peer_address,), secret_file=files[name])
+    await nodes.leader_of_formed()
+
+    async def change(secrets: list[str], load: list[int]) -> None:
+        for name in chance.sample(NAMES, 3):
+            install(files[name], "\n".join(chance.sample(secrets, len(secrets))))
+            await until(lambda name=name: set(nodes.running[name]._credentials.secret_files.content) == set(secrets))
+            await connect_anew(nodes, load)
+
+    async with working(url_of(nodes, A), "old") as old:
+        await change([A, B], old)
+        async with working(url_of(nodes, B), "new") as new:
+            await connect_anew(nodes, old, new)
+    async with working(url_of(nodes, B), "new") as new:
+        await change([B], new)
+    assert "another secret" in await refusal_of(url_of(nodes, A))
+
+
+async def test_program_with_files_keeps_its_lock_while_the_secret_is_changed(nodes: Nodes, tmp_path: Path) -> None:
+    """It verifies the host, as curl does, and sees the certificate of the first secret."""
+    file, ca, token = (
+        install(tmp_path / name, text) for name, text in zip("sct", (A, Derived(A).authority, Derived(A).token), strict=True)
+    )
+    (node,) = await nodes.cluster("n1", secret_file=file)
+    async with working(url_of(nodes, A, trust="", token="", ca=str(ca), token_file=str(token)), "a") as load:
+        for secrets in ([A, B], [B]):
+            install(file, "\n".join(secrets))
+            await until(lambda secrets=secrets: [*node._credentials.secret_files.content] == secrets)
+            await connect_anew(nodes, load)
+            install(ca, "".join(Derived(each).authority for each in secrets))
+            install(token, Derived(B).token)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("to_secret", [True, False])
+async def test_cluster_moves_between_its_own_authority_and_a_secret(nodes: Nodes, tmp_path: Path, to_secret: bool) -> None:
+    authority = Authority(tmp_path / "ours")
+    with_files = {name: {"tls": authority.issue(name), "token": "s3cret"} for name in NAMES}
+    of_secret = {name: {"secret": (A,)} for name in NAMES}
+    before, after = (with_files, of_secret) if to_secret else (of_secret, with_files)
+    first = await nodes.start("n1", init=True, founders=NAMES, **before["n1"])
+    for name in NAMES[1:]:
+        await nodes.start(name, join=(first.peer_address,), **before[name])
+    await nodes.leader_of_formed()
+    urls = [url_of(nodes, A, trust="", token="s3cret", ca=str(authority.file)), url_of(nodes, A)]
+    old_url, new_url = urls if to_secret else reversed(urls)
+
+    async def restart(*settings: dict, load: list[int]) -> None:
+        for name in NAMES:
+            await nodes.stop(name)
+            await (await nodes.start(name, **{key: value for each in settings for key, value in each[name].items()})).wait_formed()
+            await connect_anew(nodes, load)
+
+    async with working(old_url, "old") as old:
+        await restart(before, after, load=old)
+        async with working(new_url, "new") as new:
+            await connect_anew(nodes, old, new)
+    async with working(new_url, "new") as new:
+        await restart(after, load=new)
+    assert "TLS" in await refusal_of(old_url)
+
+
+async def test_file_that_cannot_be_used_takes_no_secret_away(nodes: Nodes, tmp_path: Path) -> None:
+    file = install(tmp_path / "secret", A)
+    (node,) = await nodes.cluster("n1", secret_file=file)
+    for text, fault in (
+        (B[:-5], "copy the secret again"),
+        ("", "expected a secret"),
+        (url_of(nodes, A), "the URL is for programs"),
+    ):
+        install(file, text)
+        await until(lambda fault=fault: fault in node.status().unused_files)
+    async with coord_core.AsyncClient(url_of(nodes, A)) as client:
+        await client.value("/v").set(b"1")
+
+
+async def test_removed_secret_disconnects_its_programs_but_not_the_audit_log(nodes: Nodes, tmp_path: Path) -> None:
+    file = install(tmp_path / "secret", A)
+    (node,) = await nodes.cluster("n1", secret_file=file, audit_topic="/audit")
+    topic = AuditTopic(node)
+    topic.start()
+    program = await dial(node.client_address, **trusting(A))
+    assert isinstance(await program.greet(hello(token=Derived(A).token)), Welcome)
+    install(file, B)
+    assert (await program.heard()).message == "the token was removed from the cluster"
+    node.audit.note(AuditRecord("marker"))
+    async with coord_core.AsyncClient(url_of(nodes, B)) as client, asyncio.timeout(PATIENCE_S):
+        async for message in client.topic("/audit").subscribe("earliest"):
+            if b"marker" in message.payload:
+                break
+    await asyncio.to_thread(topic.stop)
+
+
+async def test_access_control_works_with_a_secret(nodes: Nodes, tmp_path: Path) -> None:
+    access = install(tmp_path / "tokens.toml", f'[shop]\nrole = "use"\nnamespaces = ["/shop"]\nhashes = ["{hash_of("w0rker")}"]\n')
+    await nodes.cluster("n1", "n2", secret=(A,), access_file=access)
+    async with coord_core.AsyncClient(url_of(nodes, A, token="w0rker")) as shop, coord_core.AsyncClient(url_of(nodes, A)) as admin:
+        await shop.value("/shop/v").set(b"1")
+        with pytest.raises(PermissionDenied):
+            await shop.value("/other/v").set(b"1")
+        await admin.value("/other/v").set(b"1")
