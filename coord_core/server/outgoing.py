@@ -83,7 +83,7 @@ async def _connect(
     except ssl.SSLError as error:
         failed = f"{address} cannot be reached over TLS ({error.reason or error})"
         raise Unavailable(
-            f"{failed}; if that node does not use TLS, give it the secret, or set tls.cert, tls.key and tls.ca there", tls=True
+            f"{failed}; if that node does not use TLS, set tls.cert, tls.key and tls.ca there, or the secret", tls=True
         ) from error
     except (OSError, ValueError) as error:  # ValueError: the host name is invalid for `getaddrinfo` or TLS
         why = getattr(error, "strerror", None) or error
