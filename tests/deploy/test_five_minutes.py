@@ -66,9 +66,8 @@ class NewUser:
         """The node speaks TLS, and only that.  No file but its own has the secret."""
         app = self.machines["app"]
         app.run("coord tls ca > ca.pem", COORD_URL=self.url)
-        app.run(
-            f"openssl s_client -CAfile ca.pem -verify_return_error -verify_hostname n{address[-1]} -connect {address}:7400 </dev/null"
-        )
+        verifying = f"-CAfile ca.pem -verify_return_error -verify_hostname n{address[-1]}"
+        app.run(f"openssl s_client {verifying} -connect {address}:7400 </dev/null")
         plain = self.url.replace("coords://:", "coord://").partition("?")[0]
         assert "coords://" in app.run("coord status 2>&1 || true", COORD_URL=plain)
         node = self.machines[f"h{address[-1]}"]
