@@ -10,7 +10,9 @@ import pwd
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -28,6 +30,8 @@ USER: Final = "coord"
 UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
 #: Settings that go into files of their own, beside the configuration file, which only the node may read.
 _PRIVATE: Final = ("secret", "engine")
+#: Pause between two looks at the log of a node that starts.
+_LOOK_S: Final = 2.0
 #: With one of these variables, the environment describes a node.
 _SAYS_WHERE: Final = frozenset({"COORD_NODES", "COORD_NAME", "COORD_ENGINE", "COORD_ENGINE_FILE"})
 
@@ -78,8 +82,9 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
         advice = "edit it and run `systemctl restart coord`, or replace it with --force"
         raise CommandFailed(Exit.CONFLICT, f"{' and '.join(other)} exists with other content, so nothing was changed: {advice}")
     _write(config, files)
-    for words in (["daemon-reload"], ["--quiet", "enable", "coord"], ["restart", "coord"]):
-        _run("systemctl", *words, advice="`journalctl -u coord` says why")
+    _run("systemctl", "daemon-reload")
+    _run("systemctl", "--quiet", "enable", "coord")
+    _restart(settings)
     settings.note(f"coord: node {config.name} runs as the service coord, with {config_file}; `coord status` shows the cluster")
 
 
@@ -183,11 +188,27 @@ def _write(config: "ServerConfig", files: Mapping[Path, str]) -> None:
         file.chmod(0o600 if file.name in _PRIVATE else 0o644)
 
 
-def _run(*command: str, advice: str = "") -> None:
+def _restart(settings: Settings) -> None:
+    """Print the node's warnings meanwhile: with a wrong secret or database, it tries again and again, and systemd says nothing."""
+    asking = ["journalctl", "--quiet", "--unit=coord", "--priority=warning", "--output=cat", f"--since=@{time.time():.3f}"]
+    shown: set[str] = set()
+    with subprocess.Popen(["systemctl", "restart", "coord"], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as restart:
+        while restart.returncode is None:
+            with suppress(subprocess.TimeoutExpired):
+                restart.wait(_LOOK_S)
+            with suppress(OSError):
+                for line in subprocess.run(asking, capture_output=True, text=True, check=False).stdout.splitlines():
+                    if line not in shown:
+                        shown.add(line)
+                        settings.note(line)
+    if restart.returncode:
+        advice = "`journalctl -u coord` says why.  To correct a setting, run this command again with --force"
+        raise CommandFailed(Exit.FAILED, f"the service coord is installed, but has not started: {advice}")
+
+
+def _run(*command: str) -> None:
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
     if done.returncode:
-        raise CommandFailed(
-            Exit.FAILED, "; ".join(filter(None, (f"`{' '.join(command)}` has failed", done.stdout.strip(), advice)))
-        )
+        raise CommandFailed(Exit.FAILED, f"`{' '.join(command)}` has failed: {done.stdout.strip()}")

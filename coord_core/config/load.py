@@ -142,8 +142,8 @@ def read_settings(
     config = _build(_filled_in(given), faults)
     if not given and not faults:
         faults.append(
-            "there are no settings: name the node's file (--config /etc/coord/coord.toml), or give COORD_SECRET and --nodes (`coord "
-            "init` prints both), or --name and --data-dir"
+            "there are no settings: name the node's file (--config /etc/coord/coord.toml), or give COORD_SECRET and --nodes "
+            "(`coord init` prints both), or --name and --data-dir"
         )
     elif is_complete and all(getattr(config, key) for key in ("nodes", "secret") if key in given):  # or others seem to be missing
         faults += faults_of(config)

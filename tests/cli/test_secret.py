@@ -46,7 +46,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     monkeypatch.setattr(install, "UNIT_FILE", tmp_path / "coord.service")
     monkeypatch.setattr(install, "USER", pwd.getpwuid(os.getuid()).pw_name)
     monkeypatch.setattr(install, "_check_machine", lambda: None)
-    monkeypatch.setattr(install, "_run", lambda *command, **_: ran.append(command))
+    monkeypatch.setattr(install, "_run", lambda *command: ran.append(command))
+    monkeypatch.setattr(install, "_restart", lambda _: ran.append(("restart",)))
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     return ran
 
@@ -216,7 +217,7 @@ def test_install_writes_what_the_service_needs_and_keeps_secrets_apart(coord, ma
     public = [file for file in (*(tmp_path / "etc").iterdir(), install.UNIT_FILE) if file.stat().st_mode & 0o077]
     assert sorted(file.name for file in public) == ["coord.service", "coord.toml"]
     assert not [file for file in public for word in (A, "passw0rd") if word in file.read_text()]
-    assert machine[-1] == ("systemctl", "restart", "coord")
+    assert machine[-1] == ("restart",)
     assert coord("install", "--print", "--config", "etc/coord.toml") == install.UNIT_FILE.read_text()
     assert parse_url(coord("url").strip()).trust == Derived(A).trust
 
