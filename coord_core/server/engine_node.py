@@ -38,6 +38,7 @@ from coord_core.server.storage_thread import StorageThread
 from coord_core.server.takeover import Silence
 from coord_core.storage.api import Restored
 from coord_core.storage.engine import is_asynchronous, name_of
+from coord_core.storage.engine.password_file import PasswordFile
 from coord_core.storage.shared import Ownership, RenewableStorage, SharedStorage
 
 log = logging.getLogger("coord.server")
@@ -55,10 +56,11 @@ CLOSE_S = 1.0
 class EngineNode:
     """Implements `Lifecycle`."""
 
-    def __init__(self, parts: NodeParts, open_engine: Callable[[str], SharedStorage]) -> None:
+    def __init__(self, parts: NodeParts, open_engine: Callable[[str, PasswordFile | None], SharedStorage]) -> None:
         self._parts = parts
         self._url = parts.config.engine_url()
         self._engine = name_of(self._url)
+        self._passwords: PasswordFile | None = None
         self._open_engine = open_engine
         self.storage = StorageThread(asyncio.get_running_loop())
         self._shared: SharedStorage | None = None
@@ -181,7 +183,10 @@ class EngineNode:
         opened: list[SharedStorage] = []
 
         def open_engine() -> SharedStorage:
-            opened.append(self._open_engine(self._url))
+            config = self._parts.config
+            if self._passwords is None and config.engine_file is not None:
+                self._passwords = PasswordFile(config.engine_file, self._url, config.engine_url)
+            opened.append(self._open_engine(self._url, self._passwords))
             return opened[0]
 
         await self.storage.open(open_engine)

@@ -35,6 +35,7 @@ from coord_core.server.monitoring.report import Inventory, Report, TopicReport
 from coord_core.server.monitoring.view import PageView
 from coord_core.server.progress import STARTING, Progress
 from coord_core.storage.api import Storage
+from coord_core.storage.engine.password_file import PasswordFile
 from coord_core.storage.shared import SharedStorage
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class Server:
         config: ServerConfig,
         *,
         open_storage: Callable[[Path], Storage] | None = None,
-        open_engine: Callable[[str], SharedStorage] | None = None,
+        open_engine: Callable[[str, PasswordFile | None], SharedStorage] | None = None,
         listen_first_s: float = 0.0,
         timekeeper: Timekeeper | None = None,
     ) -> None:
@@ -298,11 +299,11 @@ class Server:
         self._registry.abort_all()
 
 
-def _open_database(url: str) -> SharedStorage:
+def _open_database(url: str, passwords: PasswordFile | None) -> SharedStorage:
     # Only these nodes need the libraries of a database.
     from coord_core.storage.engine import open_engine
 
-    return open_engine(url)
+    return open_engine(url, passwords)
 
 
 def _unexpected(error: BaseException) -> BaseException | None:

@@ -1,4 +1,4 @@
-"""Databases for tests: PostgreSQL, PgBouncer, MariaDB and etcd, each on a free port, with its data in a temporary directory.
+"""Databases for tests: PostgreSQL, PgBouncer, MariaDB, MySQL and etcd, each on a free port, with its data in a temporary directory.
 
 They end with the test process, also if that is killed.  Nothing is synced to disk: a server keeps what it has written when its
 processes are killed.
@@ -27,13 +27,16 @@ HOST = "127.0.0.1"
 #: The oldest Airflow has SQLAlchemy 1.4, which does not know psycopg 3.
 _DRIVER = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
 
+#: The program of a MySQL server.  If there is one, the tests of MariaDB use it instead.
+MYSQL = os.environ.get("TEST_MYSQL", "")
+
 _schemas = itertools.count(1)
 
 
 def new_schema(url: str) -> str:
     """Return the URL of an empty place for a cluster: a schema in PostgreSQL, a database in MariaDB, a prefix in etcd."""
     name = f"coord_{os.getpid()}_{next(_schemas)}"
-    if url.startswith("mariadb"):
+    if url.startswith(("mariadb", "mysql")):
         with _connected(url) as connection:
             connection.execute(sa.schema.CreateSchema(name))
         return sa.make_url(url).set(database=name).render_as_string(hide_password=False)
@@ -78,6 +81,18 @@ class PostgreSQL(ServerProcess):
         with _connected(self.url) as connection:
             result = connection.execute(sa.text(statement))
             return list(result) if result.returns_rows else []
+
+
+def role_with_password(server: PostgreSQL, name: str, password: str) -> str:
+    """Make a role that only owns a database of its name, and return its URL."""
+    server.execute(f"CREATE ROLE {name} LOGIN PASSWORD '{password}'")
+    server.execute(f"CREATE DATABASE {name} OWNER {name}")
+    rules = server.data / "pg_hba.conf"
+    rules.write_text(f"host all {name} {HOST}/32 scram-sha-256\n{rules.read_text()}")
+    [(loaded,)] = server.execute("SELECT pg_conf_load_time()")
+    server.execute("SELECT pg_reload_conf()")
+    until(lambda: server.execute("SELECT pg_conf_load_time()") != [(loaded,)], what="the rule")
+    return f"postgresql://{name}:{password}@{server.address}/{name}"
 
 
 class ReplicatedPostgreSQL:
@@ -235,10 +250,30 @@ class MariaDB(ServerProcess):
             return list(result) if result.returns_rows else []
 
 
+class MySQL(MariaDB):
+    def __init__(self, directory: Path, *options: str) -> None:
+        self._kept, self.port = _free_port()
+        self.url = f"mysql+pymysql://root@{HOST}:{self.port}/"
+        command = [MYSQL, "--no-defaults", f"--datadir={directory}/data", f"--user={pwd.getpwuid(os.geteuid()).pw_name}"]
+        command += ["--innodb-flush-method=nosync", "--innodb-redo-log-capacity=16M", f"--tmpdir={directory}"]
+        made = subprocess.run([*command, "--initialize-insecure"], capture_output=True, text=True, check=False)
+        assert made.returncode == 0, made.stdout + made.stderr
+        command += [f"--socket={directory}/socket", f"--bind-address={HOST}", f"--port={self.port}", "--mysqlx=OFF"]
+        ServerProcess.__init__(self, [*command, *options], directory, lambda: _answers(self.url))
+
+    def follow(self, primary: MariaDB) -> None:
+        """Start as a replica.  Both servers need `--gtid-mode`."""
+        self.start()
+        source = f"source_host = '{HOST}', source_port = {primary.port}, source_user = 'root'"
+        self.execute(f"CHANGE REPLICATION SOURCE TO {source}, source_auto_position = 1")
+        self.execute("START REPLICA")
+        self.execute("SET GLOBAL read_only = ON")
+
+
 @contextlib.contextmanager
 def mariadb() -> Iterator[MariaDB]:
     with directory_of_servers("mariadb") as directory:
-        server = MariaDB(directory)
+        server = MySQL(directory) if MYSQL else MariaDB(directory)
         server.start()
         yield server
 

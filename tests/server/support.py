@@ -168,7 +168,7 @@ class Nodes:
         """`engine`: that the nodes share.  By default, that of this run of the tests, if there is one."""
         self._root = root
         self._engine = "postgresql://shared/memory" if engine else new_engine()
-        self._open_engine = None if engine is None else lambda _: engine.open()
+        self._open_engine = None if engine is None else lambda *_: engine.open()
         self.running: dict[str, Server] = {}
         # Where a node is reached: it comes back there.
         self._addresses: dict[str, str] = {}

@@ -24,7 +24,7 @@ from coord_core.storage.engine.sql.options import parse
 from coord_core.storage.engine.sql.storage import MEASURE_EVERY_S, SqlStorage
 from coord_core.types import LogIndex
 from tests.cli.running import PATIENCE_S, until
-from tests.engines.servers import MariaDB, PostgreSQL, _postgresql_program, new_schema, pgbouncer, postgresql
+from tests.engines.servers import MYSQL, MariaDB, PostgreSQL, _postgresql_program, new_schema, pgbouncer, postgresql
 from tests.storage.building import BOOTSTRAP, content, entries, state
 from tests.storage.test_records import records
 from tests.storage.test_shared import own
@@ -288,7 +288,7 @@ def test_mariadb_says_what_is_wrong(mariadb_server: MariaDB, user: str, database
     with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
         connection.execute(sa.text("CREATE USER IF NOT EXISTS plain"))
         connection.execute(sa.text(f"GRANT SELECT ON {url.database}.* TO plain"))
-    text = f"mariadb://{user}@{url.host}:{url.port}/{database or url.database}"
+    text = f"{url.get_backend_name()}://{user}@{url.host}:{url.port}/{database or url.database}"
     with pytest.raises(InvalidConfig, match=expected) as refused:
         open_engine(text)
     assert "s3cret" not in str(refused.value)
@@ -545,10 +545,11 @@ def test_whatever_is_acknowledged_waits_for_the_replicas_of_mariadb(mariadb_serv
 
         write()
         storage._writer.written(found)
+        position = sa.text("SHOW BINARY LOG STATUS" if MYSQL else "SHOW MASTER STATUS")
         for acknowledge in (write, lambda: storage.write(Batch()), storage.load, storage.load):
-            before = other.execute(sa.text("SHOW MASTER STATUS")).one()[1]
+            before = other.execute(position).one()[1]
             acknowledge()
-            assert other.execute(sa.text("SHOW MASTER STATUS")).one()[1] > before
+            assert other.execute(position).one()[1] > before
 
 
 def test_the_size_of_the_tables_is_measured_now_and_then(owner: SqlStorage) -> None:

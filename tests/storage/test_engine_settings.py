@@ -33,7 +33,7 @@ def test_every_server_that_may_take_over_must_have_a_write(setting: str, standby
     """PostgreSQL waits for the first name only, if the setting has no number."""
     found = [*faults_of_postgresql(setting, [f"s{number + 1}" for number in range(standbys)])]
     assert len(found) == bool(advice)
-    assert all(f"synchronous_standby_names = '{advice}'" in fault for fault in found)
+    assert all(f"synchronous_standby_names = '{advice}'" in fault and "ALTER SYSTEM" not in fault for fault in found)
 
 
 @pytest.mark.parametrize(
@@ -65,8 +65,8 @@ MYSQL = {name.replace("master", "source").replace("slave", "replica"): value for
 @pytest.mark.parametrize(
     ("found", "advice"),
     [
-        ({}, ""),
-        ({"slaves_connected": "1"}, "rpl_semi_sync_master_enabled = ON"),
+        ({}, "rpl_semi_sync_source_enabled = ON"),
+        (MARIADB | {"rpl_semi_sync_master_enabled": "OFF"}, "rpl_semi_sync_master_enabled = ON"),
         (MARIADB, ""),
         (MARIADB | {"rpl_semi_sync_master_timeout": "10000"}, "rpl_semi_sync_master_timeout = 604800000"),
         (MARIADB | {"rpl_semi_sync_master_wait_no_slave": "OFF"}, "rpl_semi_sync_master_wait_no_slave = ON"),
@@ -81,9 +81,10 @@ MYSQL = {name.replace("master", "source").replace("slave", "replica"): value for
     ],
 )
 def test_a_replica_that_may_take_over_must_have_a_write(found: dict[str, str], advice: str) -> None:
-    faults = [*faults_of_mysql(found)]
+    faults = [*faults_of_mysql(found, connected=1)]
     assert len(faults) == bool(advice)
-    assert all(advice in fault for fault in faults)
+    assert all(advice in fault and "SET GLOBAL" not in fault for fault in faults)
+    assert not [*faults_of_mysql({}, connected=0)]
 
 
 def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture) -> None:

@@ -6,8 +6,10 @@ open_engine("etcd://etcd1.example.com,etcd2.example.com,etcd3.example.com")
 - `sql`, `etcd`: a storage for each kind of database, with the same parts.
 - `rows`: the rows of the log, and `loading`: how a cluster is loaded from them and verified.
 - `owner_calls`: how a write is repeated, and which errors are final.
+- `password_file`: how a node gets a changed password.
 """
 
+from coord_core.storage.engine.password_file import PasswordFile
 from coord_core.storage.shared import SharedStorage
 
 _NAMES = {"postgresql": "PostgreSQL", "postgres": "PostgreSQL", "mysql": "MySQL", "mariadb": "MariaDB", "etcd": "etcd"}
@@ -38,8 +40,10 @@ def load_driver(url: str) -> None:
         Database(parse(url))
 
 
-def open_engine(url: str) -> SharedStorage:
+def open_engine(url: str, passwords: PasswordFile | None = None) -> SharedStorage:
     """Connect to the database at `url`, and create or migrate coord's tables.
+
+    `passwords`: the file of the URL, if its password may change.
 
     Raises `InvalidConfig` if the URL is wrong or the database cannot be used as it is, and `Unavailable` if it does not answer.
     """
@@ -47,8 +51,8 @@ def open_engine(url: str) -> SharedStorage:
         from coord_core.storage.engine.etcd import url as etcd_url
         from coord_core.storage.engine.etcd.storage import EtcdStorage
 
-        return EtcdStorage(etcd_url.parse(url))
+        return EtcdStorage(etcd_url.parse(url), passwords)
     from coord_core.storage.engine.sql.options import parse
     from coord_core.storage.engine.sql.storage import SqlStorage
 
-    return SqlStorage(parse(url))
+    return SqlStorage(parse(url), passwords)

@@ -23,6 +23,7 @@ import msgspec
 
 from coord_core.errors import Unavailable
 from coord_core.storage.engine.etcd.url import EtcdOptions
+from coord_core.storage.engine.password_file import PasswordFile
 
 #: Part of a request, as JSON will have it.
 Part: TypeAlias = dict[str, Any]
@@ -147,9 +148,9 @@ def read(key: bytes, end: bytes = b"", **options: Any) -> Part:
 class EtcdClient:
     """What all connections to one etcd share."""
 
-    def __init__(self, options: EtcdOptions) -> None:
+    def __init__(self, options: EtcdOptions, passwords: PasswordFile | None = None) -> None:
         """Opens no connection.  Raises `InvalidConfig` if a TLS file cannot be used."""
-        self.options = options
+        self.options, self.passwords = options, passwords
         self.tls = options.tls()
         #: None: not logged in.  Empty: the etcd does not ask for users.
         self.token: str | None = None if options.user else ""
@@ -304,8 +305,9 @@ class EtcdLink:
 
     def _log_in(self) -> None:
         options, self._client.token = self._client.options, None
+        password = options.password if self._client.passwords is None else self._client.passwords.password()
         try:
-            login = self._send("auth/authenticate", {"name": options.user, "password": options.password}, _Login)
+            login = self._send("auth/authenticate", {"name": options.user, "password": password}, _Login)
         except Refusal as refusal:
             if refusal.code != FAILED_PRECONDITION:
                 raise

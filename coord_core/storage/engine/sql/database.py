@@ -20,6 +20,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError, Program
 from sqlalchemy.pool import NullPool
 
 from coord_core.errors import InvalidConfig
+from coord_core.storage.engine.password_file import PasswordFile
 from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.primary import connect, fileno_of, hang_up
 from coord_core.storage.engine.sql.tables import Tables
@@ -160,14 +161,14 @@ def _set_up_mysql(driver: Any, read_timeout: object) -> None:
 
 
 #: Of MySQL: the statement needs a privilege that the user lacks.
-_NEEDS_PRIVILEGE = 1227
+NEEDS_PRIVILEGE = 1227
 
 
 def _set_privileged(driver: Any, setting: str) -> None:
     try:
         driver.query(f"SET SESSION {setting}")
     except driver.Error as error:
-        if error.args[:1] != (_NEEDS_PRIVILEGE,):
+        if error.args[:1] != (NEEDS_PRIVILEGE,):
             raise
         message = f"coord needs {setting}, and its database user may not set that: change it in the server's configuration"
         raise InvalidConfig(message, faults=[message]) from error
@@ -189,6 +190,11 @@ def _is_closing(connection: Connection) -> bool:
     return True
 
 
+def _set_password(arguments: dict[str, Any], password: str) -> None:
+    # Without one, the drivers look in their own files.
+    arguments["password"] = password or None
+
+
 #: After this time without work, a connection may be closed: by a firewall, or because the server has ended.
 _IDLE_S = 5.0
 
@@ -196,7 +202,7 @@ _IDLE_S = 5.0
 class Database:
     """A database that has the tables of a cluster.  Opens no connection by itself."""
 
-    def __init__(self, options: EngineOptions) -> None:
+    def __init__(self, options: EngineOptions, passwords: PasswordFile | None = None) -> None:
         url = options.url
         kinds: dict[str, Kind] = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
         kind = kinds.get(url.get_backend_name())
@@ -209,6 +215,9 @@ class Database:
         self.kind: Kind = kind
         #: Whether the server tells its history (`fence`).  Amazon Aurora does not, and needs not.
         self.shows_history = True
+        #: The user and the database, for advice.  A pooler may have other names for them than the server, which `settings` asks.
+        self.user, self.name = url.username or "coord", url.database or "coord"
+        self.passwords = passwords
         defaults = _POSTGRESQL if kind == "postgresql" else {"connect_timeout": _SILENCE_S, "read_timeout": _GREETING_S}
         arguments = {name: value for name, value in defaults.items() if name not in url.query} | _FIXED[kind]
         # SQLAlchemy would look for this type in a transaction of its own.
@@ -220,6 +229,8 @@ class Database:
             raise InvalidConfig(message, faults=[message]) from error
         except (ArgumentError, TypeError, ValueError) as error:
             raise self.unusable(error) from error
+        if passwords is not None:
+            sa.event.listen(self.engine, "do_connect", lambda _, __, ___, found: _set_password(found, passwords.password()))
         if kind == "postgresql":
             sa.event.listen(self.engine, "do_connect", lambda dialect, _, __, found: connect(dialect.dbapi, found))
         else:

@@ -23,6 +23,8 @@ _DRIVERS = {
 #: Where the options begin.  A "?" in a password has no name and "=" after it.
 _OPTIONS = re.compile(r"\?(?=\w+=)")
 _SCHEMA, _REPLICATION = "coord_schema", "coord_replication"
+#: An application's URL may have these for its own pool of connections: those of Prisma, Supabase and Rails.  libpq refuses them.
+_OF_APPLICATIONS = ("connection_limit", "pgbouncer", "pool_timeout", "supa", "pool")
 #: Of names in PostgreSQL.
 _NAME_BYTES_MAX = 63
 
@@ -59,7 +61,20 @@ def parse(text: str) -> EngineOptions:
         raise _invalid(f"{_REPLICATION} in the engine's URL must be synchronous or asynchronous")
     url = url.difference_update_query([_SCHEMA, _REPLICATION])
     url = url.set(drivername=_DRIVERS.get(url.get_backend_name(), url.drivername))
+    if url.get_backend_name() == "postgresql":
+        url = _for_libpq(url)
     return EngineOptions(url, schema, cast("Replication | None", replication))
+
+
+def _for_libpq(url: URL) -> URL:
+    """Return the URL of an application without the options that only its own driver knows."""
+    query = {name: value for name, value in url.query.items() if name not in _OF_APPLICATIONS}
+    if query.get("schema") == "public":  # Prisma's default.  Another one may be a typo for coord's own option.
+        del query["schema"]
+    if "ssl" in query and "sslmode" not in query:  # as JDBC and asyncpg write it
+        mode = query.pop("ssl")
+        query["sslmode"] = "require" if mode == "true" else mode
+    return url.set(query=query)
 
 
 def _check_own_options(text: str, url: URL) -> None:

@@ -8,6 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from coord_core.storage.engine.sql.database import NEEDS_PRIVILEGE
 
 #: Programs that read the log for another purpose than to take over.  The last two names are those of Barman.
 _COPIES = ("pg_basebackup", "pg_receivewal", "pg_recvlogical", "barman_receive_wal", "barman_streaming_backup")
@@ -26,11 +29,28 @@ _PATIENCE_MS = 24 * 60 * 60 * 1000
 _WEEK_MS = 7 * _PATIENCE_MS
 
 _LOSS = "If a server takes over that lacks the last writes, locks that coord has granted are lost"
+#: A managed service may have a synchronous standby that the settings do not show.
+_ONLY_READ = "Ignore this if they are read replicas that never take over"
 
 
 def standby_names(connection: Connection) -> Sequence[str]:
     """Return the name of each server of PostgreSQL that follows this one, and could take over."""
     return connection.execute(_STANDBYS).scalars().all()
+
+
+def count_replicas(connection: Connection) -> int | None:
+    """Return how many replicas follow this server of MySQL or MariaDB; None if the user may not see that."""
+    status = connection.execute(sa.text("SHOW GLOBAL STATUS LIKE 'Slaves_connected'")).one_or_none()
+    if status is not None:  # only MariaDB has it
+        return int(status[1])
+    try:
+        # This needs the privilege PROCESS.  Without it, the list below would lack other users, and not say so.
+        connection.execute(sa.text("SELECT 1 FROM information_schema.innodb_metrics LIMIT 1"))
+    except DBAPIError as error:
+        if error.orig is None or error.orig.args[:1] != (NEEDS_PRIVILEGE,):
+            raise
+        return None
+    return sum(row.Command.startswith("Binlog Dump") for row in connection.execute(sa.text("SHOW PROCESSLIST")))
 
 
 def faults(connection: Connection) -> list[str]:
@@ -39,7 +59,7 @@ def faults(connection: Connection) -> list[str]:
         names = str(connection.execute(sa.text("SELECT current_setting('synchronous_standby_names')")).scalar_one())
         return [*faults_of_postgresql(names.strip(), standby_names(connection))]
     found = [*connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all(), *connection.execute(sa.text("SHOW GLOBAL STATUS")).all()]
-    return [*faults_of_mysql({str(name).lower(): str(value) for name, value in found})]
+    return [*faults_of_mysql({str(name).lower(): str(value) for name, value in found}, count_replicas(connection) or 0)]
 
 
 def faults_of_postgresql(setting: str, standbys: Sequence[str]) -> Iterator[str]:
@@ -48,7 +68,7 @@ def faults_of_postgresql(setting: str, standbys: Sequence[str]) -> Iterator[str]
         if standbys:
             yield (
                 f"{len(standbys)} standby servers of the database replicate asynchronously, because synchronous_standby_names is "
-                f"empty. {_LOSS}. Run: {_set_names(len(standbys), '*')}. Or never let them take over"
+                f"empty. {_LOSS}. {_ONLY_READ}. Otherwise {_set_names(len(standbys), '*')}"
             )
         return
     match = _NAMES.fullmatch(setting)
@@ -67,37 +87,39 @@ def faults_of_postgresql(setting: str, standbys: Sequence[str]) -> Iterator[str]
 
 
 def _set_names(count: int, names: str) -> str:
-    return f"ALTER SYSTEM SET synchronous_standby_names = 'FIRST {count} ({names})'; SELECT pg_reload_conf()"
+    return _set(f"synchronous_standby_names = 'FIRST {count} ({names})'")
 
 
-def faults_of_mysql(found: Mapping[str, str]) -> Iterator[str]:
-    """`found`: the variables and the status of the server, in lower case."""
+def _set(setting: str) -> str:
+    """Return advice without SQL: managed services refuse ALTER SYSTEM and SET GLOBAL, and the latter ends with a restart."""
+    return f"set {setting} in the database's configuration"
+
+
+def faults_of_mysql(found: Mapping[str, str], connected: int = 0) -> Iterator[str]:
+    """`found`: the variables and the status of the server, in lower case.  `connected`: the number of all replicas."""
     # Since MySQL 8.0.26, a plugin with new names replaces the old one.
-    is_new = "rpl_semi_sync_source_enabled" in found
+    is_new = "rpl_semi_sync_source_enabled" in found or "rpl_semi_sync_master_enabled" not in found
     side = "rpl_semi_sync_source" if is_new else "rpl_semi_sync_master"
     without_any = f"{side}_wait_no_{'replica' if is_new else 'slave'}"
     count = f"{side}_wait_for_{'replica' if is_new else 'slave'}_count"
     if found.get(f"{side}_enabled") != "ON":
-        if int(found.get("slaves_connected", "0")):
-            yield f"the replicas of the database replicate asynchronously. {_LOSS}. Run: SET GLOBAL {side}_enabled = ON"
+        if connected:
+            advice = _set(f"{side}_enabled = ON")
+            yield f"the replicas of the database replicate asynchronously. {_LOSS}. {_ONLY_READ}. Otherwise {advice}"
         return
     if found.get(f"{side}_wait_point") == "AFTER_COMMIT":
-        yield (
-            "other programs see a write before a replica has it, and it may never get it. Run: "
-            f"SET GLOBAL {side}_wait_point = AFTER_SYNC"
-        )
+        advice = _set(f"{side}_wait_point = AFTER_SYNC")
+        yield f"other programs see a write before a replica has it, and it may never get it: {advice}"
     patience_ms = int(found[f"{side}_timeout"])
     if patience_ms < _PATIENCE_MS:
-        yield (
-            f"the primary of the database goes on without its replicas after {patience_ms / 1000:g} s. {_LOSS}. Run: "
-            f"SET GLOBAL {side}_timeout = {_WEEK_MS}"
-        )
+        advice = _set(f"{side}_timeout = {_WEEK_MS}")
+        yield f"the primary of the database goes on without its replicas after {patience_ms / 1000:g} s. {_LOSS}. So {advice}"
     if found.get(without_any) == "OFF":
-        yield f"the primary of the database goes on if no replica is connected. {_LOSS}. Run: SET GLOBAL {without_any} = ON"
+        yield f"the primary of the database goes on if no replica is connected. {_LOSS}. So {_set(f'{without_any} = ON')}"
     replicas, waits_for = int(found.get(f"{side}_clients", "0")), int(found.get(count, "1"))
     if replicas > waits_for:
         advice = (
-            f"Run: SET GLOBAL {count} = {replicas}"
+            f"So {_set(f'{count} = {replicas}')}"
             if count in found
             else "MariaDB always waits for one: set rpl_semi_sync_slave_enabled = OFF on the others, and never let them take over"
         )

@@ -11,7 +11,6 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from coord_core.errors import CoordError, InvalidConfig, StorageFailed, Unavailable
 from coord_core.storage.engine.owner_calls import Attempts
 from coord_core.storage.engine.sql.database import Database, DatabaseLink
-from coord_core.storage.engine.sql.options import EngineOptions
 
 log = logging.getLogger("coord.server")
 
@@ -24,22 +23,26 @@ _CONFLICTS_MAX = 5
 class DatabaseTransactions:
     """Runs work on connections until `close`."""
 
-    def __init__(self, database: Database, options: EngineOptions) -> None:
-        self._options = options
+    def __init__(self, database: Database) -> None:
+        self._database = database
         self._errors = (DBAPIError, database.driver_error)
         self._links: list[DatabaseLink] = []
         self._closing = threading.Event()
         self._watching = False
+        self._has_logged_in = False
 
     def once(self, link: DatabaseLink, work: Callable[[], T]) -> T:
         """Do the work.  Raises `Unavailable` if the database does not answer."""
         self.check_open()
         self._watch(link)
         try:
-            return work()
+            found = work()
         except self._errors as error:
             self.check_open()
-            raise explain(error, self._options) from error
+            raise explain(error, self._database, has_logged_in=self._has_logged_in) from error
+        else:
+            self._has_logged_in = True
+            return found
         finally:
             if self._closing.is_set():
                 link.close()  # it may have been opened after `close`
@@ -113,21 +116,22 @@ _READ_ONLY, _READ_ONLY_OF_MYSQL = "25006", frozenset({1290, 1792, 1836})
 _STANDBY = ("read-only", "hot standby", "recovery is in progress")
 
 _OPTION = "correct the options in the engine's URL"
+_LOGIN = "check user and password in the engine's URL"
 #: A part of the message of the server or the driver, and what to do.  At a connection, libpq has no code.  A server may use another
 #: language; then the node goes on trying, and logs the message.
 _REFUSED = {
-    "password authentication failed": "check user and password in the engine's URL",
+    "password authentication failed": _LOGIN,
     "no password supplied": "add the password to the engine's URL",
     "no pg_hba.conf entry": "let the database accept this machine: see pg_hba.conf on its server",
     "invalid connection option": _OPTION,
     "connection is bad: invalid": _OPTION,
     "bad value for": _OPTION,
-    "(1045,": "check user and password in the engine's URL",
+    "(1045,": _LOGIN,
     "(1049,": "create the database first: CREATE DATABASE",
 }
 
 
-def explain(error: BaseException, options: EngineOptions) -> CoordError:
+def explain(error: BaseException, database: Database, *, has_logged_in: bool) -> CoordError:
     """Return the error for `error` of the driver.  `Unavailable` means that another try may succeed."""
     original = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
     # libpq then guesses the cause.
@@ -137,9 +141,11 @@ def explain(error: BaseException, options: EngineOptions) -> CoordError:
     number = arguments[0] if arguments and isinstance(arguments[0], int) else 0
     for part, advice in _REFUSED.items():
         if part in text:
+            if advice == _LOGIN and has_logged_in and database.passwords is not None and database.passwords.is_followed:
+                return Unavailable(f"the database refuses the connection ({text}): write the new password into engine_file")
             return _invalid(f"the database refuses the connection ({text}): {advice}")
     if code == "42501" or number in _DENIED_OF_MYSQL:
-        return _invalid(f"the database user may not do what coord needs ({text}). {_grants(options)}")
+        return _invalid(f"the database user may not do what coord needs ({text}). {_grants(database)}")
     if number in _LIMITS_OF_MYSQL:
         return Unavailable(f"the database user has reached a limit ({text}): raise it; each node needs up to six connections")
     if (code or "").startswith(_WRONG) or number in _WRONG_OF_MYSQL:
@@ -159,15 +165,15 @@ def explain(error: BaseException, options: EngineOptions) -> CoordError:
     return Unavailable(f"the database does not answer: {text}")
 
 
-def _grants(options: EngineOptions) -> str:
-    """Return the grants that coord needs."""
-    user, database = options.url.username or "coord", options.url.database or "coord"
-    if options.url.get_backend_name() == "postgresql":
+def _grants(database: Database) -> str:
+    """Return the grants that coord needs.  They take no superuser, because managed services give none."""
+    user, name = database.user, database.name
+    if database.kind == "postgresql":
         return (
-            f'An administrator can run: CREATE SCHEMA "{options.schema}" AUTHORIZATION "{user}".  Or: GRANT CREATE ON DATABASE '
-            f'"{database}" TO "{user}"'
+            f'The owner of the database can run: GRANT CREATE ON DATABASE "{name}" TO "{user}".  Or: GRANT "{user}" TO '
+            f'CURRENT_USER; CREATE SCHEMA "{database.tables.schema}" AUTHORIZATION "{user}"'
         )
-    return f"An administrator can run: GRANT ALL ON `{database}`.* TO '{user}'"
+    return f"An administrator can run: GRANT ALL ON `{name}`.* TO '{user}'"
 
 
 def _invalid(message: str) -> InvalidConfig:

@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.schema import CreateSchema
 
-from coord_core.errors import StorageFailed
+from coord_core.errors import InvalidConfig, StorageFailed
 from coord_core.storage.engine.sql.database import Database
 from coord_core.storage.engine.sql.tables import Tables
 from coord_core.storage.migrate import migrations_directory
@@ -26,9 +26,11 @@ _LOCK_S = 60
 def bring_up_to_date(database: Database, connection: Connection) -> None:
     """Create or migrate the tables, inside the caller's transaction.  Raises `StorageFailed` if they are of a newer release."""
     tables, version = database.tables, version_table(database.tables)
+    is_postgresql = database.kind == "postgresql"
+    if is_postgresql:
+        _check_not_foreign(connection, tables, version)
     if _revision(connection, version) == NEWEST:
         return
-    is_postgresql = database.kind == "postgresql"
     # PostgreSQL frees the lock at the end of the transaction.  MySQL commits after each statement that changes a table.
     lock = sa.func.pg_advisory_xact_lock(_LOCK_NUMBER) if is_postgresql else sa.func.get_lock(_LOCK, _LOCK_S)
     if not is_postgresql:
@@ -66,6 +68,21 @@ def version_table(tables: Tables) -> sa.Table:
     name, metadata = f"{tables.prefix}alembic_version", sa.MetaData(schema=tables.schema)
     key = sa.PrimaryKeyConstraint("version_num", name=f"{name}_pkc")
     return sa.Table(name, metadata, sa.Column("version_num", sa.String(32), nullable=False), key)
+
+
+def _check_not_foreign(connection: Connection, tables: Tables, version: sa.Table) -> None:
+    """Raise `InvalidConfig` if another program has tables with the names of coord's, such as `log` or `alembic_version`.
+
+    PostgreSQL creates all of coord's tables or none.  In MySQL, they have a prefix.
+    """
+    found = set(sa.inspect(connection).get_table_names(tables.schema))
+    taken = found & {table.name for table in (*tables.metadata.tables.values(), version)}
+    if taken and not taken & {tables.founding.name, tables.snapshot_chunk.name}:
+        message = (
+            f"the schema {tables.schema} has tables of another program ({', '.join(sorted(taken))}). coord needs a schema of its "
+            "own: name a new one with coord_schema in the engine's URL"
+        )
+        raise InvalidConfig(message, faults=[message])
 
 
 def _revision(connection: Connection, version: sa.Table) -> str | None:

@@ -1,7 +1,11 @@
 """Checks the settings that coord relies on and that a connection cannot set.  `database` sets the others."""
 
 import logging
+import os
+import socket
+import ssl
 from collections.abc import Iterator
+from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -12,8 +16,9 @@ from sqlalchemy.exc import DBAPIError
 from coord_core.errors import InvalidConfig
 from coord_core.storage.engine.sql.database import Database
 from coord_core.storage.engine.sql.fence import DOES_NOT_FLUSH, FLUSHES, current_history
-from coord_core.storage.engine.sql.options import EngineOptions
-from coord_core.storage.engine.sql.replicas import faults, standby_names
+from coord_core.storage.engine.sql.options import EngineOptions, Replication
+from coord_core.storage.engine.sql.primary import fileno_of
+from coord_core.storage.engine.sql.replicas import count_replicas, faults, standby_names
 from coord_core.storage.engine.sql.tables import Tables
 from coord_core.storage.log_rows import ROW_BYTES_MAX
 
@@ -44,11 +49,13 @@ class SettingsCheck:
         """Raises `InvalidConfig`."""
         database = self._database
         if database.kind == "postgresql":
+            database.user, database.name = connection.execute(sa.select(func.current_user(), func.current_database())).one()
             database.shows_history = _shows_history(connection)
             if not database.shows_history and self._options.replication != "synchronous":
                 raise _invalid(
                     "the database does not tell whether another server has taken over. If a failover of the database never loses "
-                    "an acknowledged write, as with Amazon Aurora, add coord_replication=synchronous to the engine's URL"
+                    "an acknowledged write, as within one region of Amazon Aurora, add coord_replication=synchronous to the "
+                    "engine's URL. After a failover to another region or a restore, see docs/database.md"
                 )
         found = self._find(connection)
         if any(fault.is_fatal for fault in found):
@@ -61,20 +68,42 @@ class SettingsCheck:
         self._warn(self._find(connection))
 
     def _find(self, connection: Connection) -> list[Fault]:
-        is_declared = self._options.replication is not None
+        replication = self._options.replication
         if self._database.kind == "postgresql":
-            found = [*_faults_of_postgresql(connection, is_declared=is_declared)]
+            found = [*_faults_of_postgresql(connection, is_declared=replication is not None)]
         else:
-            found = [*_faults_of_mysql(connection, self._database.tables, is_declared=is_declared)]
-        if self._options.replication == "synchronous":
+            found = [*_faults_of_mysql(connection, self._database.tables, replication)]
+        if replication == "synchronous":
             found += map(Fault, faults(connection))
-        return found
+        return [*found, *_faults_of_tls(connection, self._options)]
 
     def _warn(self, found: list[Fault]) -> None:
         for fault in found:
             if fault not in self._known:
                 log.warning("%s", fault.text)
         self._known = found
+
+
+def _faults_of_tls(connection: Connection, options: EngineOptions) -> Iterator[Fault]:
+    """By default, the drivers connect without TLS if that fails.  PyMySQL 1.1 does so even if the URL asks for TLS."""
+    driver: Any = connection.connection.driver_connection
+    query = options.url.query
+    if connection.dialect.name == "postgresql":
+        is_encrypted, is_wanted = driver.pgconn.ssl_in_use, query.get("sslmode", os.environ.get("PGSSLMODE")) != "disable"
+        on, off = "sslmode=verify-full&sslrootcert=FILE", "sslmode=disable"
+    else:
+        is_encrypted, is_wanted = isinstance(driver._sock, ssl.SSLSocket), "ssl_disabled" not in query
+        on, off = "ssl_ca=FILE", "ssl_disabled=true"
+    if is_wanted and not is_encrypted and not _is_local(driver):
+        yield Fault(
+            f"the connection to the database is not encrypted. Turn on TLS in the database, and add {on} to the engine's URL. Or "
+            f"add {off} if you trust the network"
+        )
+
+
+def _is_local(driver: Any) -> bool:
+    with socket.socket(fileno=os.dup(fileno_of(driver))) as copy:
+        return copy.family == socket.AF_UNIX or ip_address(copy.getsockname()[0]).is_loopback
 
 
 def _faults_of_postgresql(connection: Connection, *, is_declared: bool) -> Iterator[Fault]:
@@ -105,7 +134,7 @@ def _shows_history(connection: Connection) -> bool:
     return True
 
 
-def _faults_of_mysql(connection: Connection, tables: Tables, *, is_declared: bool) -> Iterator[Fault]:
+def _faults_of_mysql(connection: Connection, tables: Tables, replication: Replication | None) -> Iterator[Fault]:
     variables = {name: str(value) for name, value in connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all()}
     engines = _storage_engines(connection, tables)
     if not connection.execute(sa.text(f"SELECT {FLUSHES}")).scalar_one():
@@ -130,10 +159,19 @@ def _faults_of_mysql(connection: Connection, tables: Tables, *, is_declared: boo
             f"the database refuses large writes, and then the cluster stops: set max_allowed_packet = {_PACKET_BYTES_MIN} or more"
         )
     is_synchronous = "ON" in (variables.get("rpl_semi_sync_master_enabled"), variables.get("rpl_semi_sync_source_enabled"))
-    if not is_declared and not is_synchronous:
-        replicas = connection.execute(sa.text("SHOW GLOBAL STATUS LIKE 'Slaves_connected'")).one_or_none()
-        if replicas is not None and int(replicas[1]):
-            yield _undeclared("semi-synchronous replication is off")
+    if replication == "asynchronous" or is_synchronous or variables.get("log_bin") != "ON":
+        return
+    replicas = count_replicas(connection)
+    if replicas is None:
+        user, _, host = connection.execute(sa.select(func.current_user())).scalar_one().rpartition("@")
+        yield Fault(
+            "coord cannot see whether the database has asynchronous replicas, which lose locks if they take over. Run: "
+            f"GRANT PROCESS ON *.* TO '{user}'@'{host}'"
+        )
+    elif replicas and replication is None:
+        # Earlier releases saw the replicas of MariaDB only, and formed clusters on MySQL.
+        is_fatal = "MariaDB" in variables["version"] or tables.owner.name not in engines
+        yield _undeclared("semi-synchronous replication is off")._replace(is_fatal=is_fatal)
 
 
 def _storage_engines(connection: Connection, tables: Tables) -> dict[str, str]:
@@ -150,7 +188,8 @@ def _undeclared(why: str) -> Fault:
         f"the database has standby servers that replicate asynchronously ({why}). If one of them takes over, the last writes are "
         "lost, and with them locks that coord has granted. Either make the replication synchronous, and add "
         "coord_replication=synchronous to the engine's URL. Or add coord_replication=asynchronous: after a failover of the "
-        "database, coord then ends all sessions, and grants no lock until the old ones are over",
+        "database, coord then ends all sessions, and grants no lock until the old ones are over. If they are read replicas that "
+        "never take over, add coord_replication=synchronous",
         is_fatal=True,
     )
 

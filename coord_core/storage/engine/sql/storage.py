@@ -15,6 +15,7 @@ from coord_core.storage.api import Batch, Bootstrap, Restored
 from coord_core.storage.compiler import Compiler
 from coord_core.storage.engine.loading import Loaded, corrupt, follow, load, load_snapshot
 from coord_core.storage.engine.owner_calls import OwnerCalls
+from coord_core.storage.engine.password_file import PasswordFile
 from coord_core.storage.engine.rows import empty_log, founding_row, pack
 from coord_core.storage.engine.sql.database import Database, DatabaseLink, end_stalled
 from coord_core.storage.engine.sql.fence import LOST, OwnerFence, Taken, clock, enter, need_not_be_durable, read_history
@@ -47,12 +48,12 @@ GIVE_BACK_S = 10.0
 class SqlStorage(OwnerCalls):
     """Implements `SharedStorage`, and `RenewableStorage`."""
 
-    def __init__(self, options: EngineOptions, *, portable: bool = False) -> None:
+    def __init__(self, options: EngineOptions, passwords: PasswordFile | None = None, *, portable: bool = False) -> None:
         """Check the database, and create or migrate the tables.  `portable`: do without PostgreSQL's fast path.
 
         Raises `InvalidConfig`, `StorageFailed` and `Unavailable`.
         """
-        self._database = database = Database(options)
+        self._database = database = Database(options, passwords)
         self._tables, self._kind = database.tables, database.kind
         self._is_fast = database.kind == "postgresql" and not portable
         self._may_change = options.replication == "synchronous"
@@ -61,7 +62,7 @@ class SqlStorage(OwnerCalls):
         self._reader, self._observer, self._beater = (DatabaseLink(database) for _ in range(3))
         # For what takes several statements that must see the same state: those of the owner and of a standby.
         self._snapshots, self._follower = (DatabaseLink(database, "REPEATABLE READ") for _ in range(2))
-        self._transactions = DatabaseTransactions(database, options)
+        self._transactions = DatabaseTransactions(database)
         self._once, self._until_done = self._transactions.in_transaction, self._transactions.until_done
         self._compile = Compiler(database.positional_dialect())
         self._record_statements = RecordStatements(self._compile, self._tables.record)

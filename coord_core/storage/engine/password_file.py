@@ -1,0 +1,79 @@
+"""Reads a node's `engine_file` again for each login to the database: `PasswordFile`.
+
+Only the password may change.  Any other part of the URL can lead to another database, even the user: a pooler may choose by it.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from coord_core.config.stamps import ONCE, stamp_of
+from coord_core.errors import InvalidConfig
+
+log = logging.getLogger("coord.server")
+
+#: How long a login waits for the file.  A read can hang, for example on a network file system.
+READ_S = 0.5
+
+
+class PasswordFile:
+    """For any thread but that of an event loop."""
+
+    def __init__(self, path: Path, url: str, read_url: Callable[[], str]) -> None:
+        """`url`: what the file had at the start.  `read_url` returns what it has now, or raises `InvalidConfig`."""
+        self._path, self._read_url = path, read_url
+        self._rest, self._password = _split(url)
+        self._is_pipe = stamp_of(path) == ONCE
+        #: Whether a new password in the file would be used.
+        self.is_followed = not self._is_pipe
+        self._lock = threading.Lock()
+        self._reading: threading.Thread | None = None
+        # The last one that was logged.
+        self._fault = ""
+
+    def password(self) -> str:
+        """Return the password that the file has now, or the last one if the file cannot be used.  Empty if there is none."""
+        if self._is_pipe:
+            return self._password
+        with self._lock:
+            if self._reading is None or not self._reading.is_alive():
+                self._reading = threading.Thread(target=self._read, name="coord-engine-file", daemon=True)
+                self._reading.start()
+            reading = self._reading
+        reading.join(READ_S)
+        return self._password
+
+    def _read(self) -> None:
+        try:
+            rest, password = _split(self._read_url())
+        except InvalidConfig as error:
+            self._warn(error.message)
+            return
+        self.is_followed = rest == self._rest
+        if not self.is_followed:
+            self._warn(f"more than the password has changed in engine_file {self._path}. To use the new URL, restart all nodes")
+            return
+        if password != self._password:
+            log.info("the node uses the new password in engine_file %s", self._path)
+        self._password, self._fault = password, ""
+
+    def _warn(self, fault: str) -> None:
+        if fault != self._fault:
+            self._fault = fault
+            log.warning("the node keeps the password and the database that it has: %s", fault)
+
+
+def _split(url: str) -> tuple[object, str]:
+    """Return everything that a URL says apart from the password, and the password.  Raises `InvalidConfig`."""
+    if url.strip().startswith("etcd:"):
+        from coord_core.storage.engine.etcd import url as etcd_url
+
+        etcd = etcd_url.parse(url)
+        return replace(etcd, password=""), etcd.password
+    from coord_core.storage.engine.sql.options import parse
+
+    sql = parse(url)
+    rest = sql.url.difference_update_query(["password"]).set(password="")
+    return replace(sql, url=rest), str(sql.url.query.get("password") or sql.url.password or "")
