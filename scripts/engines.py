@@ -1,0 +1,95 @@
+"""Tests nodes on databases from conda-forge, and through failovers of Patroni; ten minutes for all."""
+
+import argparse
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from scripts.environment import ROOT, install
+
+BUILD = ROOT / "build" / "engines"
+VENV = ROOT / ".venv"
+#: What each folder gets from conda-forge.  Patroni has a Python of its own, because root runs it as another user.
+PACKAGES = {
+    "postgresql": ["postgresql=18"],
+    "mysql-8": ["mysql-server=8.4"],
+    "mysql-9": ["mysql-server=9"],
+    "etcd": ["etcd"],
+    "patroni": ["python=3.13", "pip"],
+}
+PATRONI = "patroni[etcd3,psycopg3]>=4.1,<5"
+
+#: Tests of the storage.  Most have a variant for each database.
+STORAGE = [f"tests/storage/test_{name}.py" for name in ("contract", "shared")]
+SQL = [f"tests/storage/test_engine_{name}.py" for name in ("connections", "losses", "overrides", "password", "schema", "settings")]
+#: These need settings that MySQL lacks.
+ONLY_MARIADB = "any_settings or any_init_connect or no_time_limit or only_a_replica"
+
+
+def installed(name: str) -> Path:
+    """Return the folder with the programs of one of `PACKAGES`.  To get newer releases, delete `BUILD`."""
+    folder = BUILD / name
+    stamp = folder / ".installed"
+    if not stamp.exists():
+        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+        if conda is None:
+            sys.exit("install micromamba, mamba or conda first: https://mamba.readthedocs.io")
+        print("installing", name, flush=True)
+        shutil.rmtree(folder, ignore_errors=True)
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        subprocess.run([conda, "create", "--quiet", "--yes", "--prefix", folder, *channel, *PACKAGES[name]], check=True)
+        if name == "patroni":
+            pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--root-user-action=ignore"]
+            subprocess.run([*pip, PATRONI], check=True)
+        stamp.touch()
+    return folder / "bin"
+
+
+def run_tests(programs: Sequence[Path], *arguments: str, **variables: str) -> bool:
+    """Run pytest, whose fixtures find `programs` before those of the system.  Returns whether all tests have passed."""
+    for program in programs:
+        print(subprocess.check_output([program, "--version"], text=True).splitlines()[0], flush=True)
+    path = os.pathsep.join([*(str(program.parent) for program in programs), *os.get_exec_path()])
+    command = [VENV / "bin" / "python", "-m", "pytest", "-q", *arguments]
+    return subprocess.run(command, cwd=ROOT, env={**os.environ, **variables, "PATH": path}, check=False).returncode == 0
+
+
+def check(name: str, etcd: Path | None) -> bool:
+    """Run the tests for one of `PACKAGES`."""
+    if name.startswith("mysql"):
+        server = installed(name) / "mysqld"
+        chosen = f"(mariadb or mysql) and not ({ONLY_MARIADB})"
+        return run_tests([server], "-k", chosen, *STORAGE, *SQL, "tests/engines/test_mysql.py", TEST_MYSQL=str(server))
+    if name == "postgresql":
+        files = [*STORAGE, *SQL, "tests/storage/test_database_failover.py", "tests/engines/test_application_database.py"]
+        return run_tests([installed(name) / "postgres"], "-k", "not (mariadb or etcd or sqlite or memory or pgbouncer)", *files)
+    etcd = (etcd or installed("etcd")) / "etcd"
+    if name == "etcd":
+        files = [*STORAGE, "tests/storage/test_engine_password.py", "tests/storage/test_etcd.py", "tests/engines/test_etcd.py"]
+        return run_tests([etcd], "-k", "etcd and not memory", *files)
+    programs = [installed("postgresql") / "postgres", etcd, installed(name) / "patroni"]
+    return run_tests(programs, "-rP", "--show-capture=stdout", "tests/engines/test_patroni.py", TEST_PATRONI=str(programs[-1]))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python3 -m scripts.engines", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(PACKAGES))
+    parser.add_argument("--etcd", type=Path, metavar="FOLDER", help="has etcd and etcdctl; those of conda-forge are old")
+    options = parser.parse_args()
+    if unknown := set(options.names) - set(PACKAGES):
+        parser.error(f"unknown: {', '.join(sorted(unknown))}; choose from {', '.join(PACKAGES)}")
+    install(VENV, ROOT / "constraints" / "dev.txt", "dev")
+    # After Ctrl-C, pytest still stops its servers, and prints what has failed.
+    interrupts: list[object] = []
+    signal.signal(signal.SIGINT, lambda *_: interrupts.append(None))
+    etcd = options.etcd and options.etcd.resolve()
+    failed = [name for name in options.names or PACKAGES if interrupts or not check(name, etcd)]
+    sys.exit(f"not passed: {', '.join(failed)}" if failed else 0)
+
+
+if __name__ == "__main__":
+    main()
