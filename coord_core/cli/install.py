@@ -78,7 +78,8 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     if only_print:
         click.echo(files[UNIT_FILE], nl=False)
         return
-    if not force and (other := [str(file) for file, text in files.items() if file.exists() and file.read_text() != text]):
+    other = [str(file) for file, text in files.items() if file.exists() and file.read_text().split() != text.split()]
+    if other and not force:
         advice = "edit it and run `systemctl restart coord`, or replace it with --force"
         raise CommandFailed(Exit.CONFLICT, f"{' and '.join(other)} exists with other content, so nothing was changed: {advice}")
     _write(config, files)
