@@ -1,60 +1,71 @@
 # Alert rules for Prometheus.  Load them with `rule_files: [alerts.yml]`.  Scrape each cluster as a separate job.  The names of the
-# jobs must begin with coord.
+# jobs must begin with coord, but not with coordinat, as those of other programs do.
+# The severity is critical if the cluster does not work or has lost data, and otherwise warning.  Each alert keeps the label
+# namespace, if there is one: in Kubernetes, Alertmanager routes by it.
 groups:
   - name: coord
     rules:
       - alert: CoordNodeDown
-        expr: up{job=~"coord.*"} == 0
+        expr: up{job=~"coord.*", job!~"coordinat.*"} == 0
         for: 1m
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not answer: start it again, with its data directory if it has one"
 
       - alert: CoordNoLeader
-        expr: max by (job) (coord_formed) == 1 unless on (job) max by (job) (coord_raft_has_leader) == 1
+        expr: max by (namespace, job) (coord_formed) == 1 unless on (namespace, job) max by (namespace, job) (coord_raft_has_leader) == 1
         for: 15s
+        labels: { severity: critical }
         annotations:
           summary: "Nobody can get a lock in {{ $labels.job }}, because the cluster has no leader. `coord status` says which nodes are missing"
 
       - alert: CoordNoNodeToSpare
         expr: >-
-          max by (job) (coord_findings{kind="no_spare_node"} and on (job, instance) coord_raft_is_leader == 1) > 0
-          and on (job) max by (job) (coord_raft_voters) > 2
+          max by (namespace, job) (coord_findings{kind="no_spare_node"} and on (namespace, job, instance) coord_raft_is_leader == 1) > 0
+          and on (namespace, job) max by (namespace, job) (coord_raft_voters) > 2
         for: 5m
+        labels: { severity: warning }
         annotations:
           summary: "If one more node fails, the cluster {{ $labels.job }} stops. `coord status` says which nodes cannot replace another one"
 
       - alert: CoordNoStandby
         expr: coord_standbys == 0
         for: 5m
+        labels: { severity: warning }
         annotations:
           summary: "If {{ $labels.instance }} fails, the cluster {{ $labels.job }} stops, because no node stands by: start another one"
 
       - alert: CoordPeerUnreachable
         expr: coord_raft_peer_reachable == 0
         for: 2m
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach the node {{ $labels.peer }}: check the network, and whether the node is running"
 
       - alert: CoordNodeBehind
-        expr: max by (job, about) (coord_findings{kind=~"node_behind|no_vote"}) > 0 or coord_raft_peer_lag_entries > 10000
+        expr: max by (namespace, job, about) (coord_findings{kind=~"node_behind|no_vote"}) > 0 or coord_raft_peer_lag_entries > 10000
         for: 5m
+        labels: { severity: warning }
         annotations:
           summary: >-
             {{ or $labels.about $labels.peer }} is not up to date, and does not catch up: check whether its disk or its network is slow
 
       - alert: CoordDatabaseDown
-        expr: max by (job) (coord_findings{kind="no_database"}) > 0
+        expr: max by (namespace, job) (coord_findings{kind="no_database"}) > 0
         for: 15s
+        labels: { severity: critical }
         annotations:
           summary: "Nobody can get a lock in {{ $labels.job }}, because its database does not answer: check the database"
 
       - alert: CoordLeaderChanges
         expr: increase(coord_raft_leader_changes_total[15m]) > 3
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has seen {{ $value }} changes of the leader in 15 minutes: check for overloaded machines and network failures"
 
       - alert: CoordStateDiffered
         expr: coord_state_missing > 0 or increase(coord_states_replaced_total[1h]) > 0
+        labels: { severity: warning }
         annotations:
           summary: >-
             The state of {{ $labels.instance }} differed from the state of a majority. The node replaces it with the leader's.
@@ -62,6 +73,7 @@ groups:
 
       - alert: CoordWritesLost
         expr: coord_findings{kind="lost_entries"} > 0
+        labels: { severity: critical }
         annotations:
           summary: >-
             The cluster has lost writes that it had acknowledged, probably because an old copy of a data directory was restored.
@@ -69,42 +81,49 @@ groups:
 
       - alert: CoordDiskLow
         expr: coord_storage_shortage > 0
+        labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has little disk space left. If this happens to a majority of the nodes, the cluster refuses new commands"
 
       - alert: CoordCommandsRefused
         expr: coord_commands_refused > 0
+        labels: { severity: critical }
         annotations:
           summary: "The cluster refuses new commands, because too many nodes have full disks, or disks that do not answer. `coord status` names them"
 
       - alert: CoordDiskHangs
         expr: coord_storage_hung_seconds > 0
+        labels: { severity: warning }
         annotations:
           summary: "The disk or the database of {{ $labels.instance }} has not answered for {{ $value }} s: check it"
 
       - alert: CoordDiskSlow
         expr: histogram_quantile(0.99, rate(coord_storage_write_seconds_bucket[5m])) > 0.1
         for: 10m
+        labels: { severity: warning }
         annotations:
           summary: "The disk or the database of {{ $labels.instance }} is slow: one of a hundred writes takes {{ $value }} s or longer"
 
       - alert: CoordDiskStaysSlow
-        expr: max by (job, about) (coord_findings{kind="disk_slow"}) > 0
+        expr: max by (namespace, job, about) (coord_findings{kind="disk_slow"}) > 0
         for: 1m
+        labels: { severity: warning }
         annotations:
           summary: >-
             Each write to the disk or the database of {{ $labels.about }} takes 0.2 s or longer, so commands and a failover may take
             seconds: check its load and its I/O limits
 
       - alert: CoordMessagesMissed
-        expr: max by (job, topic, group) (delta(coord_topic_missed_messages[15m])) > 0
+        expr: max by (namespace, job, topic, group) (delta(coord_topic_missed_messages[15m])) > 0
+        labels: { severity: critical }
         annotations:
           summary: >-
             {{ $value }} messages of the topic {{ $labels.topic }} were deleted before the consumer group {{ $labels.group }} had
             processed them: check its consumer, and the limits of the topic
 
       - alert: CoordPublishedOnceFull
-        expr: max by (job) (coord_resources{kind="once"}) > 3200000
+        expr: max by (namespace, job) (coord_resources{kind="once"}) > 3200000
+        labels: { severity: warning }
         annotations:
           summary: >-
             The cluster remembers {{ $value }} messages published with `once`, and has room for 4 million. Then it refuses new ones.
@@ -112,6 +131,7 @@ groups:
 
       - alert: CoordClientsNearLimit
         expr: coord_connections > 0.9 * coord_connections_max
+        labels: { severity: warning }
         annotations:
           summary: >-
             {{ $labels.instance }} has {{ $value }} clients. At limits.client_connections_max, more programs get no session: close some
@@ -119,5 +139,6 @@ groups:
 
       - alert: CoordCertificateEnds
         expr: coord_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within two weeks. Renew it"

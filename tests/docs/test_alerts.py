@@ -1,11 +1,13 @@
-"""The alert rules that the pages offer, judged by Prometheus itself."""
+"""The alert rules and the dashboard that the pages offer, judged by Prometheus itself."""
 
+import json
 import re
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -62,7 +64,12 @@ tests:
       - { series: 'coord_resources{job="coord-b", instance="1", kind="once"}', values: 3300000x40 }
       - { series: 'coord_resources{job="coord-b", instance="1", kind="value"}', values: 900000x40 }
       - { series: 'coord_resources{job="coord-c", instance="1", kind="once"}', values: 900000x40 }
+      - { series: 'up{job="coord_g", instance="1"}', values: 0x40 }
+      - { series: 'up{job="coordinator-trino", instance="1"}', values: 0x40 }
     promql_expr_test:
+      - expr: ALERTS{namespace!="NAMESPACE"}
+        eval_time: 9m
+        exp_samples: []
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples:
@@ -76,6 +83,7 @@ tests:
           - { labels: '{alertname="CoordMessagesMissed", job="coord-c"}', value: 1 }
           - { labels: '{alertname="CoordNoLeader", job="coord-d"}', value: 1 }
           - { labels: '{alertname="CoordNoStandby", job="coord-e"}', value: 1 }
+          - { labels: '{alertname="CoordNodeDown", job="coord_g"}', value: 1 }
 """
 
 
@@ -86,11 +94,30 @@ def test_manual_says_what_to_do_about_every_alert() -> None:
     assert [alert for alert in alerts if f"`{alert}`" not in page] == []
 
 
+def test_every_alert_has_a_severity() -> None:
+    """Alertmanager routes by it."""
+    [group] = yaml.safe_load((ROOT / "docs" / "alerts.yml").read_text())["groups"]
+    assert {rule["labels"]["severity"] for rule in group["rules"]} == {"warning", "critical"}
+
+
 @pytest.mark.more
-def test_a_cluster_that_is_well_hides_no_other_ones_trouble(tmp_path: Path) -> None:
+@pytest.mark.parametrize("namespace", ["", "locks"])
+def test_a_cluster_that_is_well_hides_no_other_ones_trouble(tmp_path: Path, namespace: str) -> None:
+    """In Kubernetes, series have the label namespace, and each alert must keep it."""
     if shutil.which("promtool") is None:
         pytest.fail("this test needs Prometheus: run `make deps-more`, or install the Debian package prometheus")
     shutil.copy(ROOT / "docs" / "alerts.yml", tmp_path)
-    (tmp_path / "clusters.yml").write_text(_CLUSTERS)
+    clusters = _CLUSTERS.replace("{job=", '{namespace="NAMESPACE", job=') if namespace else _CLUSTERS
+    (tmp_path / "clusters.yml").write_text(clusters.replace("NAMESPACE", namespace))
     run = subprocess.run(["promtool", "test", "rules", tmp_path / "clusters.yml"], capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+@pytest.mark.more
+def test_prometheus_accepts_the_queries_of_the_dashboard(tmp_path: Path) -> None:
+    panels = json.loads((ROOT / "docs" / "dashboard.json").read_text())["panels"]
+    queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]]
+    rules = [{"record": f"query_{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
+    run = subprocess.run(["promtool", "check", "rules", tmp_path / "rules.yml"], capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr

@@ -277,12 +277,13 @@ async def test_owner_of_a_database_counts_the_nodes_that_stand_by(tmp_path: Path
         await nodes.stop_all()
 
 
-async def test_alerts_are_about_metrics_that_there_are(nodes: Nodes) -> None:
-    """A rule with a misspelt metric never fires."""
+async def test_alerts_and_dashboard_are_about_metrics_that_there_are(nodes: Nodes) -> None:
+    """A rule with a misspelt metric never fires, and a panel stays empty."""
     [server] = await nodes.cluster("n1", http=ANYWHERE, open_storage=None)
     texts = [(await get(server, page))[1] for page in ("/metrics", "/metrics/topics")]
     told = {family.name for text in texts for family in text_string_to_metric_families(text)}
-    watched = set(re.findall(r"coord_[a-z_]+", (ROOT / "docs" / "alerts.yml").read_text()))
+    queries = "".join((ROOT / "docs" / name).read_text() for name in ("alerts.yml", "dashboard.json"))
+    watched = set(re.findall(r"coord_[a-z_]+", queries))
     bare = {re.sub(r"_(total|bucket)$", "", name) for name in watched}
     # This node has neither a certificate nor a database.
     assert bare - told == {"coord_tls_certificate_expiry_timestamp_seconds", "coord_standbys"}
