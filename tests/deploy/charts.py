@@ -14,6 +14,30 @@ TOOLS = ROOT / "build" / "deploy-tools" / "bin"
 #: Of the release in these tests, and its namespace.
 RELEASE, NAMESPACE = "coord", "locks"
 SECURE = {"tokenSecret": "coord-token", "tls": {"issuer": {"name": "authority"}}}
+#: Every value that the chart knows, each with something else than its default.
+FULL = {
+    **SECURE,
+    "accessSecret": "coord-access",
+    "antiAffinity": "required",
+    "console": {"replicas": 2, "rootPath": "/coord", "secret": "console"},
+    "image": {"repository": "registry.example.com/coord", "tag": "mine", "pullPolicy": "Always"},
+    "imagePullSecrets": [{"name": "registry"}],
+    "nodeSelector": {"disk": "ssd"},
+    "podAnnotations": {"example.com/team": "platform"},
+    "priorityClassName": "high",
+    "prometheus": {"enabled": True, "labels": {"release": "monitoring"}},
+    "settings": {"raft.heartbeat": "100ms", "audit_topic": "/audit", "snapshots.entries": 1000000},
+    "storage": {"size": "20Gi", "className": "fast"},
+    "tolerations": [{"key": "coord", "operator": "Exists"}],
+    "topologySpreadConstraints": [{"topologyKey": "rack", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+    "updateStrategy": "OnDelete",
+}
+#: The same for nodes without volumes.
+FULL_ENGINE = {
+    **{key: value for key, value in FULL.items() if key not in ("storage", "updateStrategy")},
+    "engine": {"secret": "database", "podDomain": "locks.pod"},
+    "replicas": 6,
+}
 
 
 def tool(name: str, *arguments: object, text: str = "") -> "subprocess.CompletedProcess[str]":
@@ -24,13 +48,13 @@ def tool(name: str, *arguments: object, text: str = "") -> "subprocess.Completed
     return subprocess.run([program, *map(str, arguments)], input=text, capture_output=True, text=True, check=False)
 
 
-def template(**values: Any) -> "subprocess.CompletedProcess[str]":
+def template(release: str = RELEASE, /, **values: Any) -> "subprocess.CompletedProcess[str]":
     """Run `helm template`, which needs no Kubernetes cluster."""
-    return tool("helm", "template", RELEASE, CHART, "--namespace", NAMESPACE, "--values", "-", text=yaml.safe_dump(values))
+    return tool("helm", "template", release, CHART, "--namespace", NAMESPACE, "--values", "-", text=yaml.safe_dump(values))
 
 
-def render(**values: Any) -> dict[str, dict[str, Any]]:
+def render(release: str = RELEASE, /, **values: Any) -> dict[str, dict[str, Any]]:
     """Return the objects of the chart by kind and name: "Service/coord"."""
-    made = template(**values)
+    made = template(release, **values)
     assert made.returncode == 0, made.stderr
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(made.stdout) if each}

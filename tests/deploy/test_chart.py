@@ -11,35 +11,11 @@ import pytest
 import yaml
 
 from coord_core.config import read_settings
-from tests.deploy.charts import CHART, ROOT, SECURE, render, template, tool
+from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECURE, render, template, tool
 
 pytestmark = pytest.mark.more
 
 INSECURE: dict[str, Any] = {"insecure": True}
-#: Every value that the chart knows, each with something else than its default.
-FULL = {
-    **SECURE,
-    "accessSecret": "coord-access",
-    "antiAffinity": "required",
-    "console": {"replicas": 2, "rootPath": "/coord", "secret": "console"},
-    "image": {"repository": "registry.example.com/coord", "tag": "mine", "pullPolicy": "Always"},
-    "imagePullSecrets": [{"name": "registry"}],
-    "nodeSelector": {"disk": "ssd"},
-    "podAnnotations": {"example.com/team": "platform"},
-    "priorityClassName": "high",
-    "prometheus": {"enabled": True, "labels": {"release": "monitoring"}},
-    "settings": {"raft.heartbeat": "100ms", "audit_topic": "/audit", "snapshots.entries": 20000},
-    "storage": {"size": "20Gi", "className": "fast"},
-    "tolerations": [{"key": "coord", "operator": "Exists"}],
-}
-
-
-#: The same for nodes without volumes.
-FULL_ENGINE = {
-    **{key: value for key, value in FULL.items() if key != "storage"},
-    "engine": {"secret": "database", "podDomain": "locks.pod"},
-    "replicas": 3,
-}
 ENGINES: list[dict[str, Any]] = [
     {**INSECURE, "engine": {"secret": "database"}},
     {**SECURE, "engine": {"url": "postgresql://coord:password@database/coord"}},
@@ -105,12 +81,58 @@ def test_chart_has_the_release_of_the_project() -> None:
 def test_alert_rules_are_those_of_the_manual() -> None:
     """The chart has a link to the file.  Prometheus must scrape each cluster as a job whose name begins with coord."""
     objects = render(**FULL)
-    assert objects["PrometheusRule/coord"]["spec"] == yaml.safe_load((ROOT / "docs" / "alerts.yml").read_text())
+    assert (
+        objects["PrometheusRule/coord"]["spec"]["groups"][:-1] == yaml.safe_load((ROOT / "docs/alerts.yml").read_text())["groups"]
+    )
     ends = objects["ServiceMonitor/coord"]["spec"]["endpoints"]
     assert {end["path"]: end["relabelings"][0]["replacement"] for end in ends} == {
         "/metrics": "coord-locks-coord",
         "/metrics/topics": "coord-topics-locks-coord",
     }
+
+
+def test_alert_fires_when_all_pods_are_gone(tmp_path: Path) -> None:
+    """Their series end, so no rule about their values can fire."""
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump(render(**FULL)["PrometheusRule/coord"]["spec"]))
+    labels = 'job="coord-locks-coord", namespace="locks", severity="critical"'
+    firing = f'ALERTS{{alertname="CoordAllNodesDown", alertstate="firing", {labels}}}'
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": 'up{job="coord-locks-coord", instance="1"}', "values": "1 1 1 stale"}],
+        "promql_expr_test": [
+            {"expr": "ALERTS", "eval_time": "2m", "exp_samples": []},
+            {"expr": "ALERTS", "eval_time": "5m", "exp_samples": [{"labels": firing, "value": 1}]},
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [case]}))
+    done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_nodes_are_spread_over_zones() -> None:
+    spec = render(**INSECURE)["StatefulSet/coord"]["spec"]
+    [spread] = spec["template"]["spec"]["topologySpreadConstraints"]
+    assert (spread["topologyKey"], spread["labelSelector"]) == ("topology.kubernetes.io/zone", spec["selector"])
+
+
+def test_only_names_that_are_too_long_are_shortened() -> None:
+    """The others may be in use."""
+    longest = "a" * 46
+    assert f"StatefulSet/{longest}-coord" in render(longest, **INSECURE)
+    longest = "a" * 49
+    assert {f"Deployment/{longest}-coord", f"Service/{longest}-coord-console"} <= render(longest, **ENGINES[0]).keys()
+    one, other = (render("a" * 52 + last, **INSECURE) for last in "bc")
+    assert not one.keys() & other.keys()
+    assert max(len(each["metadata"]["name"]) for each in one.values()) == 63
+
+
+@pytest.mark.parametrize("name", ["pod-recover", "pod-move"])
+def test_pods_of_the_manual_are_as_restricted_as_the_nodes(name: str) -> None:
+    """A namespace that accepts the chart must accept them, too."""
+    node = render(**INSECURE)["StatefulSet/coord"]["spec"]["template"]["spec"]
+    pod = yaml.safe_load((ROOT / "deploy" / f"{name}.yaml").read_text())["spec"]
+    assert pod["securityContext"] == node["securityContext"]
+    assert pod["containers"][0]["securityContext"] == node["containers"][0]["securityContext"]
 
 
 def test_certificate_names_all_nodes_that_there_can_be() -> None:
@@ -133,7 +155,8 @@ def test_certificate_is_valid_for_the_names_of_pods_on_an_engine() -> None:
     [
         ({}, "set tokenSecret, and tls.secret or tls.issuer"),
         ({"tokenSecret": "token"}, "or, in a network that you trust, set insecure=true"),
-        ({"insecure": True, "replicas": 6}, "/replicas"),
+        ({"insecure": True, "replicas": 6}, "replicas is at most 5"),
+        ({"insecure": True, "engine": {"secret": "a"}, "updateStrategy": "OnDelete"}, "engine and updateStrategy=OnDelete"),
         ({"insecure": True, "replica": 3}, "replica"),
         ({"insecure": True, "engine": {"secret": "a", "url": "postgresql://b"}}, "engine.secret and engine.url exclude each other"),
         ({"insecure": True, "engine": {"podDomain": "locks.pod"}}, "engine.secret is missing"),
@@ -168,3 +191,10 @@ def test_nodes_accept_the_settings_in_compose_files(file: Path) -> None:
     """With those in the image."""
     _, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=yaml.safe_load(file.read_text())["x-node"]["environment"])
     assert faults == []
+
+
+def test_builder_gets_only_what_the_image_needs() -> None:
+    copied = re.findall(r"(?m)^COPY (?!--)(.+) \S+$", (ROOT / "deploy" / "Dockerfile").read_text())
+    patterns = (ROOT / ".dockerignore").read_text().splitlines()
+    assert "*" in patterns
+    assert {each[1:] for each in patterns if each.startswith("!")} == {*" ".join(copied).split()}

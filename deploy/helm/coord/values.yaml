@@ -2,6 +2,10 @@
 # With an engine: any number, and you can change it at any time.  Default: 3, or 2 with an engine.
 replicas: null
 
+# How pods with volumes get a changed image or setting: see "Upgrade" in deploy/README.md.
+# RollingUpdate: Kubernetes replaces one after the other.  OnDelete: you delete each pod yourself.
+updateStrategy: RollingUpdate
+
 # A PostgreSQL that keeps the data of all nodes.  They then have no volumes, and one works while the others stand by.
 engine:
   # Name of a secret.  Its key `url` has the URL of the database: see docs/database.md.
@@ -53,6 +57,9 @@ resources:
 
 # Run each node on a machine of its own: `required`, or `preferred` if there may be fewer machines than nodes.
 antiAffinity: preferred
+# Spread the nodes over zones; DoNotSchedule insists on it.  A constraint without labelSelector is about the nodes of this release.
+topologySpreadConstraints:
+  - { topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway }
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
@@ -77,4 +84,5 @@ prometheus:
   labels: {}
   interval: 15s
   # Name of a secret whose key `token` has a token with the role `monitor`.  Default: tokenSecret.
+  # Prometheus can send only a token of one line.  Without this, it gets no metrics while tokenSecret has several.
   tokenSecret: ""

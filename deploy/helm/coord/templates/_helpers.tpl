@@ -1,6 +1,31 @@
-{{/* The name of all objects.  Pods add a number to it, and that is the name of the node. */}}
+{{/* The name of the objects.  It has at most 59 characters. */}}
 {{- define "coord.name" -}}
 {{- if contains .Chart.Name .Release.Name }}{{ .Release.Name }}{{ else }}{{ .Release.Name }}-{{ .Chart.Name }}{{ end }}
+{{- end }}
+
+{{/* Takes a name, a suffix and a length.  If both together are longer, a hash replaces the end of the name. */}}
+{{- define "coord.fit" -}}
+{{- $name := index . 0 }}{{ $suffix := index . 1 }}{{ $room := int (sub (index . 2) (len $suffix)) }}
+{{- if gt (len $name) $room }}{{ $name = printf "%s-%s" (trunc (int (sub $room 7)) $name) (sha256sum $name | trunc 6) }}{{ end }}
+{{- $name }}{{ $suffix }}
+{{- end }}
+
+{{- define "coord.nodesName" -}}
+{{ include "coord.fit" (list (include "coord.name" .) "-nodes" 63) }}
+{{- end }}
+
+{{- define "coord.consoleName" -}}
+{{ include "coord.fit" (list (include "coord.name" .) "-console" 63) }}
+{{- end }}
+
+{{/*
+The name of the StatefulSet.  Pods add a number to it, and that is the name of the node.  A label of theirs adds up to 11 characters,
+and can have 63.  A StatefulSet that exists keeps its name, because its volumes are named after it.
+*/}}
+{{- define "coord.setName" -}}
+{{- $name := include "coord.name" . }}
+{{- $short := include "coord.fit" (list $name "" 52) }}
+{{- if and (ne $name $short) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}{{ $name }}{{ else }}{{ $short }}{{ end }}
 {{- end }}
 
 {{- define "coord.selector" -}}
@@ -23,7 +48,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 
 {{/* The domain in which each pod has its own name, whatever its address is. */}}
 {{- define "coord.domain" -}}
-{{ include "coord.name" . }}-nodes.{{ .Release.Namespace }}.svc
+{{ include "coord.nodesName" . }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{/* The name by which programs connect. */}}
@@ -50,7 +75,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
 {{- define "coord.names" -}}
-{{- $name := include "coord.name" . }}
+{{- $name := include "coord.setName" . }}
 {{- range $number := until (int (include "coord.replicas" .)) }}{{ if $number }},{{ end }}{{ $name }}-{{ $number }}{{ end }}
 {{- end }}
 

@@ -36,6 +36,12 @@ spec:
         - weight: 100
           podAffinityTerm: {{- toYaml $others | nindent 12 }}
       {{- end }}
+  {{- with .Values.topologySpreadConstraints }}
+  topologySpreadConstraints:
+    {{- range . }}
+    - {{- merge (deepCopy .) (ternary dict (pick $others "labelSelector") (hasKey . "labelSelector")) | toYaml | nindent 6 }}
+    {{- end }}
+  {{- end }}
   {{- with .Values.nodeSelector }}
   nodeSelector: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -113,7 +119,8 @@ spec:
         {{- end }}
         {{- range $key, $value := .Values.settings }}
         - name: COORD_{{ $key | replace "." "__" | upper }}
-          value: {{ $value | toString | quote }}
+          {{- /* Helm reads numbers as floats, and toString would make 1e+06 of a million. */}}
+          value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
         {{- end }}
       ports:
         - { name: coord, containerPort: 7400 }

@@ -17,14 +17,14 @@ spec:
     - {{ $name }}.{{ .Release.Namespace }}
     - {{ $name }}
     {{- if .Values.console.enabled }}
-    - {{ $name }}-console.{{ .Release.Namespace }}.svc
+    - {{ include "coord.consoleName" . }}.{{ .Release.Namespace }}.svc
     {{- end }}
     - localhost
   {{- if not (include "coord.engine" .) }}
   # With an access file, nodes accept only certificates that name them.  Five are enough for all values of `replicas`.
   uris:
     {{- range until 5 }}
-    - urn:coord:node:{{ $name }}-{{ . }}
+    - urn:coord:node:{{ include "coord.setName" $ }}-{{ . }}
     {{- end }}
   {{- end }}
 {{- end }}

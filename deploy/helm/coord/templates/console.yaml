@@ -1,5 +1,5 @@
 {{- if .Values.console.enabled }}
-{{- $name := printf "%s-console" (include "coord.name" .) }}
+{{- $name := include "coord.consoleName" . }}
 {{- $tls := include "coord.tls" . }}
 # The website for operators.  It keeps no data, and uses the cluster with the token of each visitor.
 apiVersion: apps/v1

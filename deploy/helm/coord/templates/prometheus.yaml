@@ -37,5 +37,18 @@ metadata:
   labels: {{- include "coord.labels" . | nindent 4 }}
     {{- with .Values.prometheus.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- .Files.Get "alerts.yml" | nindent 2 }}
+  groups:
+    {{- (.Files.Get "alerts.yml" | fromYaml).groups | toYaml | nindent 4 }}
+    # A pod that is deleted or has no machine is no target, so the rules above do not notice it.
+    {{- $job := printf "coord-%s-%s" .Release.Namespace $name }}
+    - name: coord-release
+      rules:
+        - alert: CoordAllNodesDown
+          expr: absent(up{job="{{ $job }}"} == 1)
+          for: 1m
+          labels: { severity: critical, namespace: {{ .Release.Namespace | quote }}, job: {{ $job }} }
+          annotations:
+            summary: >-
+              No node of {{ $job }} answers Prometheus, so probably nobody can get a lock: check the pods.
+              If they are ready, check the token and the authority that Prometheus has
 {{- end }}

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "coord.name" . }}-nodes
+  name: {{ include "coord.nodesName" . }}
   labels: {{- include "coord.labels" . | nindent 4 }}
     app.kubernetes.io/component: nodes
 spec:

@@ -3,13 +3,20 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ include "coord.name" . }}
+  name: {{ include "coord.setName" . }}
   labels: {{- include "coord.labels" . | nindent 4 }}
 spec:
   replicas: {{ include "coord.replicas" . }}
-  serviceName: {{ include "coord.name" . }}-nodes
-  # A new cluster forms only when all its nodes run.  Updates still restart one node after the other.
+  serviceName: {{ include "coord.nodesName" . }}
+  # A node is ready only with a majority, so no pod may wait for another one to start.
   podManagementPolicy: Parallel
+  {{- if eq (.Values.updateStrategy | default "") "OnDelete" }}
+  # The API server fills in rollingUpdate by default, and refuses it together with OnDelete.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
+  {{- else }}
+  {{- include "coord.checkUpgrade" . }}
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
+  {{- end }}
   selector:
     matchLabels: {{- include "coord.selector" . | nindent 6 }}
   template: {{- include "coord.pod" . | nindent 4 }}

@@ -1,0 +1,139 @@
+"""A real Kubernetes accepts the chart and its pods under `restricted`, and replaces pods as the manual says.
+
+Run these with `python3 -m scripts.kubernetes`.
+"""
+
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.running import until
+from tests.deploy.charts import CHART, FULL, FULL_ENGINE
+from tests.deploy.kubernetes import Kubernetes, Namespace, kubernetes
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("kubernetes")]
+
+NODES: dict[str, Any] = {"insecure": True, "console": {"enabled": False}}
+CHANGED = {**NODES, "image": {"tag": "next"}}
+#: This API server has neither the objects of cert-manager nor those of the Prometheus operator, and no priority classes.
+BUILT_IN = {"tls": {"secret": "coord-tls"}, "prometheus": {"enabled": False}, "priorityClassName": ""}
+MODES = {
+    "insecure": {"insecure": True},
+    "all-values": FULL | BUILT_IN,
+    "all-values-engine": FULL_ENGINE | BUILT_IN,
+}
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Kubernetes]:
+    with kubernetes() as found:
+        yield found
+
+
+@pytest.fixture
+def namespace(server: Kubernetes) -> Namespace:
+    return Namespace(server)
+
+
+def start(namespace: Namespace, chart: Path = CHART, **values: Any) -> dict[str, str]:
+    """Install a cluster whose pods are all ready, and return their ids."""
+    namespace.install(NODES | values, chart=chart)
+    namespace.set_ready(*namespace.pods())
+    return namespace.pods()
+
+
+def wait_replaced(namespace: Namespace, before: dict[str, str], *names: str) -> None:
+    """Wait until these pods are new ones, and check that the others are not."""
+    until(lambda: all(namespace.pods().get(name, before[name]) != before[name] for name in names), what=f"new pods {names}")
+    assert {name for name, uid in namespace.pods().items() if uid != before[name]} == {*names}
+
+
+def test_namespace_refuses_a_pod_that_is_not_restricted(namespace: Namespace) -> None:
+    """Otherwise the other tests would show nothing."""
+    assert "violates PodSecurity" in namespace.attempt("kubectl", "run", "plain", "--image", "coord").stderr
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_chart_and_its_pods_are_accepted(namespace: Namespace, mode: str) -> None:
+    namespace.install(MODES[mode])
+    objects = namespace.attempt("helm", "get", "manifest", "coord").stdout
+    namespace.kubectl("apply", "--dry-run=server", "--validate=strict", "--filename", "-", text=objects)
+
+
+@pytest.mark.parametrize("name", ["pod-recover", "pod-move"])
+def test_pods_of_the_manual_are_accepted(namespace: Namespace, name: str) -> None:
+    namespace.kubectl("apply", "--validate=strict", "--filename", f"deploy/{name}.yaml")
+
+
+@pytest.mark.parametrize("engine", [{}, {"secret": "database"}], ids=["volumes", "engine"])
+def test_longest_name_of_a_release_is_accepted(namespace: Namespace, engine: dict[str, str]) -> None:
+    namespace.install({"insecure": True, "engine": engine}, release="a" * 53)
+
+
+def test_stateful_set_with_a_long_name_keeps_it(namespace: Namespace, tmp_path: Path) -> None:
+    """With 53 characters, it has pods if the hash of its revision is short.  Another name would leave its volumes behind."""
+    chart, release = shutil.copytree(CHART, tmp_path / "coord"), "a" * 47
+    file = chart / "templates" / "_helpers.tpl"
+    file.write_text(file.read_text().replace('"" 52)', '"" 63)'))
+    for each in (chart, CHART):
+        assert namespace.helm(NODES, release=release, chart=each).returncode == 0
+        assert [found["metadata"]["name"] for found in namespace.objects("statefulsets")] == [f"{release}-coord"]
+
+
+def test_upgrade_replaces_one_pod_after_the_other(namespace: Namespace) -> None:
+    before = start(namespace)
+    namespace.install(CHANGED)
+    order = ["coord-2", "coord-1", "coord-0"]
+    for count, name in enumerate(order, 1):
+        wait_replaced(namespace, before, *order[:count])
+        namespace.set_ready(name)
+
+
+@pytest.mark.parametrize(("replicas", "down"), [(3, ["coord-0"]), (3, ["coord-1"]), (5, ["coord-0", "coord-3"])])
+def test_upgrade_that_would_take_the_majority_away_is_refused(namespace: Namespace, replicas: int, down: list[str]) -> None:
+    """The controller does not wait for pods with lower numbers, and ignores the disruption budget."""
+    before = start(namespace, replicas=replicas)
+    namespace.set_ready(*down, ready=False)
+    assert f"not ready: {', '.join(down)}" in namespace.helm(CHANGED | {"replicas": replicas}).stderr
+    assert namespace.pods() == before
+
+
+@pytest.mark.parametrize(
+    ("replicas", "down"),
+    [
+        pytest.param(1, [], id="single-node"),
+        pytest.param(3, ["coord-2"], id="broken-pod-is-replaced-first"),
+        pytest.param(3, ["coord-0", "coord-1"], id="no-majority-to-lose"),
+        pytest.param(5, ["coord-0"], id="node-to-spare"),
+    ],
+)
+def test_other_upgrades_go_ahead(namespace: Namespace, replicas: int, down: list[str]) -> None:
+    before = start(namespace, replicas=replicas)
+    namespace.set_ready(*down, ready=False)
+    namespace.install(CHANGED | {"replicas": replicas})
+    wait_replaced(namespace, before, f"coord-{replicas - 1}")
+
+
+@pytest.mark.parametrize("earlier", [False, True], ids=["this-chart", "earlier-chart"])
+def test_release_changes_to_on_delete_and_back(namespace: Namespace, tmp_path: Path, earlier: bool) -> None:
+    """Earlier charts named no strategy, so the API server has filled one in.  A server-side apply cannot remove such fields."""
+    chart = shutil.copytree(CHART, tmp_path / "coord")
+    if earlier:
+        file = chart / "templates" / "statefulset.yaml"
+        file.write_text(re.sub(r"(?m)^  updateStrategy: .*\n", "", file.read_text()))
+    option = "--server-side=false" if earlier else "--server-side=true"
+    before = start(namespace, chart=chart)
+    namespace.set_ready("coord-0", ready=False)
+    namespace.install(CHANGED | {"updateStrategy": "OnDelete"}, option)
+    assert namespace.pods() == before
+
+    namespace.kubectl("delete", "pod", "coord-0")
+    wait_replaced(namespace, before, "coord-0")
+    assert namespace.objects("pods")[0]["spec"]["containers"][0]["image"] == "coord:next"
+    namespace.set_ready("coord-0")
+    namespace.install(CHANGED, option)
+    wait_replaced(namespace, before, "coord-0", "coord-2")
