@@ -4,16 +4,11 @@ name: coord-postgresql
 x-node: &node
   image: coord
   build: { context: .., dockerfile: deploy/Dockerfile }
+  env_file: [.env] # What `coord init n1 n2` prints.  A node finds itself there by its host name.
   environment:
     # To use a PostgreSQL that you already run, write its URL here, and delete the service `database`.
     COORD_ENGINE: postgresql://postgres@database/postgres
-    COORD_NAME: "{host}"
-    COORD_ADVERTISE: "{host}:7400"
-    COORD_TOKEN_FILE: /run/secrets/token
-    COORD_CONSOLE: http://127.0.0.1:7490 # The web page of a node links to it.
-    COORD_INSECURE: "true" # The nodes talk without TLS, because their network is on this machine only.
-    COORD_URL: coord://n1:7400,n2:7400 # For `docker compose exec n1 coord status`.
-  secrets: [token]
+    COORD_CONSOLE: https://127.0.0.1:7490 # The web page of a node links to it.
   read_only: true
   tmpfs: [/tmp]
   restart: unless-stopped
@@ -35,16 +30,14 @@ services:
   console:
     image: coord
     build: { context: .., dockerfile: deploy/Dockerfile }
-    # Without TLS, because only this machine can connect.  Visitors log in with the token.
-    command: [console, --listen, ":7490", --insecure]
-    environment:
-      COORD_URL: coord://n1:7400,n2:7400
+    command: [console, --listen, ":7490"] # Visitors log in with COORD_URL.
+    env_file: [.env]
     ports: ["127.0.0.1:7490:7490"]
     read_only: true
     tmpfs: [/tmp]
     restart: unless-stopped
     healthcheck:
-      test: [CMD, python3, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7490/livez', timeout=5)"]
+      test: [CMD, python3, /opt/coord/healthcheck.py, /livez, ":7490"]
       interval: 15s
       timeout: 8s
       start_period: 30s
@@ -57,7 +50,3 @@ services:
 
 volumes:
   database:
-
-secrets:
-  token:
-    file: ./token

@@ -1,6 +1,7 @@
-"""Asks the node of this container for its health: `healthcheck.py [/livez | /readyz]`.
+"""Asks the node of this container for its health: `healthcheck.py [/livez | /readyz] [ADDRESS]`.
 
 The address comes from the settings in the environment and in the file that COORD_CONFIG names, not from flags of `coord server`.
+In the container of a console, give its address.
 """
 
 import http.client
@@ -17,15 +18,15 @@ TIMEOUT_S = 6.0
 LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
-def ask(path: str) -> tuple[bool, str]:
+def ask(path: str, listen: str = "") -> tuple[bool, str]:
     """Return whether the node answers with 200, and what it says."""
     file = os.environ.get("COORD_CONFIG")
     config, _, _ = read_settings(Path(file) if file else None, environ=os.environ)
-    if not config.http:
+    if not (listen := listen or config.http):
         return False, "the setting http is empty, so nobody can ask this node for its health"
-    host, port = parse_address(config.http)
+    host, port = parse_address(listen)
     address = (LOOPBACK.get(host, host), port)
-    if config.tls.enabled:
+    if config.has_tls:
         # As the probes of Kubernetes do: the certificate need not name the address that is used inside the container.
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

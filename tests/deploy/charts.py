@@ -1,5 +1,7 @@
 """Renders the Helm chart with Helm itself, which `make test-more` installs."""
 
+import contextlib
+import io
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -7,15 +9,21 @@ from typing import Any
 import pytest
 import yaml
 
+from coord_core.cli.exits import Exit
+from coord_core.cli.main import run
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 CHART = ROOT / "deploy" / "helm" / "coord"
 TOOLS = ROOT / "build" / "deploy-tools" / "bin"
 
 #: Of the release in these tests, and its namespace.
 RELEASE, NAMESPACE = "coord", "locks"
+SECRET = {"clusterSecret": "coord"}
+#: With an authority of one's own.
 SECURE = {"tokenSecret": "coord-token", "tls": {"issuer": {"name": "authority"}}}
 #: Every value that the chart knows, each with something else than its default.
 FULL = {
+    **SECRET,
     **SECURE,
     "accessSecret": "coord-access",
     "antiAffinity": "required",
@@ -38,6 +46,13 @@ FULL_ENGINE = {
     "engine": {"secret": "database", "podDomain": "locks.pod"},
     "replicas": 6,
 }
+
+
+def init(*hosts: str) -> dict[str, str]:
+    """Return the variables that `coord init` prints."""
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        assert run(["init", *hosts]) == Exit.OK
+    return dict(line.split("=", 1) for line in printed.getvalue().splitlines())
 
 
 def tool(name: str, *arguments: object, text: str = "") -> "subprocess.CompletedProcess[str]":

@@ -7,7 +7,6 @@ Debian's packages, so that no registry of images is needed; PYTHON_IMAGE names a
 import json
 import os
 import resource
-import secrets
 import subprocess
 import sys
 import tempfile
@@ -89,14 +88,14 @@ def build_postgresql(podman: Podman, folder: Path, base: str) -> None:
         podman("build", "--quiet", "--format", "docker", "--network", "host", "--tag", POSTGRESQL, str(folder))
 
 
-def write_files(podman: Podman, folder: Path, file: str) -> None:
+def write_files(podman: Podman, folder: Path, file: str, names: Sequence[str]) -> None:
     """Write a compose file with other images, and without ports on this machine."""
     content = yaml.safe_load((ROOT / "deploy" / file).read_text())
     for service in content["services"].values():
         service["image"] = IMAGE if service.pop("build", None) else POSTGRESQL
         service.pop("ports", None)
     podman.write_compose_file(content)
-    (folder / "token").write_text(secrets.token_hex(32))
+    (folder / ".env").write_text(podman("run", "--rm", IMAGE, "init", *names))
 
 
 def check_nodes(podman: Podman, names: Sequence[str], tolerates: int) -> None:
@@ -111,6 +110,8 @@ def check_nodes(podman: Podman, names: Sequence[str], tolerates: int) -> None:
     for node in nodes:
         podman("healthcheck", "run", node)
         assert podman("exec", node, "id", "--user") == "10001\n"
+    until(lambda: "The console is at https://" in podman("logs", f"{PROJECT}_console_1"), what="the console")
+    podman("healthcheck", "run", f"{PROJECT}_console_1")
     assert podman("exec", nodes[1], "coord", "lock", "/jobs/nightly", "--", "echo", "done") == "done\n"
     podman("exec", nodes[1], "coord", "topic", "create", "/kept")
     podman("stop", *nodes)
@@ -123,6 +124,20 @@ def check_nodes(podman: Podman, names: Sequence[str], tolerates: int) -> None:
     assert "/kept" in podman("exec", nodes[0], "coord", "topic", "ls")
 
 
+def check_one_line(podman: Podman, folder: Path) -> None:
+    """Add the manual's line to an application's compose file.  A program that has only the URL gets a lock."""
+    [line] = [each for each in (ROOT / "deploy" / "README.md").read_text().splitlines() if each.startswith("  coord: {")]
+    made = podman("run", "--rm", IMAGE, "init", "coord")
+    (folder / "coord.env").write_text(f"{made}COORD_ENGINE=postgresql://postgres@db/postgres\n")
+    program = {"image": IMAGE, "entrypoint": ["sleep"], "command": ["infinity"], "environment": made.splitlines()[-1:]}
+    database = {"image": POSTGRESQL, "tmpfs": ["/var/lib/postgresql/data"]}
+    podman.write_compose_file(
+        {"services": {"db": database, "app": program, "coord": yaml.safe_load(line)["coord"] | {"image": IMAGE}}}
+    )
+    podman.compose("up", "--detach")
+    assert podman("exec", f"{PROJECT}_app_1", "coord", "--timeout", "60s", "lock", "/job", "--", "echo", "done") == "done\n"
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="coord-image-") as name:
         folder = Path(name)
@@ -132,11 +147,15 @@ def main() -> None:
         build(podman, folder, base or BASE)
         build_postgresql(podman, folder, base or BASE)
         for file, names, tolerates in (("compose.yaml", ("n1", "n2", "n3"), 1), ("compose-postgresql.yaml", ("n1", "n2"), 0)):
-            write_files(podman, folder, file)
+            write_files(podman, folder, file, names)
             try:
                 check_nodes(podman, names, tolerates)
             finally:
                 podman.compose("down", "--volumes")
+        try:
+            check_one_line(podman, folder)
+        finally:
+            podman.compose("down", "--volumes")
     print("the image works: the nodes of both compose files kept their cluster in new containers", file=sys.stderr)
 
 

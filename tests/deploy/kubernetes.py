@@ -8,6 +8,7 @@ import json
 import os
 import secrets
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ class Kubernetes:
     def __init__(self, folder: Path) -> None:
         self.config = folder / "kubeconfig"
         self._environment = {
-            "PATH": f"{PROGRAMS}:{TOOLS}:{os.environ['PATH']}",
+            "PATH": f"{PROGRAMS}:{TOOLS}:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(folder),
             "KUBECONFIG": str(self.config),
         }
@@ -60,6 +61,10 @@ class Namespace:
         done = self.attempt("kubectl", *words, text=text)
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def shell(self, script: str, folder: Path) -> None:
+        done = self._kubernetes.run("sh", "-e", "-c", f"cd {folder}\n{script}")
+        assert done.returncode == 0, done.stderr
 
     def helm(
         self, values: dict[str, Any], *options: str, release: str = RELEASE, chart: Path = CHART

@@ -72,13 +72,14 @@ class Pods:
     # --- what Kubernetes does -----------------------------------------------------------------------------------------------------
 
     def write_secret(self, name: str, **files: bytes) -> None:
-        """Write the files of a secret in one step, as a kubelet does: by a link to a new folder.  Dots in names are `_` here."""
+        """Write the files of a secret in one step, as a kubelet does: by a link to a new folder.  `ca_crt` means `ca.crt`."""
         folder = self._folder / "secrets" / name
         fresh = folder / f"..{len(list(folder.glob('..2*'))) + 2000}"
         fresh.mkdir(parents=True)
-        for file, content in files.items():
-            (fresh / file.replace("_", ".")).write_bytes(content)
-            if not (link := folder / file.replace("_", ".")).is_symlink():
+        for key, content in files.items():
+            file = key if key.isupper() else key.replace("_", ".")
+            (fresh / file).write_bytes(content)
+            if not (link := folder / file).is_symlink():
                 link.symlink_to(Path("..data") / link.name)
         (folder / "..new").symlink_to(fresh.name)
         (folder / "..new").rename(folder / "..data")

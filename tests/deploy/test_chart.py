@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from coord_core.config import read_settings
-from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECURE, render, template, tool
+from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECRET, SECURE, init, render, template, tool
 
 pytestmark = pytest.mark.more
 
@@ -19,6 +19,7 @@ INSECURE: dict[str, Any] = {"insecure": True}
 ENGINES: list[dict[str, Any]] = [
     {**INSECURE, "engine": {"secret": "database"}},
     {**SECURE, "engine": {"url": "postgresql://coord:password@database/coord"}},
+    {**SECRET, "engine": {"secret": "database"}},
     FULL_ENGINE,
 ]
 
@@ -34,7 +35,7 @@ def node_settings(objects: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
-@pytest.mark.parametrize("values", [*({**kind, "replicas": n} for kind in (INSECURE, SECURE) for n in (1, 3, 5)), FULL, *ENGINES])
+@pytest.mark.parametrize("values", [{**INSECURE, "replicas": 1}, SECRET, {**SECURE, "replicas": 5}, FULL, *ENGINES])
 def test_kubernetes_knows_every_field(values: dict[str, Any], version: str) -> None:
     made = template(**values)
     assert made.returncode == 0, made.stderr
@@ -42,7 +43,7 @@ def test_kubernetes_knows_every_field(values: dict[str, Any], version: str) -> N
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-@pytest.mark.parametrize("values", [INSECURE, SECURE, FULL, *ENGINES])
+@pytest.mark.parametrize("values", [INSECURE, SECRET, SECURE, FULL, *ENGINES])
 def test_nodes_accept_their_settings(values: dict[str, Any]) -> None:
     """With those in the image."""
     config, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=node_settings(render(**values)))
@@ -135,6 +136,14 @@ def test_pods_of_the_manual_are_as_restricted_as_the_nodes(name: str) -> None:
     assert pod["containers"][0]["securityContext"] == node["containers"][0]["securityContext"]
 
 
+def test_prometheus_gets_the_authority_of_a_secret_and_a_name_that_nodes_have() -> None:
+    objects = render(**SECRET, prometheus={"enabled": True, "tokenSecret": "monitor"}, settings={"tls.hosts": "coord.example.com"})
+    for end in objects["ServiceMonitor/coord"]["spec"]["endpoints"]:
+        assert end["tlsConfig"] == {"ca": {"secret": {"name": "monitor", "key": "ca.crt"}}, "serverName": "coord.locks.svc"}
+        assert end["authorization"]["credentials"] == {"name": "monitor", "key": "token"}
+    assert node_settings(objects)["COORD_TLS__HOSTS"] == "coord.locks.svc,coord.example.com"
+
+
 def test_certificate_names_all_nodes_that_there_can_be() -> None:
     """With an access file, nodes accept only certificates that name them."""
     asked = render(**SECURE)["Certificate/coord"]["spec"]
@@ -153,7 +162,9 @@ def test_certificate_is_valid_for_the_names_of_pods_on_an_engine() -> None:
 @pytest.mark.parametrize(
     ("values", "advice"),
     [
-        ({}, "set tokenSecret, and tls.secret or tls.issuer"),
+        ({}, "set clusterSecret"),
+        ({**SECRET, "prometheus": {"enabled": True}}, "set prometheus.tokenSecret"),
+        ({**SECRET, "settings": {"secret": "a"}}, "set clusterSecret, not settings.secret"),
         ({"tokenSecret": "token"}, "or, in a network that you trust, set insecure=true"),
         ({"insecure": True, "replicas": 6}, "replicas is at most 5"),
         ({"insecure": True, "engine": {"secret": "a"}, "updateStrategy": "OnDelete"}, "engine and updateStrategy=OnDelete"),
@@ -187,10 +198,16 @@ def test_compose_files_are_valid() -> None:
 
 
 @pytest.mark.parametrize("file", COMPOSE_FILES, ids=lambda file: file.stem)
-def test_nodes_accept_the_settings_in_compose_files(file: Path) -> None:
-    """With those in the image."""
-    _, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=yaml.safe_load(file.read_text())["x-node"]["environment"])
-    assert faults == []
+def test_nodes_accept_the_settings_in_compose_files(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With those in the image, and those of `coord init`."""
+    services = [each for each in yaml.safe_load(file.read_text())["services"].values() if "hostname" in each]
+    made = init(*(each["hostname"] for each in services))
+    for service in services:
+        monkeypatch.setattr("socket.gethostname", lambda service=service: service["hostname"])
+        config, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=made | service["environment"])
+        assert faults == []
+        assert (config.name, config.advertise) == (service["hostname"], f"{service['hostname']}:7400")
+        assert config.has_tls
 
 
 def test_builder_gets_only_what_the_image_needs() -> None:

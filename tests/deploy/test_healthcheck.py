@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from coord_core.config import TlsConfig
+from coord_core.config.secret import new_secret
 from coord_core.server.ports import reserve
 from tests.deploy.charts import ROOT
 from tests.server.authority import Authority
@@ -39,13 +40,14 @@ async def check(path: str, **settings: object) -> tuple[int | None, str]:
 
 
 @pytest.mark.quick(1)
-@pytest.mark.parametrize("secure", [False, True])
-async def test_node_is_healthy_while_it_waits_for_others(nodes: Nodes, tmp_path: Path, port: int, secure: bool) -> None:
+@pytest.mark.parametrize("secure", ["no", "files", "secret"])
+async def test_node_is_healthy_while_it_waits_for_others(nodes: Nodes, tmp_path: Path, port: int, secure: str) -> None:
     """It listens on all interfaces, so the check asks on loopback.  The certificate names another address."""
-    tls = Authority(tmp_path / "authority").issue("n1", "n1.example.com") if secure else TlsConfig()
-    await nodes.start("n1", init=True, founders=("n1", "n2"), http=f"127.0.0.1:{port}", tls=tls)
-    settings = {"http": f":{port}"}
-    if secure:
+    tls = Authority(tmp_path / "authority").issue("n1", "n1.example.com") if secure == "files" else TlsConfig()
+    secret = (new_secret(),) if secure == "secret" else ()
+    await nodes.start("n1", init=True, founders=("n1", "n2"), http=f"127.0.0.1:{port}", tls=tls, secret=secret)
+    settings = {"http": f":{port}", "secret": "".join(secret)} if secret else {"http": f":{port}"}
+    if secure == "files":
         settings |= {"tls__cert": str(tls.cert), "tls__key": str(tls.key)}
     assert await check("/livez", **settings) == (0, "ok")
     assert await check("/readyz", **settings) == (1, "member: forms the cluster, waits for n2")

@@ -3,6 +3,7 @@
 Run these with `python3 -m scripts.kubernetes`.
 """
 
+import base64
 import re
 import shutil
 from collections.abc import Iterator
@@ -11,8 +12,9 @@ from typing import Any
 
 import pytest
 
+from coord_core.client.url import parse_url
 from tests.cli.running import until
-from tests.deploy.charts import CHART, FULL, FULL_ENGINE
+from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECRET
 from tests.deploy.kubernetes import Kubernetes, Namespace, kubernetes
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("kubernetes")]
@@ -22,6 +24,8 @@ CHANGED = {**NODES, "image": {"tag": "next"}}
 #: This API server has neither the objects of cert-manager nor those of the Prometheus operator, and no priority classes.
 BUILT_IN = {"tls": {"secret": "coord-tls"}, "prometheus": {"enabled": False}, "priorityClassName": ""}
 MODES = {
+    "secret": SECRET,
+    "secret-engine": {**SECRET, "engine": {"url": "postgresql://coord@database/coord"}},
     "insecure": {"insecure": True},
     "all-values": FULL | BUILT_IN,
     "all-values-engine": FULL_ENGINE | BUILT_IN,
@@ -67,6 +71,27 @@ def test_chart_and_its_pods_are_accepted(namespace: Namespace, mode: str) -> Non
 @pytest.mark.parametrize("name", ["pod-recover", "pod-move"])
 def test_pods_of_the_manual_are_accepted(namespace: Namespace, name: str) -> None:
     namespace.kubectl("apply", "--validate=strict", "--filename", f"deploy/{name}.yaml")
+
+
+def test_commands_of_the_manual_make_the_secret_that_pods_mount(namespace: Namespace, tmp_path: Path) -> None:
+    page = (ROOT / "deploy" / "README.md").read_text().replace("\\\n", "")
+    page = page[page.index("\n## Kubernetes\n") : page.index("\n### Change the number of nodes")]
+    (tmp_path / "my-values.yaml").write_text(re.findall(r"(?s)# my-values.yaml\n(.*?)```", page)[0])
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    # No pod runs here, and the namespace exists.
+    lines = [line for line in re.findall(r"(?m)^\$ (.*)", page) if not re.search("docker| exec |port-forward|namespace", line)]
+    namespace.shell(re.sub("-n (locks|shop)", f"-n {namespace.name}", "\n".join(lines)), tmp_path)
+
+    secrets = {each["metadata"]["name"]: each["data"] for each in namespace.objects("secrets")}
+    until(lambda: len(namespace.pods()) == 4, what="three nodes and the console")
+    for pod in namespace.objects("pods"):
+        [mounted] = [each["secret"] for each in pod["spec"]["volumes"] if "secret" in each]
+        assert mounted["items"][0]["key"] in secrets[mounted["secretName"]]
+    assert [*secrets["coord-url"]] == ["COORD_URL"]
+    url, token = (
+        base64.b64decode(text).decode() for text in (secrets["coord-url"]["COORD_URL"], secrets["coord-prometheus"]["token"])
+    )
+    assert token == parse_url(url).token
 
 
 @pytest.mark.parametrize("engine", [{}, {"secret": "database"}], ids=["volumes", "engine"])

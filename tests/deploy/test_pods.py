@@ -9,7 +9,7 @@ import yaml
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
 from tests.cli.running import until
-from tests.deploy.charts import ROOT, SECURE, render
+from tests.deploy.charts import ROOT, SECRET, SECURE, init, render
 from tests.deploy.pods import Pods
 from tests.deploy.relay import Relay
 from tests.engines.servers import postgresql
@@ -53,6 +53,13 @@ def certificate(folder: Path, asked: dict[str, Any]) -> dict[str, bytes]:
     return {key: (folder / name).read_bytes() for key, name in names.items()}
 
 
+def write_cluster_secret(pods: Pods) -> str:
+    """Make the secret as the manual does, and return the URL for programs."""
+    made = init("coord.locks.svc")
+    pods.write_secret(SECRET["clusterSecret"], COORD_SECRET=made["COORD_SECRET"].encode())
+    return made["COORD_URL"]
+
+
 def pod_of_manual(name: str) -> dict[str, Any]:
     """Return a pod that the manual uses."""
     found: dict[str, Any] = yaml.safe_load((ROOT / "deploy" / f"{name}.yaml").read_text())
@@ -89,10 +96,11 @@ def test_program_keeps_its_lock_while_each_pod_gets_a_new_address_and_a_new_cert
 
 def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -> None:
     with Pods(tmp_path, 5) as pods:
-        pods.apply(render(insecure=True, replicas=1))
-        program = Program(pods, "coord://coord.locks.svc:7400")
+        url = write_cluster_secret(pods)
+        pods.apply(render(**SECRET, replicas=1))
+        program = Program(pods, url)
         for replicas in (3, 5):
-            pods.apply(render(insecure=True, replicas=replicas))
+            pods.apply(render(**SECRET, replicas=replicas))
             pods.wait_members()
             assert len(pods.running) == replicas
             program.check()
@@ -100,7 +108,7 @@ def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -
         for name in ("coord-4", "coord-3"):
             pods.remove_member(name)
             assert pods.exit_code(name) == Exit.UNUSABLE_DATA
-        pods.apply(render(insecure=True, replicas=3))
+        pods.apply(render(**SECRET, replicas=3))
         program.end()
 
 
@@ -133,12 +141,13 @@ def test_program_keeps_its_lock_while_new_pods_replace_those_on_a_database(tmp_p
 
 
 def test_program_keeps_its_lock_when_the_machines_of_pods_on_a_database_fail(tmp_path: Path) -> None:
-    """Without TLS, pods tell clients their addresses."""
+    """With a secret, pods need no names: they tell clients their addresses."""
     with postgresql() as database, Pods(tmp_path, 4) as pods, Relay(pods.network, database.port) as relay:
         pods.write_secret("database", url=f"postgresql://coord@{relay.address}/postgres\n".encode())
-        objects = render(insecure=True, engine={"secret": "database"})
+        objects = render(**SECRET, engine={"secret": "database"})
+        url = write_cluster_secret(pods)
         pods.apply(objects)
-        program = Program(pods, "coord://coord.locks.svc:7400")
+        program = Program(pods, url)
         for name in pods.running:
             pods.kill(name)
             pods.apply(objects)
@@ -166,6 +175,32 @@ def test_lost_volumes_are_replaced(tmp_path: Path) -> None:
         pods.apply(objects)
         pods.wait_members()
         assert "/kept" in pods.execute("topic", "ls")
+
+
+@pytest.mark.slow
+def test_cluster_moves_from_its_own_authority_to_a_secret_and_changes_that(tmp_path: Path) -> None:
+    objects, authority = render(**SECURE), tmp_path / "authority"
+    old, new = init("coord.locks.svc"), init("coord.locks.svc")
+    with Pods(tmp_path, 3) as pods:
+        pods.write_secret("coord-tls", **certificate(authority, objects["Certificate/coord"]))
+        pods.write_secret(SECURE["tokenSecret"], token=(authority / "token").read_bytes())
+        pods.apply(objects)
+        program = Program(pods, "coords://coord.locks.svc:7400?ca=/etc/coord/tls/ca.crt&token_file=/etc/coord/token/token")
+        pods.write_secret("coord", COORD_SECRET=old["COORD_SECRET"].encode())
+        pods.apply(render(**SECURE, **SECRET))
+        program.end()
+
+        program = Program(pods, old["COORD_URL"])
+        pods.apply(render(**SECRET))
+        pods.write_secret("coord", COORD_SECRET=f"{old['COORD_SECRET']},{new['COORD_SECRET']}".encode())
+        until(lambda: all("has read again" in pods.log(name) for name in pods.running), what="nodes reading both secrets")
+        program.end()
+
+        program = Program(pods, new["COORD_URL"])
+        pods.write_secret("coord", COORD_SECRET=new["COORD_SECRET"].encode())
+        until(lambda: all(pods.log(name).count("has read again") > 1 for name in pods.running), what="nodes reading the new secret")
+        pods.reschedule("coord-0")
+        program.end()
 
 
 @pytest.mark.slow

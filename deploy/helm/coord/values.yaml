@@ -1,3 +1,6 @@
+# Name of a secret.  Its key `COORD_SECRET` has the secret from `coord init`.  Nodes make their certificates and tokens from it.
+clusterSecret: ""
+
 # Number of nodes: 1, 3 or 5.  Before you lower it, remove nodes from the cluster: see deploy/README.md.
 # With an engine: any number, and you can change it at any time.  Default: 3, or 2 with an engine.
 replicas: null
@@ -12,7 +15,7 @@ engine:
   secret: ""
   # Without a secret: the URL itself.  The chart makes a secret of it.
   url: ""
-  # Needed with TLS on GKE, unless it uses Cloud DNS: NAMESPACE.pod.  See deploy/README.md.
+  # Needed with `tls` on GKE, unless it uses Cloud DNS: NAMESPACE.pod.  See deploy/README.md.
   podDomain: ""
 
 image:
@@ -22,11 +25,12 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# With your own authority, set tokenSecret and tls instead of clusterSecret.  To move from one to the other, set all of them.
 # Name of a secret.  Its key `token` has the password that nodes and clients share.
 # To change it while the cluster works, write up to four lines into it: see docs/maintenance.md.
 tokenSecret: ""
 
-# The nodes need a certificate from an authority of your own.  All nodes share it.  Set one of these:
+# A certificate from your own authority.  All nodes share it.  Set one of these:
 tls:
   # Name of a secret with tls.crt, tls.key and ca.crt.
   secret: ""
@@ -83,6 +87,6 @@ prometheus:
   # Labels by which your Prometheus finds these objects.  For example: release: kube-prometheus-stack
   labels: {}
   interval: 15s
-  # Name of a secret whose key `token` has a token with the role `monitor`.  Default: tokenSecret.
-  # Prometheus can send only a token of one line.  Without this, it gets no metrics while tokenSecret has several.
+  # Name of a secret whose key `token` has one token, without a line break.  With clusterSecret, it also needs the key `ca.crt`.
+  # Default: tokenSecret.  Then Prometheus gets no metrics while you change that token, because it has several lines.
   tokenSecret: ""

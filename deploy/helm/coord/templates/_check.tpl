@@ -1,7 +1,16 @@
 {{/* Refuses values that contradict each other. */}}
 {{- define "coord.check" -}}
-{{- if not (or .Values.insecure (and (include "coord.tls" .) .Values.tokenSecret)) }}
-{{- fail "set tokenSecret, and tls.secret or tls.issuer; or, in a network that you trust, set insecure=true" }}
+{{- $own := and (include "coord.certificate" .) .Values.tokenSecret }}
+{{- if not (or .Values.clusterSecret .Values.insecure $own) }}
+{{- fail "set clusterSecret: see deploy/README.md.  With your own authority, set tokenSecret, and tls.secret or tls.issuer; or, in a network that you trust, set insecure=true" }}
+{{- end }}
+{{- if and .Values.prometheus.enabled .Values.clusterSecret (not $own) (not .Values.prometheus.tokenSecret) }}
+{{- fail "set prometheus.tokenSecret: Prometheus cannot use clusterSecret, so it needs a secret with token and ca.crt" }}
+{{- end }}
+{{- range $key := list "secret" "secret_file" }}
+{{- if hasKey $.Values.settings $key }}
+{{- fail (printf "set clusterSecret, not settings.%s: others can read the settings of a pod" $key) }}
+{{- end }}
 {{- end }}
 {{- range $key := list "engine" "engine_file" }}
 {{- if hasKey $.Values.settings $key }}

@@ -70,8 +70,19 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ .Values.replicas | default (ternary 2 3 (eq (include "coord.engine" .) "true")) }}
 {{- end }}
 
+{{/* The secret with a certificate from your own authority; empty if there is none. */}}
+{{- define "coord.certificate" -}}
+{{ if or .Values.tls.secret .Values.tls.issuer }}{{ .Values.tls.secret | default (printf "%s-tls" (include "coord.name" .)) }}{{ end }}
+{{- end }}
+
 {{- define "coord.tls" -}}
-{{ if or .Values.tls.secret .Values.tls.issuer }}true{{ end }}
+{{ if or .Values.clusterSecret (include "coord.certificate" .) }}true{{ end }}
+{{- end }}
+
+{{/* Of the cluster's secret, a pod gets only this key.  It is a file, so it can change while the pod runs. */}}
+{{- define "coord.secretVolume" -}}
+- name: secret
+  secret: { secretName: {{ .Values.clusterSecret }}, defaultMode: 0440, items: [{ key: COORD_SECRET, path: COORD_SECRET }] }
 {{- end }}
 
 {{- define "coord.names" -}}

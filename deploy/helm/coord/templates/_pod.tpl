@@ -1,6 +1,7 @@
 {{/* The template of a pod, with a volume or with an engine. */}}
 {{- define "coord.pod" -}}
 {{- $tls := include "coord.tls" . -}}
+{{- $certificate := include "coord.certificate" . -}}
 {{- $engine := include "coord.engine" . -}}
 metadata:
   labels: {{- include "coord.selector" . | nindent 4 }}
@@ -55,7 +56,7 @@ spec:
     - name: coord
       image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
-      {{- if and $engine $tls }}
+      {{- if and $engine $certificate }}
       # A certificate has names, so the pod 10.0.0.5 is 10-0-0-5 in the domain of the pods.
       command:
         - sh
@@ -96,7 +97,14 @@ spec:
         {{- end }}
         # For `kubectl exec POD -- coord status`.
         - name: COORD_URL
-          value: coord{{ if $tls }}s{{ end }}://{{ if $engine }}{{ include "coord.service" . }}:7400{{ else }}{{ include "coord.addresses" . }}{{ end }}{{ if $tls }}?ca=/etc/coord/tls/ca.crt{{ end }}
+          value: coord{{ if $tls }}s{{ end }}://{{ if $engine }}{{ include "coord.service" . }}:7400{{ else }}{{ include "coord.addresses" . }}{{ end }}{{ if and $certificate (or .Values.tokenSecret (not .Values.clusterSecret)) }}?ca=/etc/coord/tls/ca.crt{{ end }}
+        {{- if .Values.clusterSecret }}
+        - name: COORD_SECRET_FILE
+          value: /etc/coord/secret/COORD_SECRET
+        # Prometheus verifies the name of the service.
+        - name: COORD_TLS__HOSTS
+          value: {{ list (include "coord.service" .) (index .Values.settings "tls.hosts") | compact | join "," | quote }}
+        {{- end }}
         {{- if .Values.tokenSecret }}
         - name: COORD_TOKEN_FILE
           value: /etc/coord/token/token
@@ -105,7 +113,7 @@ spec:
         - name: COORD_ACCESS_FILE
           value: /etc/coord/access/access.toml
         {{- end }}
-        {{- if $tls }}
+        {{- if $certificate }}
         - name: COORD_TLS__CERT
           value: /etc/coord/tls/tls.crt
         - name: COORD_TLS__KEY
@@ -117,7 +125,7 @@ spec:
         - name: COORD_INSECURE
           value: "true"
         {{- end }}
-        {{- range $key, $value := .Values.settings }}
+        {{- range $key, $value := omit .Values.settings "tls.hosts" }}
         - name: COORD_{{ $key | replace "." "__" | upper }}
           {{- /* Helm reads numbers as floats, and toString would make 1e+06 of a million. */}}
           value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
@@ -163,7 +171,10 @@ spec:
         {{- if .Values.accessSecret }}
         - { name: access, mountPath: /etc/coord/access, readOnly: true }
         {{- end }}
-        {{- if $tls }}
+        {{- if .Values.clusterSecret }}
+        - { name: secret, mountPath: /etc/coord/secret, readOnly: true }
+        {{- end }}
+        {{- if $certificate }}
         - { name: tls, mountPath: /etc/coord/tls, readOnly: true }
         {{- end }}
   # The node reads changed secrets again, without a restart.
@@ -182,8 +193,11 @@ spec:
     - name: access
       secret: { secretName: {{ . }}, defaultMode: 0440 }
     {{- end }}
-    {{- if $tls }}
+    {{- if .Values.clusterSecret }}
+    {{- include "coord.secretVolume" . | nindent 4 }}
+    {{- end }}
+    {{- with $certificate }}
     - name: tls
-      secret: { secretName: {{ .Values.tls.secret | default (printf "%s-tls" (include "coord.name" .)) }}, defaultMode: 0440 }
+      secret: { secretName: {{ . }}, defaultMode: 0440 }
     {{- end }}
 {{- end }}

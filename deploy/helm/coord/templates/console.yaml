@@ -1,6 +1,9 @@
 {{- if .Values.console.enabled }}
 {{- $name := include "coord.consoleName" . }}
 {{- $tls := include "coord.tls" . }}
+{{- $certificate := include "coord.certificate" . }}
+{{- /* It needs the cluster's secret only to make a certificate. */}}
+{{- $needsSecret := and .Values.clusterSecret (not $certificate) }}
 # The website for operators.  It keeps no data, and uses the cluster with the token of each visitor.
 apiVersion: apps/v1
 kind: Deployment
@@ -41,7 +44,9 @@ spec:
             - coord
             - console
             - --listen=:7490
-            {{- if $tls }}
+            {{- if $needsSecret }}
+            - --tls-host={{ $name }}.{{ .Release.Namespace }}.svc
+            {{- else if $certificate }}
             - --tls-cert=/etc/coord/tls/tls.crt
             - --tls-key=/etc/coord/tls/tls.key
             {{- end }}
@@ -59,7 +64,11 @@ spec:
             {{- end }}
           env:
             - name: COORD_URL
-              value: coord{{ if $tls }}s{{ end }}://{{ include "coord.service" . }}:7400{{ if $tls }}?ca=/etc/coord/tls/ca.crt{{ end }}
+              value: coord{{ if $tls }}s{{ end }}://{{ include "coord.service" . }}:7400{{ if $certificate }}?ca=/etc/coord/tls/ca.crt{{ end }}
+            {{- if $needsSecret }}
+            - name: COORD_SECRET_FILE
+              value: /etc/coord/secret/COORD_SECRET
+            {{- end }}
           ports:
             - { name: console, containerPort: 7490 }
           readinessProbe:
@@ -76,7 +85,9 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: tmp, mountPath: /tmp }
-            {{- if $tls }}
+            {{- if $needsSecret }}
+            - { name: secret, mountPath: /etc/coord/secret, readOnly: true }
+            {{- else if $certificate }}
             - { name: tls, mountPath: /etc/coord/tls, readOnly: true }
             {{- end }}
             {{- if .Values.console.secret }}
@@ -85,9 +96,11 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if $tls }}
+        {{- if $needsSecret }}
+        {{- include "coord.secretVolume" . | nindent 8 }}
+        {{- else if $certificate }}
         - name: tls
-          secret: { secretName: {{ .Values.tls.secret | default (printf "%s-tls" (include "coord.name" .)) }}, defaultMode: 0440 }
+          secret: { secretName: {{ $certificate }}, defaultMode: 0440 }
         {{- end }}
         {{- with .Values.console.secret }}
         - name: console

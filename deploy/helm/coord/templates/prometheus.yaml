@@ -19,7 +19,7 @@ spec:
       {{- if include "coord.tls" $ }}
       scheme: https
       tlsConfig:
-        ca: { secret: { name: {{ $.Values.tls.secret | default (printf "%s-tls" $name) }}, key: ca.crt } }
+        ca: { secret: { name: {{ include "coord.certificate" $ | default $secret }}, key: ca.crt } }
         serverName: {{ $name }}.{{ $.Release.Namespace }}.svc
       {{- end }}
       {{- if $secret }}
