@@ -1,4 +1,4 @@
-"""Builds the container image, and runs the nodes of both compose files: `python -m tests.deploy.image`; five minutes.
+"""Builds the container image, and runs the nodes of the compose files: `python -m tests.deploy.image`; five minutes.
 
 Needs root, podman (`python3 -m scripts.deps image`) and the tools that `make test-more` installs.  The base image comes from
 Debian's packages, so that no registry of images is needed; PYTHON_IMAGE names another one.

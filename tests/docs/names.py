@@ -45,6 +45,9 @@ ELSEWHERE = {
     # others
     "--auto-compaction-retention",  # of etcd
     "--build-arg",  # of Docker
+    "--volume",  # of Docker
+    "--server-side",  # of Helm
+    "OrderedReady",  # of Kubernetes
     "coordination_url",
     "idle_in_transaction_session_timeout",
     "idle_transaction_timeout",
