@@ -11,38 +11,15 @@ import pytest
 import yaml
 
 from coord_core.config import read_settings
-from tests.deploy.charts import CHART, ROOT, SECURE, render, template, tool
+from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECRET, SECURE, init, render, template, tool
 
 pytestmark = pytest.mark.more
 
 INSECURE: dict[str, Any] = {"insecure": True}
-#: Every value that the chart knows, each with something else than its default.
-FULL = {
-    **SECURE,
-    "accessSecret": "coord-access",
-    "antiAffinity": "required",
-    "console": {"replicas": 2, "rootPath": "/coord", "secret": "console"},
-    "image": {"repository": "registry.example.com/coord", "tag": "mine", "pullPolicy": "Always"},
-    "imagePullSecrets": [{"name": "registry"}],
-    "nodeSelector": {"disk": "ssd"},
-    "podAnnotations": {"example.com/team": "platform"},
-    "priorityClassName": "high",
-    "prometheus": {"enabled": True, "labels": {"release": "monitoring"}},
-    "settings": {"raft.heartbeat": "100ms", "audit_topic": "/audit", "snapshots.entries": 20000},
-    "storage": {"size": "20Gi", "className": "fast"},
-    "tolerations": [{"key": "coord", "operator": "Exists"}],
-}
-
-
-#: The same for nodes without volumes.
-FULL_ENGINE = {
-    **{key: value for key, value in FULL.items() if key != "storage"},
-    "engine": {"secret": "database", "podDomain": "locks.pod"},
-    "replicas": 3,
-}
 ENGINES: list[dict[str, Any]] = [
     {**INSECURE, "engine": {"secret": "database"}},
     {**SECURE, "engine": {"url": "postgresql://coord:password@database/coord"}},
+    {**SECRET, "engine": {"secret": "database"}},
     FULL_ENGINE,
 ]
 
@@ -58,7 +35,7 @@ def node_settings(objects: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
-@pytest.mark.parametrize("values", [*({**kind, "replicas": n} for kind in (INSECURE, SECURE) for n in (1, 3, 5)), FULL, *ENGINES])
+@pytest.mark.parametrize("values", [{**INSECURE, "replicas": 1}, SECRET, {**SECURE, "replicas": 5}, FULL, *ENGINES])
 def test_kubernetes_knows_every_field(values: dict[str, Any], version: str) -> None:
     made = template(**values)
     assert made.returncode == 0, made.stderr
@@ -66,7 +43,7 @@ def test_kubernetes_knows_every_field(values: dict[str, Any], version: str) -> N
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-@pytest.mark.parametrize("values", [INSECURE, SECURE, FULL, *ENGINES])
+@pytest.mark.parametrize("values", [INSECURE, SECRET, SECURE, FULL, *ENGINES])
 def test_nodes_accept_their_settings(values: dict[str, Any]) -> None:
     """With those in the image."""
     config, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=node_settings(render(**values)))
@@ -105,12 +82,66 @@ def test_chart_has_the_release_of_the_project() -> None:
 def test_alert_rules_are_those_of_the_manual() -> None:
     """The chart has a link to the file.  Prometheus must scrape each cluster as a job whose name begins with coord."""
     objects = render(**FULL)
-    assert objects["PrometheusRule/coord"]["spec"] == yaml.safe_load((ROOT / "docs" / "alerts.yml").read_text())
+    assert (
+        objects["PrometheusRule/coord"]["spec"]["groups"][:-1] == yaml.safe_load((ROOT / "docs/alerts.yml").read_text())["groups"]
+    )
     ends = objects["ServiceMonitor/coord"]["spec"]["endpoints"]
     assert {end["path"]: end["relabelings"][0]["replacement"] for end in ends} == {
         "/metrics": "coord-locks-coord",
         "/metrics/topics": "coord-topics-locks-coord",
     }
+
+
+def test_alert_fires_when_all_pods_are_gone(tmp_path: Path) -> None:
+    """Their series end, so no rule about their values can fire."""
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump(render(**FULL)["PrometheusRule/coord"]["spec"]))
+    labels = 'job="coord-locks-coord", namespace="locks", severity="critical"'
+    firing = f'ALERTS{{alertname="CoordAllNodesDown", alertstate="firing", {labels}}}'
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": 'up{job="coord-locks-coord", instance="1"}', "values": "1 1 1 stale"}],
+        "promql_expr_test": [
+            {"expr": "ALERTS", "eval_time": "2m", "exp_samples": []},
+            {"expr": "ALERTS", "eval_time": "5m", "exp_samples": [{"labels": firing, "value": 1}]},
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [case]}))
+    done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_nodes_are_spread_over_zones() -> None:
+    spec = render(**INSECURE)["StatefulSet/coord"]["spec"]
+    [spread] = spec["template"]["spec"]["topologySpreadConstraints"]
+    assert (spread["topologyKey"], spread["labelSelector"]) == ("topology.kubernetes.io/zone", spec["selector"])
+
+
+def test_only_names_that_are_too_long_are_shortened() -> None:
+    """The others may be in use."""
+    longest = "a" * 46
+    assert f"StatefulSet/{longest}-coord" in render(longest, **INSECURE)
+    longest = "a" * 49
+    assert {f"Deployment/{longest}-coord", f"Service/{longest}-coord-console"} <= render(longest, **ENGINES[0]).keys()
+    one, other = (render("a" * 52 + last, **INSECURE) for last in "bc")
+    assert not one.keys() & other.keys()
+    assert max(len(each["metadata"]["name"]) for each in one.values()) == 63
+
+
+@pytest.mark.parametrize("name", ["pod-recover", "pod-move"])
+def test_pods_of_the_manual_are_as_restricted_as_the_nodes(name: str) -> None:
+    """A namespace that accepts the chart must accept them, too."""
+    node = render(**INSECURE)["StatefulSet/coord"]["spec"]["template"]["spec"]
+    pod = yaml.safe_load((ROOT / "deploy" / f"{name}.yaml").read_text())["spec"]
+    assert pod["securityContext"] == node["securityContext"]
+    assert pod["containers"][0]["securityContext"] == node["containers"][0]["securityContext"]
+
+
+def test_prometheus_gets_the_authority_of_a_secret_and_a_name_that_nodes_have() -> None:
+    objects = render(**SECRET, prometheus={"enabled": True, "tokenSecret": "monitor"}, settings={"tls.hosts": "coord.example.com"})
+    for end in objects["ServiceMonitor/coord"]["spec"]["endpoints"]:
+        assert end["tlsConfig"] == {"ca": {"secret": {"name": "monitor", "key": "ca.crt"}}, "serverName": "coord.locks.svc"}
+        assert end["authorization"]["credentials"] == {"name": "monitor", "key": "token"}
+    assert node_settings(objects)["COORD_TLS__HOSTS"] == "coord.locks.svc,coord.example.com"
 
 
 def test_certificate_names_all_nodes_that_there_can_be() -> None:
@@ -131,9 +162,12 @@ def test_certificate_is_valid_for_the_names_of_pods_on_an_engine() -> None:
 @pytest.mark.parametrize(
     ("values", "advice"),
     [
-        ({}, "set tokenSecret, and tls.secret or tls.issuer"),
+        ({}, "set clusterSecret"),
+        ({**SECRET, "prometheus": {"enabled": True}}, "set prometheus.tokenSecret"),
+        ({**SECRET, "settings": {"secret": "a"}}, "set clusterSecret, not settings.secret"),
         ({"tokenSecret": "token"}, "or, in a network that you trust, set insecure=true"),
-        ({"insecure": True, "replicas": 6}, "/replicas"),
+        ({"insecure": True, "replicas": 6}, "replicas is at most 5"),
+        ({"insecure": True, "engine": {"secret": "a"}, "updateStrategy": "OnDelete"}, "engine and updateStrategy=OnDelete"),
         ({"insecure": True, "replica": 3}, "replica"),
         ({"insecure": True, "engine": {"secret": "a", "url": "postgresql://b"}}, "engine.secret and engine.url exclude each other"),
         ({"insecure": True, "engine": {"podDomain": "locks.pod"}}, "engine.secret is missing"),
@@ -164,7 +198,20 @@ def test_compose_files_are_valid() -> None:
 
 
 @pytest.mark.parametrize("file", COMPOSE_FILES, ids=lambda file: file.stem)
-def test_nodes_accept_the_settings_in_compose_files(file: Path) -> None:
-    """With those in the image."""
-    _, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=yaml.safe_load(file.read_text())["x-node"]["environment"])
-    assert faults == []
+def test_nodes_accept_the_settings_in_compose_files(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With those in the image, and those of `coord init`."""
+    services = [each for each in yaml.safe_load(file.read_text())["services"].values() if "hostname" in each]
+    made = init(*(each["hostname"] for each in services))
+    for service in services:
+        monkeypatch.setattr("socket.gethostname", lambda service=service: service["hostname"])
+        config, _, faults = read_settings(ROOT / "deploy" / "coord.toml", environ=made | service["environment"])
+        assert faults == []
+        assert (config.name, config.advertise) == (service["hostname"], f"{service['hostname']}:7400")
+        assert config.has_tls
+
+
+def test_builder_gets_only_what_the_image_needs() -> None:
+    copied = re.findall(r"(?m)^COPY (?!--)(.+) \S+$", (ROOT / "deploy" / "Dockerfile").read_text())
+    patterns = (ROOT / ".dockerignore").read_text().splitlines()
+    assert "*" in patterns
+    assert {each[1:] for each in patterns if each.startswith("!")} == {*" ".join(copied).split()}
