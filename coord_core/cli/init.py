@@ -43,4 +43,4 @@ def init(settings: Settings, nodes: tuple[str, ...]) -> None:
         write_json({"secret": secret, "nodes": list(entries), "url": url})
         return
     click.echo(f"COORD_SECRET={secret}\nCOORD_NODES={','.join(entries)}\nCOORD_URL={url}")
-    settings.note(f"coord: on each node, run `coord install --nodes {','.join(entries)}` as root; programs need only COORD_URL")
+    settings.note("coord: give COORD_SECRET only to the nodes (`coord install` or `coord server`), and COORD_URL to the programs")

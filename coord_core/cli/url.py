@@ -14,8 +14,9 @@ Examples:
   sudo coord url
   sudo coord --namespace shop url"""
 )
+@click.option("--token-only", is_flag=True, help="Print only its token, for Prometheus and HTTP.  For this, COORD_URL is enough.")
 @pass_settings
-def url(settings: Settings) -> None:
+def url(settings: Settings, token_only: bool) -> None:
     """Print the URL for programs again.  It has a token that gives access to everything.
 
     The command needs the secret: run it as root on a node, or set COORD_SECRET or COORD_SECRET_FILE.  Of several secrets, it takes
@@ -24,7 +25,9 @@ def url(settings: Settings) -> None:
     from coord_core.cli.own_node import NO_SECRET, own_secrets, with_secret
     from coord_core.cli.target import format_url, target_of
 
-    if (own := own_secrets()) is None:
-        raise CommandFailed(Exit.USAGE, NO_SECRET)
+    own = own_secrets()
     target = target_of(settings, own=own)
-    click.echo(format_url(with_secret(replace(target.url, timeout_ms=target.given.timeout_ms), own.secrets[-1])))
+    if own is None and not (token_only and target.url.token):
+        raise CommandFailed(Exit.USAGE, NO_SECRET)
+    found = target.url if own is None else with_secret(target.url, own.secrets[-1])
+    click.echo(found.token if token_only else format_url(replace(found, timeout_ms=target.given.timeout_ms)))

@@ -125,11 +125,13 @@ def test_commands_take_what_the_url_lacks_from_the_secret(monkeypatch: pytest.Mo
         assert target_of(Settings(other)).url == parse_url(other)
 
 
-def test_authority_is_printed_from_the_url_or_for_each_secret(coord, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_tools_get_the_token_and_the_authority(coord, monkeypatch: pytest.MonkeyPatch) -> None:
     def subjects(text: str) -> list[str]:
         return sorted(each["subject"][0][0][1] for each in ssl.create_default_context(cadata=text).get_ca_certs())
 
     assert "set COORD_URL" in coord("tls", "ca", code=Exit.USAGE)
+    assert "secret is missing" in coord("--url", URL, "url", code=Exit.USAGE)
+    assert coord("--url", URL, "url", "--token-only") == f"{Derived(A).token}\n"
     assert subjects(coord("--url", URL, "tls", "ca")) == [f"coord {Derived(A).trust}"]
     monkeypatch.setenv("COORD_SECRET", f"{A} {B}")
     assert subjects(coord("tls", "ca")) == sorted(f"coord {Derived(each).trust}" for each in (A, B))
