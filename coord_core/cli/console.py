@@ -77,7 +77,7 @@ def console(
     from coord_core.cli.target import target_of
     from coord_core.config.faults import host_of
 
-    target = target_of(settings, own=own)
+    target = target_of(settings, own=own and own.newest())
     tls = None
     if tls_cert is not None and tls_key is not None:
         tls = certificate.changing(certificate.FromFiles(tls_cert, tls_key))

@@ -123,7 +123,8 @@ def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], 
     from coord_core.config.load import DEFAULT, value_of
 
     flags = {key: os.path.abspath(str(value)) if value and _is_path(key) else value for key, value in flags.items()}
-    environ = dict(os.environ)
+    # For commands, this variable names the user's own token.  As a node's setting, it would give that token all rights.
+    environ = {name: value for name, value in os.environ.items() if name != "COORD_TOKEN_FILE"}
     config, origins, faults = read_settings(environ=environ, flags=flags)
     if origins and not (origins.keys() & {"secret", "secret_file", "tls.cert", "insecure"}):
         environ["COORD_SECRET"] = secret()

@@ -26,6 +26,10 @@ class OwnSecrets:
     #: The newest is the last.
     secrets: "list[Derived]"
 
+    def newest(self) -> "OwnSecrets":
+        """For what lasts longer than a command.  During a change, only the oldest secret is known to all nodes."""
+        return OwnSecrets(self.config, self.secrets[-1:])
+
 
 def own_secrets() -> OwnSecrets | None:
     """Return the secrets of the environment, or of the node's file; None if there are none, or this user may not read the file's.

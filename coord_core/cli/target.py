@@ -81,7 +81,7 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
         AuthenticationFailed: the token's file cannot be read.
     """
     url = given = parse_url(settings.url or DEFAULT_URL)
-    is_bare = settings.url is None or (url.tls and not (url.token or url.token_file or url.ca))
+    is_bare = settings.url is None or (url.tls and not (url.token or url.token_file or url.ca or settings.token_file))
     if is_bare and not settings.cacert and (own := own or own_secrets()):
         url = _completed(url if settings.url else ClientUrl(addresses_of(own.config)), own)
     if (settings.cacert or settings.cert or settings.key) and not url.tls:
@@ -114,7 +114,7 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
 
 def _completed(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
     """Return the URL with the token and the authority of this machine's node, unless it is for another cluster's secret."""
-    secret = next((each for each in reversed(own.secrets) if url.trust in ("", each.trust)), None)
+    secret = next((each for each in own.secrets if url.trust in ("", each.trust)), None)
     return url if secret is None else with_secret(url, secret)
 
 

@@ -38,6 +38,9 @@ _OPTIONS = ("ttl", "timeout", "token_file", *_TLS_OPTIONS)
 _EMBEDDED = "coord+embedded"
 _EMBEDDED_OPTIONS = ("namespace", "ttl", "timeout")
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,252}[A-Za-z0-9.])?", re.ASCII)
+#: coord prints a token where other URLs have their password, because Airflow and others hide only that.  In other tokens, a colon
+#: is a character like any other.
+_AS_PASSWORD = re.compile(r":([a-z2-7]{32}|[0-9a-f]{64})")
 #: The most that a part of a host name between two dots can have (RFC 1035, 2.3.4).  The tokens of `coord tls init` are longer.
 _LABEL_MAX = 63
 #: Longer text without a dot may be a token.
@@ -145,8 +148,7 @@ def _parse(text: str) -> ClientUrl:
     options = _options(query, _OPTIONS, tls)
     if at and "token_file" in options:
         raise InvalidUrl("the URL has both a token before the hosts and the option 'token_file': remove one of them", part="token")
-    if "trust" in options:
-        # The token may be where other URLs have their password, because Airflow and others hide only that.
+    if "trust" in options or _AS_PASSWORD.fullmatch(userinfo):
         userinfo = userinfo.removeprefix(":")
     return ClientUrl(
         addresses=_addresses(hosts),

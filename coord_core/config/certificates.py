@@ -45,7 +45,10 @@ def strict_fault(config: "ServerConfig") -> str:
 
 
 def authority_warning(config: "ServerConfig") -> str:
-    """Return what it means that a node with TLS has no authority for the certificates of nodes; empty if it has one."""
+    """Return what it means that a node has no authority for the certificates of nodes, or a token that it does not need."""
+    if config.has_secret and not config.tls.enabled and (config.token or config.token_file):
+        where = f"token_file {config.token_file}" if config.token_file else "token"
+        return f"{where} gives access to everything, also after a change of the secret: a node with a secret does not need it"
     if not config.tls.enabled or config.tls.ca is not None:
         return ""
     who = "anybody who has the cluster's token" if config.token or config.token_file else "anybody"

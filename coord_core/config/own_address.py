@@ -69,6 +69,10 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
     """
     entries, is_given = [*map(entry_of, config.nodes)], set(given).__contains__
     own = _own_entries(entries, config, has_listen=is_given("listen"))
+    if len(own) == 1 and _is_shared(own[0].host) and not (config.name or config.advertise):
+        if not config.has_engine:  # each machine would form a cluster of its own, and the URL would be right for all
+            raise ValueError(f"nodes has {own[0].host}, which is also the name of other machines: give each node an address")
+        own = []
     if len(own) == 1:
         listen = own[0].address if is_loopback(own[0].host) else f":{own[0].port}"
         found: dict[str, object] = {"name": own[0].name, "advertise": own[0].address, "listen": listen}
@@ -76,6 +80,9 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
             return found
         if config.name and config.name != own[0].name and not config.founders:
             raise ValueError(f"nodes has no node {config.name!r}: leave out name, or write {config.name}={own[0].address} in nodes")
+        if config.init or (config.peer_listen and not config.join):
+            other = "init" if config.init else "peer_listen"
+            raise ValueError(f"nodes and {other} exclude each other: leave out {other}, or give founders and join instead of nodes")
         founders, join = [each.name for each in entries], [each.address for each in entries]
         return found | {"founders": founders, "join": join, "data_dir": DATA_DIR}
     if own:
@@ -110,10 +117,19 @@ def _own_entries(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_li
 
 def _is_here(host: str) -> bool:
     """Return whether an address of the host is one of this machine's."""
-    for family, address in _addresses(host):
-        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind((address, 0))
-            return True
+    return any(_is_own(family, address) for family, address in _addresses(host))
+
+
+def _is_shared(host: str) -> bool:
+    """Return whether the host has addresses of this machine and of others, as a service with several containers does."""
+    found = {(family, _is_own(family, address)) for family, address in _addresses(host)}
+    return any((family, False) in found for family, is_own in found if is_own)
+
+
+def _is_own(family: int, address: str) -> bool:
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.bind((address, 0))
+        return True
     return False
 
 

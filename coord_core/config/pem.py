@@ -6,6 +6,7 @@ OpenSSL's own errors are of little help: for swapped files, an encrypted key and
 import codecs
 import os
 import ssl
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,6 +59,21 @@ def _in_memory(content: bytes) -> Iterator[str]:
         with tempfile.NamedTemporaryFile(buffering=0) as named:
             named.write(content)
             yield named.name
+
+
+def ignore_invalid_server_names() -> None:
+    """Call this once in a process that has an `sni_callback`, or any stranger can fill its log.
+
+    Python ends a handshake if the name that it asks for is not ASCII, and prints a traceback.
+    """
+    report = sys.unraisablehook
+
+    def hook(unraisable: "sys.UnraisableHookArgs") -> None:
+        is_name = isinstance(unraisable.object, bytes) or "servername" in (unraisable.err_msg or "")
+        if not (is_name and unraisable.exc_type is UnicodeDecodeError):
+            report(unraisable)
+
+    sys.unraisablehook = hook
 
 
 def faults_of_files(

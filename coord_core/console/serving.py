@@ -16,6 +16,7 @@ import uvicorn
 from starlette.applications import Starlette
 
 from coord_core.config import format_address, parse_address
+from coord_core.config.pem import ignore_invalid_server_names
 from coord_core.errors import InvalidConfig
 
 #: How long open requests may go on after SIGTERM.
@@ -52,6 +53,7 @@ def serve(app: Starlette, listening: Listening, announce: Callable[[str], object
 
     Raises `InvalidConfig` if the address cannot be used.
     """
+    ignore_invalid_server_names()
     asyncio.run(_serve(app, listening, announce))
 
 

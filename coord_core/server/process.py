@@ -16,6 +16,7 @@ from typing import Protocol
 import uvloop
 
 from coord_core.config import ServerConfig
+from coord_core.config.pem import ignore_invalid_server_names
 from coord_core.server import gc_tuning
 from coord_core.server.connections import OPEN_HANDSHAKES_MAX, REFUSED_MAX
 from coord_core.server.joining import JOINERS_MAX
@@ -59,6 +60,7 @@ def serve(config: ServerConfig, companion: Callable[[Server], Companion] | None 
     """
     # systemd's watchdog ends a node that hangs with SIGABRT.  The node then prints where it hung.
     faulthandler.enable(2)
+    ignore_invalid_server_names()
     config = reserve_files_for_nodes(config, _raise_file_limit())
     _shorten_switch_interval()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

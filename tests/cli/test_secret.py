@@ -23,7 +23,7 @@ from coord_core.cli.settings import Settings
 from coord_core.cli.target import format_url, target_of
 from coord_core.client.runtime.tls import tls_of
 from coord_core.client.url import parse_url
-from coord_core.config import load_config, own_address
+from coord_core.config import authority_warning, load_config, own_address
 from coord_core.config.derived import Derived
 from coord_core.errors import InvalidConfig, InvalidUrl
 
@@ -39,7 +39,9 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(socket, "gethostname", lambda: "h1")
-    monkeypatch.setattr(own_address, "_is_here", lambda host: host in ("10.0.0.1", "2001:db8::1", "127.0.0.1"))
+    names = {"service": ["10.0.0.1", "10.0.0.2"]}
+    monkeypatch.setattr(own_address, "_addresses", lambda host: [(socket.AF_INET, each) for each in names.get(host, [host])])
+    monkeypatch.setattr(own_address, "_is_own", lambda _, address: address in ("10.0.0.1", "2001:db8::1", "127.0.0.1"))
     monkeypatch.setattr(own_address, "_reachable_host", lambda _: "10.0.0.1")
     monkeypatch.setattr(own_address, "DATA_DIR", str(tmp_path / "data"))
     monkeypatch.setattr(own_node, "CONFIG_FILE", tmp_path / "etc/coord.toml")
@@ -118,11 +120,18 @@ def test_secret_in_place_of_the_url_is_named(coord) -> None:
 
 
 def test_commands_take_what_the_url_lacks_from_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COORD_SECRET", f"{B},{A}")
+    monkeypatch.setenv("COORD_SECRET", f"{A},{B}")
     assert target_of(Settings("coords://h1,h2:7500")).text == URL
     assert target_of(Settings(f"coords://h1?trust={Derived(B).trust}")).url.token == Derived(B).token
     for other in ("coord://h1", "coords://t0ken@h1", "coords://h1?ca=ca.pem", f"coords://h1?trust={'a' * 53}"):
         assert target_of(Settings(other)).url == parse_url(other)
+    Path("token").write_text("of another cluster")
+    assert not target_of(Settings("coords://h1", token_file="token")).url.trust
+
+
+def test_token_is_the_same_with_a_file_for_the_authority() -> None:
+    assert parse_url(URL.partition("?")[0] + "?ca=ca.pem").token == Derived(A).token
+    assert parse_url("coords://:s3cret@h1?ca=ca.pem").token == ":s3cret"
 
 
 def test_other_tools_get_the_token_and_the_authority(coord, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,13 +146,15 @@ def test_other_tools_get_the_token_and_the_authority(coord, monkeypatch: pytest.
     assert subjects(coord("tls", "ca")) == sorted(f"coord {Derived(each).trust}" for each in (A, B))
 
 
-def test_new_token_comes_as_a_url_only_if_the_cluster_has_a_secret(coord, tmp_path: Path) -> None:
+def test_new_token_comes_as_a_url_only_if_the_cluster_has_a_secret(coord, tmp_path: Path, monkeypatch) -> None:
     add = ("tokens", "add", "--role", "use", "-n", "/shop")
     url = parse_url(coord("--url", URL, *add, "a").strip())
     assert (url.addresses, url.namespace, url.trust, len(url.token)) == (("h1:7400", "h2:7500"), "/shop", Derived(A).trust, 64)
     assert parse_url(coord("--url", URL, *add, "b", "--out", "b.token").strip()).token_file == str(tmp_path / "b.token")
     for words in (("--url", URL, *add, "c", "--token-only"), ("--url", "coords://h1?ca=ca.pem", *add, "d"), (*add, "e")):
         assert len(coord(*words).strip()) == 64
+    monkeypatch.setenv("COORD_SECRET", f"{A},{B}")
+    assert parse_url(coord(*add, "f").strip()).trust == Derived(B).trust
 
 
 # --- the settings of a node -------------------------------------------------------------------------------------------------------
@@ -164,6 +175,7 @@ def test_new_token_comes_as_a_url_only_if_the_cluster_has_a_secret(coord, tmp_pa
         ({"engine": "postgres://db/app", "listen": "127.0.0.1:1"}, "h1-1", "127.0.0.1:1", ""),
         ({"engine": "postgres://db/app", "nodes": "h1,h2"}, "h1", ":7400", "h1:7400"),
         ({"engine": "postgres://db/app", "nodes": "balancer"}, "h1-7400", ":7400", "10.0.0.1:7400"),
+        ({"engine": "postgres://db/app", "nodes": "service"}, "h1-7400", ":7400", "10.0.0.1:7400"),
         ({"name": "n1", "data_dir": "d"}, "n1", "127.0.0.1:7400", ""),
     ],
 )
@@ -180,6 +192,9 @@ def test_node_finds_its_name_and_addresses(flags: dict, name: str, listen: str, 
         (A, {"nodes": "10.0.0.1:1,10.0.0.1:2"}, "several addresses of this machine"),
         (A, {"nodes": "h1,h2", "name": "n1"}, "write n1=h1:7400 in nodes"),
         (A, {"nodes": "h1,h2", "advertise": "h3:7400"}, "nodes does not have h3:7400"),
+        (A, {"nodes": "service"}, "also the name of other machines"),
+        (A, {"nodes": "h1,h2", "init": True}, "nodes and init exclude each other"),
+        (A, {"nodes": "h1,h2", "peer_listen": "h1:7500"}, "nodes and peer_listen exclude each other"),
         (A, {"nodes": URL}, "expected the addresses of the nodes"),
         (A, {"nodes": "h1", "secret_file": A}, "--secret-file has the cluster's secret"),
         (A, {"nodes": "h1", "tls.cert": "c", "tls.key": "k"}, "needs tls.ca"),
@@ -212,10 +227,14 @@ def test_install_writes_what_the_service_needs_and_keeps_secrets_apart(coord, ma
     monkeypatch.setenv("COORD_ENGINE", "postgresql://app:passw0rd@db/app")
     monkeypatch.setattr("sys.stdin", io.StringIO(f"COORD_SECRET={A}\r\n"))
     (tmp_path / "tokens.toml").write_text("# end\n")
+    (tmp_path / "token").write_text("a program's, which must not become the cluster's")
+    monkeypatch.setenv("COORD_TOKEN_FILE", "token")
     coord("install", "--access-file", "tokens.toml", "--raft.heartbeat", "0.1", "--tls.hosts", "a,b")
     config = load_config(tmp_path / "etc/coord.toml")
     assert (config.secrets(), config.engine_url()) == ((A,), "postgresql://app:passw0rd@db/app")
     assert (config.access_file, config.raft.heartbeat_ms, config.tls.hosts) == (tmp_path / "tokens.toml", 100, ("a", "b"))
+    assert config.tokens() == ()
+    assert "gives access to everything" in authority_warning(load_config(tmp_path / "etc/coord.toml", flags={"token_file": "token"}))
     public = [file for file in (*(tmp_path / "etc").iterdir(), install.UNIT_FILE) if file.stat().st_mode & 0o077]
     assert sorted(file.name for file in public) == ["coord.service", "coord.toml"]
     assert not [file for file in public for word in (A, "passw0rd") if word in file.read_text()]

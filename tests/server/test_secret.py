@@ -6,6 +6,7 @@ import hmac
 import logging
 import random
 import ssl
+import sys
 import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -23,15 +24,16 @@ from coord_core.cli.audit_topic import AuditTopic
 from coord_core.cli.own_node import with_secret
 from coord_core.cli.target import format_url
 from coord_core.client.url import ClientUrl, parse_url
-from coord_core.config import TlsConfig, derived, issuing
+from coord_core.config import ServerConfig, TlsConfig, derived, issuing
 from coord_core.config.access import hash_of
 from coord_core.config.derived import Derived, authority_of
-from coord_core.config.pem import load_from_memory
+from coord_core.config.pem import ignore_invalid_server_names, load_from_memory
 from coord_core.config.secret import server_name
 from coord_core.errors import AuthenticationFailed, PermissionDenied, Unavailable
 from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
 from coord_core.server import credential_reloader, peers
 from coord_core.server.audit import AuditRecord
+from coord_core.server.credentials import Credentials
 from tests.server.authority import Authority
 from tests.server.support import PATIENCE_S, Nodes, RawClient, hello, install, until
 from tests.tiers import slow
@@ -165,6 +167,25 @@ async def test_program_with_the_url_cannot_answer_other_clients() -> None:
         url = with_secret(ClientUrl((f"127.0.0.1:{server.sockets[0].getsockname()[1]}",)), Derived(A))
         assert "the URL is for another secret" in await refusal_of(format_url(url))
     assert not any(heard)
+
+
+def test_name_that_is_not_ascii_does_not_fill_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    reported = []
+    monkeypatch.setattr(sys, "unraisablehook", reported.append)
+
+    def ask() -> None:
+        sent, received = ssl.MemoryBIO(), ssl.MemoryBIO()
+        with pytest.raises(ssl.SSLWantReadError):
+            trusting(A)["ssl"].wrap_bio(ssl.MemoryBIO(), sent, server_hostname="stranger").do_handshake()
+        received.write(sent.read().replace(b"stranger", b"\xff" * 8))
+        with pytest.raises(ssl.SSLError):
+            Credentials(ServerConfig("n1", secret=(A,))).for_all.wrap_bio(received, sent, server_side=True).do_handshake()
+
+    ask()
+    assert len(reported) == 1
+    ignore_invalid_server_names()
+    ask()
+    assert len(reported) == 1
 
 
 # --- mistakes ---------------------------------------------------------------------------------------------------------------------

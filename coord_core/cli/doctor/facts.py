@@ -170,7 +170,7 @@ def _url_of(config: ServerConfig) -> ClientUrl:
         if secrets := config.secrets():
             from coord_core.config.derived import Derived
 
-            return with_secret(ClientUrl(addresses_of(config)), Derived(secrets[-1]))
+            return with_secret(ClientUrl(addresses_of(config)), Derived(secrets[0]))
     return ClientUrl(
         addresses_of(config),
         token=config.token,
