@@ -34,7 +34,7 @@ class CommandRunner(click.Command):
         if ctx.resilient_parsing:  # for shell completion
             return super().parse_args(ctx, args)
         place = args.index("--") if "--" in args else len(args)
-        arguments = [each.make_metavar(ctx) for each in self.params if isinstance(each, click.Argument)][:-1]
+        arguments = [each.human_readable_name for each in self.params if isinstance(each, click.Argument)][:-1]
         words, options = self._sort(args[:place], len(arguments))
         for option in options:
             settings_of(ctx).note(

@@ -227,7 +227,7 @@ class LocalCluster:
             import coord_core.server.monitoring.monitor  # noqa: F401
 
             ports = _free_ports(len(self.plans), self._ports)
-            if all(map(find_spec, ("cryptography", "jinja2", "starlette", "uvicorn"))):
+            if all(map(find_spec, ("jinja2", "starlette", "uvicorn"))):
                 self._console_address = f"{HOST}:{_free_ports(1, self._ports)[0]}"
             self.pages = {plan.name: f"{HOST}:{port}" for plan, port in zip(self.plans, ports, strict=True)}
 

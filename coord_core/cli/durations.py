@@ -2,11 +2,12 @@
 
 import click
 
+from coord_core.cli.compat import ParamType
 from coord_core.text import parse_duration as parse_duration
 from coord_core.text import show_duration as show_duration  # for commands, which also read durations
 
 
-class Duration(click.ParamType[float]):
+class Duration(ParamType[float]):
     """A duration as an option or argument; its value is in seconds."""
 
     name = "duration"

@@ -9,6 +9,7 @@ import shlex
 
 import click
 
+from coord_core.cli.compat import ParamType
 from coord_core.cli.exits import CommandFailed
 from coord_core.cli.settings import Settings
 from coord_core.cli.starting import command_environment, start_process
@@ -17,7 +18,7 @@ from coord_core.cli.starting import command_environment, start_process
 HOOK_SECONDS_MAX = 10.0
 
 
-class Hook(click.ParamType[str]):
+class Hook(ParamType[str]):
     """A command as an option.  A faulty one is refused at the start, not when leadership is lost."""
 
     name = "text"

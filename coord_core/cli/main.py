@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coord_core.cli.compat import NO_ARGUMENTS
 from coord_core.cli.durations import DURATION
 from coord_core.cli.exits import CommandFailed, Exit, exit_of, hint_of
 from coord_core.cli.output import FORMATS, OUTPUT_HELP
@@ -57,6 +58,8 @@ NOUNS = {
 _LISTED_MAX = 12
 #: How similar a command must be to be suggested: `ls` for `sl` and `list`.
 _SIMILAR = 0.5
+#: Before click 8.4, this error has no class of its own.
+_NO_SUCH_COMMAND = re.compile(r"No such command ['\"](.*)['\"]\.")
 
 #: Click's words, and plain ones.
 _PLAIN = (
@@ -209,7 +212,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         result = coord.main(arguments, prog_name="coord", standalone_mode=False)
         return result if isinstance(result, int) else Exit.OK
-    except click.exceptions.NoArgsIsHelpError as error:
+    except NO_ARGUMENTS as error:
         error.show()  # `coord` alone: the help as it is, not squeezed into a line
         return Exit.USAGE
     except click.UsageError as error:
@@ -279,7 +282,7 @@ def _asks_for_traceback(arguments: Sequence[str]) -> bool:
 def _explain_usage(error: click.UsageError, root: click.Command) -> str:
     """Return one line.  `root`: the command whose options come before all others."""
     place = error.ctx.command_path if error.ctx is not None else "coord"
-    message = error.message if isinstance(error, click.NoSuchCommand) else error.format_message()
+    message = error.message if _NO_SUCH_COMMAND.fullmatch(error.message) else error.format_message()
     message = " ".join(message.split()).rstrip(".")  # click lists choices on several lines
     for theirs, ours in _PLAIN:
         message = theirs.sub(ours, message)
@@ -290,13 +293,13 @@ def _hint(error: click.UsageError, root: click.Command) -> str:
     if error.ctx is None:
         return ""
     match error:
-        case click.NoSuchCommand():
-            return _commands(error.command_name, error.ctx)
+        case _ if unknown := _NO_SUCH_COMMAND.fullmatch(error.message):
+            return _commands(unknown[1], error.ctx)
         case click.NoSuchOption():
             return _place_of_option(error.option_name, error.ctx, root)
         case click.MissingParameter() if error.param is not None and error.param.name == "command":
             others = [each for each in error.ctx.command.params if isinstance(each, click.Argument) and each is not error.param]
-            names = " ".join(each.make_metavar(error.ctx) for each in others)
+            names = " ".join(each.human_readable_name for each in others)
             return f"Write the command to run after `--`: `{error.ctx.command_path} {names} -- COMMAND`.  "
     return ""
 

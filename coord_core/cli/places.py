@@ -4,11 +4,13 @@ from pathlib import Path
 
 import click
 
+from coord_core.cli.compat import ParamType
+
 #: An `engine_file` has one line.  A backup is larger.
 _URL_BYTES_MAX = 4096
 
 
-class _Place(click.ParamType["Path | str"]):
+class _Place(ParamType["Path | str"]):
     name = "path or url"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coord_core.access import CLUSTER_TOKEN, Rights, Role
+from coord_core.cli.compat import ParamType
 from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
@@ -28,7 +29,7 @@ _ROLES: Final = tuple(role.name.lower() for role in Role)
 _NEVER: Final = "never"
 
 
-class _Name(click.ParamType[str]):
+class _Name(ParamType[str]):
     """The name of a token.  The shell completes it from the access file."""
 
     name = "name"
@@ -46,7 +47,7 @@ class _Name(click.ParamType[str]):
         return [CompletionItem(each.rights.name) for each in entries if each.rights.name.startswith(incomplete)]
 
 
-class _Expiry(click.ParamType["datetime | str"]):
+class _Expiry(ParamType["datetime | str"]):
     """The end of a duration that starts now, a date in UTC, or `never`."""
 
     name = "expiry"

@@ -5,10 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 
 from coord_core import errors
 from coord_core.cli import main, target
+from coord_core.cli.compat import NO_ARGUMENTS
 from coord_core.cli.exits import Exit, exit_of
 from coord_core.cli.lock import lock
 from coord_core.cli.main import coord, run
@@ -18,8 +20,10 @@ from tests.cli.running import COORD
 
 #: Nobody listens here: port 1 needs privileges that no test server has.
 NOBODY = "coord://127.0.0.1:1"
+RECENT_CLICK = pytest.mark.skipif(not hasattr(click, "NoSuchCommand"), reason="click before 8.4 has other words")
 
 
+@pytest.mark.skipif(not NO_ARGUMENTS, reason="click 8.1 prints the help as it does for --help")
 def test_coord_alone_shows_the_help_as_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([]) == Exit.USAGE
     assert "\nCommands:\n" in capsys.readouterr().err
@@ -60,7 +64,7 @@ def test_option_of_coord_behind_the_command_is_told_its_place(capsys: pytest.Cap
         (["locks", "sl"], "Did you mean `coord locks ls`?"),
         (["sessions", "list"], "Did you mean `coord sessions ls`?"),
         (["locks", "delete"], "The commands are break, forget, ls, show, why."),
-        (["locks", "ls", "--limt", "3"], "Did you mean '--limit'?"),
+        pytest.param(["locks", "ls", "--limt", "3"], "Did you mean '--limit'?", marks=RECENT_CLICK),
         (["lock", "/a"], "`coord lock NAME -- COMMAND`"),
         (["bus", "serve", "/a", "upper", "--"], "`coord bus serve NAME ADDRESS -- COMMAND`"),
         (["lock", "--", "echo", "hello"], "NAME is missing before `--`: 'echo' is a program."),
@@ -69,7 +73,11 @@ def test_option_of_coord_behind_the_command_is_told_its_place(capsys: pytest.Cap
         (["elect", "/a", "--", ""], "COMMAND is empty."),
         (["lock", "/a", ""], "COMMAND is empty."),
         (["lock", "/a", "date", "-n"], "before the command: `coord -n ... lock`, or after `--` if it belongs to COMMAND."),
-        (["lock", "--wiat", "3s", "/a"], "No such option '--wiat'. Did you mean one of: '--no-wait', '--wait'? "),
+        pytest.param(
+            ["lock", "--wiat", "3s", "/a"],
+            "No such option '--wiat'. Did you mean one of: '--no-wait', '--wait'? ",
+            marks=RECENT_CLICK,
+        ),
         (["sessions", "kill", "web"], "'web' is not a whole number."),
         (["dev", "--nodes", "0"], "0 is not from 1 to 9."),
         (["locks", "ls", "--limit", "0"], "0 is less than 1."),
