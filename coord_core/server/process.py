@@ -13,8 +13,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
-import uvloop
-
 from coord_core.config import ServerConfig
 from coord_core.server import gc_tuning
 from coord_core.server.connections import OPEN_HANDSHAKES_MAX, REFUSED_MAX
@@ -22,6 +20,7 @@ from coord_core.server.joining import JOINERS_MAX
 from coord_core.server.peers import BACKOFF_S_MAX, CONNECT_TIMEOUT_S
 from coord_core.server.server import Server
 from coord_core.server.systemd import Reporter
+from coord_core.wire.event_loop import loop_factory
 
 __all__ = ["Server", "serve"]
 
@@ -61,7 +60,7 @@ def serve(config: ServerConfig, companion: Callable[[Server], Companion] | None 
     faulthandler.enable(2)
     config = reserve_files_for_nodes(config, _raise_file_limit())
     _shorten_switch_interval()
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
         runner.run(_serve(config, companion))
 
 
@@ -81,8 +80,12 @@ async def _serve(config: ServerConfig, companion: Callable[[Server], Companion] 
 
     loop.add_signal_handler(signal.SIGHUP, reload_or_stop)
     began = time.monotonic()
-    # Before the node runs, so that it is not paused by a collection of all imported objects.
-    gc_tuning.reduce_collections()
+    if isinstance(loop, asyncio.BaseEventLoop):
+        # asyncio's own loop leaves each closed connection in a cycle, which only a full collection finds.
+        log.warning("uvloop 0.23 or newer is not installed: this node is slower, and pauses if it has many locks; update uvloop")
+    else:
+        # Before the node runs, so that it is not paused by a collection of all imported objects.
+        gc_tuning.reduce_collections()
     beside = None if companion is None else companion(server)
     asked = asyncio.ensure_future(asked_to_stop.wait())
     starting = asyncio.ensure_future(server.start())

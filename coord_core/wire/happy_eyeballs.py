@@ -13,6 +13,8 @@ from typing import Any
 
 from aiohappyeyeballs import start_connection
 
+from coord_core.wire.event_loop import has_old_uvloop
+
 #: Pause before the next address is tried, too.  RFC 8305 recommends 100 ms to 2 s.  A client with a short lease has only
 #: 250 ms for a connection.
 NEXT_ADDRESS_S = 0.1
@@ -31,7 +33,18 @@ async def connection_arguments(host: str, port: int, *, connect: bool = False, c
     # The name may stand for several nodes.  The machine of one that hangs still accepts connections, so start elsewhere, too.
     first = random.randrange(len(addresses))
     async with asyncio.timeout(connect_s):
-        return {"sock": await start_connection(addresses[first:] + addresses[:first], happy_eyeballs_delay=NEXT_ADDRESS_S)}
+        connected = await start_connection(addresses[first:] + addresses[:first], happy_eyeballs_delay=NEXT_ADDRESS_S)
+    # The async client runs on the application's loop, which coord does not choose.
+    if has_old_uvloop() and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
+        connected = _LoopSocket(fileno=connected.detach())
+    return {"sock": connected}
+
+
+class _LoopSocket(socket.socket):
+    """A socket that leaves its file to the loop.  An old uvloop may close the file without telling the socket (`event_loop`)."""
+
+    def __del__(self) -> None:
+        self.detach()
 
 
 async def look_up(host: str, port: int) -> list[Any]:

@@ -27,7 +27,6 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 import h11
-import uvloop
 
 from coord_core.access import Rights, Role
 from coord_core.config import format_address, parse_address
@@ -44,6 +43,7 @@ from coord_core.server.ports import cannot_listen
 from coord_core.server.wrong_tokens import WrongTokens
 from coord_core.wire.codec import encode_messages
 from coord_core.wire.connection_limiter import ConnectionLimiter, source_of
+from coord_core.wire.event_loop import loop_factory
 from coord_core.wire.tls_handshake import HandshakeQueue, TlsHandshake
 
 log = logging.getLogger("coord.server")
@@ -114,8 +114,7 @@ class Monitor:
         self._handshakes = ConnectionLimiter("TLS handshakes", protected_s=(0.0, 0.0))
         self._handshake_queue = HandshakeQueue()
         self._server: asyncio.Server | None = None
-        # asyncio's own loop leaves each closed connection in a cycle, where nodes do not find it (`gc_tuning`).
-        self._loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+        self._loop = loop_factory()()
         self._thread = threading.Thread(target=self._loop.run_forever, name="coord-monitor", daemon=True)
         self._thread.start()
 

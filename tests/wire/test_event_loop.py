@@ -1,0 +1,84 @@
+"""Which event loop coord uses.  `python3 -m scripts.versions mwaa` runs these tests with releases of uvloop that have the fault."""
+
+import asyncio
+import contextlib
+import gc
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from coord_core.wire.event_loop import loop_factory
+from coord_core.wire.happy_eyeballs import connection_arguments
+
+
+@pytest.mark.parametrize(("version", "is_used"), [("0.21.0", False), ("0.22.1", False), ("0.23.0", True), ("1.0.0rc1", True)])
+def test_only_a_recent_uvloop_is_used(monkeypatch: pytest.MonkeyPatch, version: str, is_used: bool) -> None:
+    monkeypatch.setattr(uvloop, "__version__", version)
+    assert loop_factory() is (uvloop.new_event_loop if is_used else asyncio.new_event_loop)
+
+
+def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "uvloop", None)
+    assert loop_factory() is asyncio.new_event_loop
+
+
+OLD_UVLOOP = "import uvloop; uvloop.__version__ = '0.22.1'; del uvloop.new_event_loop"
+
+
+def test_client_refuses_an_old_uvloop_under_gevent() -> None:
+    """With asyncio's own loop, the process would crash."""
+    code = f"""
+from gevent import monkey; monkey.patch_all()
+{OLD_UVLOOP}
+import coord_core
+coord_core.connect("coord://127.0.0.1:1").lock("/a").try_lock()
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
+    assert "InvalidConfig: with gevent or eventlet, coord needs uvloop 0.23" in done.stderr
+
+
+@pytest.mark.more
+def test_node_with_an_old_uvloop_warns_and_collects_all_garbage(tmp_path: Path) -> None:
+    code = f"""
+{OLD_UVLOOP}
+import gc, signal, sys
+from coord_core.cli.main import run
+from coord_core.server.server import Server
+
+async def start_and_stop(server, start=Server.start):
+    await start(server)
+    signal.raise_signal(signal.SIGTERM)
+
+Server.start = start_and_stop
+before = gc.get_threshold()
+assert run(sys.argv[1:]) == 0
+assert gc.get_threshold() == before
+"""
+    flags = ["--init", "--name", "n1", "--data-dir", str(tmp_path / "n1"), "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]
+    done = subprocess.run([sys.executable, "-c", code, "server", *flags], capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert "uvloop 0.23 or newer is not installed" in done.stderr
+
+
+def test_cancelled_connection_closes_no_other_file_on_the_applications_uvloop() -> None:
+    async def cancel_at_once(port: int) -> int:
+        way = await connection_arguments("127.0.0.1", port, connect=True)
+        number: int = way["sock"].fileno()
+        connecting = asyncio.create_task(asyncio.get_running_loop().create_connection(asyncio.Protocol, **way))
+        await asyncio.sleep(0)
+        connecting.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await connecting
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            os.fstat(number)
+        return os.dup2(server.fileno(), number)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        other_file = uvloop.run(cancel_at_once(server.getsockname()[1]))
+        gc.collect()
+        os.close(other_file)  # raises if it has been closed
