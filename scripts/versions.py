@@ -1,9 +1,10 @@
-"""Runs tests with other versions: `lowest` packages, newer `pythons`, the oldest `airflow`, or `airflow-celery` with PostgreSQL."""
+"""Runs tests with other versions: `lowest` packages, `mwaa`'s pins, newer `pythons`, the oldest `airflow`, or `airflow-celery`."""
 
 import shutil
 import signal
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from scripts import deps
@@ -27,6 +28,16 @@ CELERY_TESTS = [
 ]
 #: Those of `CoordHook`, which works with older releases of Airflow than the rest of the provider: docs/adr/0040-older-airflow.md.
 HOOK_TESTS = [f"tests/coord_airflow/test_{name}.py" for name in ("connection", "hook", "plain_task")]
+#: What differs most with the packages of MWAA: the event loop, click and msgspec.
+MWAA_TESTS = [
+    *(f"tests/cli/test_{name}.py" for name in ("main", "completion", "locks", "tls")),
+    *(f"tests/wire/test_{name}.py" for name in ("codec", "event_loop", "happy_eyeballs")),
+    "tests/client/test_client.py",
+    "tests/server/test_monitoring.py",
+    "tests/storage/test_migrate.py",
+    "tests/coord_celery/test_worker.py::test_task_runs_under_a_lock_in_its_own_name",
+]
+MWAA_TOOLS = ["gevent", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist"]
 BUILD = ROOT / "build"
 PINS = ROOT / "constraints"
 
@@ -38,13 +49,53 @@ def _run_tests(environment: Path, marks: str, *arguments: str) -> None:
 
 
 def lowest() -> None:
-    """Test the oldest packages that pyproject.toml allows; five minutes."""
+    """Test the oldest packages that pyproject.toml allows; five minutes.  Further arguments replace the tests."""
     environment = BUILD / "lowest"
     shutil.rmtree(environment, ignore_errors=True)
     pip, uv = create(environment)
     subprocess.run([*pip, "uv"], check=True)
     subprocess.run([*uv, "--resolution", "lowest-direct", "--editable", f"{ROOT}[dev,redis]"], check=True)
-    _run_tests(environment, "not slow and not more", "-n", "4", "--dist", "loadgroup", *TESTS, CELERY)
+    _run_tests(environment, "not slow and not more", *(sys.argv[2:] or ["-n", "4", "--dist", "loadgroup", *TESTS, CELERY]))
+
+
+def mwaa_pins() -> dict[str, dict[str, str]]:
+    """Return, by the release of Airflow, which version of each package its image of Amazon MWAA allows."""
+    table = tomllib.loads((PINS / "mwaa.toml").read_text())
+    return {
+        release: {package: versions[column] for package, versions in table.items() if versions[column]}
+        for column, release in enumerate(table["apache-airflow"])
+    }
+
+
+def has_provider(release: str) -> bool:
+    """Return whether this release of Airflow can have the extra `airflow`."""
+    return tuple(map(int, release.split("."))) >= (3, 1)
+
+
+def mwaa() -> None:
+    """Install with pip under the pins of each image of Amazon MWAA, and test; a minute or two each.
+
+    Further arguments: `RELEASE` tests one image.  `RELEASE CONSTRAINTS` takes the path or URL of a whole constraints file of any
+    release instead, and also installs and tests that Airflow.
+    """
+    images, arguments = mwaa_pins(), sys.argv[2:]
+    if len(arguments) == 1 and arguments[0] not in images:
+        sys.exit(f"the known images are {', '.join(images)}; for another release, also name its constraints file")
+    environment = BUILD / "mwaa"
+    for release in arguments[:1] or images:
+        print(f"Airflow {release}", flush=True)
+        shutil.rmtree(environment, ignore_errors=True)
+        pip, _ = create(environment)
+        if arguments[1:]:
+            pins, tests = arguments[1], [*MWAA_TESTS, *HOOK_TESTS]
+            wanted = [f"{ROOT}[console,redis{',airflow' if has_provider(release) else ''}]", f"apache-airflow=={release}"]
+        else:
+            # Airflow itself would need the pins of all its packages.
+            pins, tests, wanted = str(environment / "pins.txt"), MWAA_TESTS, [f"{ROOT}[console,redis]"]
+            Path(pins).write_text("".join(f"{package}=={version}\n" for package, version in images[release].items()))
+        if subprocess.run([*pip, "--constraint", pins, "--editable", *wanted, *MWAA_TOOLS], check=False).returncode:
+            sys.exit(f"coord cannot be installed under the constraints of Airflow {release}")
+        _run_tests(environment, "not slow and not more", *tests)
 
 
 def pythons() -> None:
@@ -79,4 +130,4 @@ def airflow_celery() -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, lambda *_: None)  # After Ctrl-C, pytest still stops its servers, and prints what has failed.
-    {"lowest": lowest, "pythons": pythons, "airflow": airflow, "airflow-celery": airflow_celery}[sys.argv[1]]()
+    {"lowest": lowest, "mwaa": mwaa, "pythons": pythons, "airflow": airflow, "airflow-celery": airflow_celery}[sys.argv[1]]()

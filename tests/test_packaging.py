@@ -8,6 +8,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+
+from scripts.versions import has_provider, mwaa_pins
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -81,3 +84,21 @@ def test_tests_run_with_releases_that_are_named(pins: str, extras: list[str]) ->
     wanted = [*project["dependencies"], *(each for extra in extras for each in project["optional-dependencies"][extra])]
     pinned = set(re.findall(r"(?m)^([\w.-]+)==", (ROOT / "constraints" / pins).read_text()))
     assert {re.split(r"[^\w.-]", each)[0] for each in wanted} <= pinned
+
+
+@pytest.mark.parametrize("release", mwaa_pins())
+def test_requirements_allow_the_pins_of_mwaa(release: str) -> None:
+    """MWAA installs packages only under these pins.  `python3 -m scripts.versions mwaa` tests that coord works with them."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    pins = mwaa_pins()[release]
+    extras = ["console", "redis", "tls"]
+    if has_provider(release):
+        extras.append("airflow")
+    if not pins["sqlalchemy"].startswith("1."):
+        extras += ["mysql", "postgresql"]
+    wanted = [*project["dependencies"], *(each for extra in extras for each in project["optional-dependencies"][extra])]
+    requirements = list(map(Requirement, wanted))
+    assert {each.name for each in requirements} <= set(tomllib.loads((ROOT / "constraints/mwaa.toml").read_text()))
+    assert [
+        f"{each}, not {pins[each.name]}" for each in requirements if each.name in pins and pins[each.name] not in each.specifier
+    ] == []
