@@ -17,7 +17,7 @@ COPY coord_core coord_core
 # pip builds the wheel, and installs it with the releases that the tests use.  The image gets neither pip nor the sources.
 RUN python3 -m venv /build \
  && python3 -m venv --without-pip /opt/coord \
- && /build/bin/pip --python /opt/coord/bin/python3 install --no-cache-dir --constraint constraints.txt '.[console,mysql,postgresql,tls]'
+ && /build/bin/pip --python /opt/coord/bin/python3 install --no-cache-dir --constraint constraints.txt '.[console,mysql,postgresql]'
 
 FROM ${PYTHON_IMAGE}
 COPY --from=build /opt/coord /opt/coord
