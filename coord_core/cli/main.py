@@ -71,6 +71,11 @@ _PLAIN = (
     (re.compile(r"is not in the range x>=(\d+)$"), r"is less than \1"),
     (re.compile(r"\((Did you mean .*\?)\)$"), r"\1"),
 )
+#: Click repeats an argument that is in the wrong place.
+_SECRETS = (
+    (re.compile(r"(coord-secret-)\w+"), r"\1..."),
+    (re.compile(r"(://)[^\s/]+@"), r"\1...@"),
+)
 
 
 class LazyGroup(click.Group):
@@ -287,7 +292,7 @@ def _explain_usage(error: click.UsageError, root: click.Command) -> str:
     place = error.ctx.command_path if error.ctx is not None else "coord"
     message = error.message if _NO_SUCH_COMMAND.fullmatch(error.message) else error.format_message()
     message = " ".join(message.split()).rstrip(".")  # click lists choices on several lines
-    for theirs, ours in _PLAIN:
+    for theirs, ours in (*_PLAIN, *_SECRETS):
         message = theirs.sub(ours, message)
     return f"{message}{'' if message.endswith('?') else '.'}  {_hint(error, root)}See `{place} --help`."
 

@@ -54,6 +54,11 @@ def own_secrets() -> OwnSecrets | None:
     return OwnSecrets(config, [*map(Derived, texts)])
 
 
+def for_programs(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
+    """Return the URL with the newest secret, and with all of `nodes`: COORD_URL may be from before a change."""
+    return with_secret(replace(url, addresses=addresses_of(own.config)) if own.config.nodes else url, own.secrets[-1])
+
+
 def addresses_of(config: ServerConfig) -> tuple[str, ...]:
     """Return where clients reach the cluster, as far as a node's settings name it."""
     if config.nodes:

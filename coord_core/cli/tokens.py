@@ -236,7 +236,7 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
 
 def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
     """Return the URL of the cluster if it has all that a program must trust."""
-    from coord_core.cli.own_node import own_secrets
+    from coord_core.cli.own_node import for_programs, own_secrets
     from coord_core.cli.target import target_of
     from coord_core.errors import InvalidUrl
 
@@ -245,7 +245,7 @@ def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
     except InvalidUrl:
         return None  # this command asks no cluster
     if url.trust and (own := own_secrets()) and url.trust in [each.trust for each in own.secrets]:
-        return replace(url, trust=own.secrets[-1].trust)  # the others are about to be removed
+        return for_programs(url, own)
     return url if url.trust else None
 
 

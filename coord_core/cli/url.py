@@ -20,14 +20,14 @@ def url(settings: Settings, token_only: bool) -> None:
     """Print the URL for programs again.  It has a token that gives access to everything.
 
     The command needs the secret: run it as root on a node, or set COORD_SECRET or COORD_SECRET_FILE.  Of several secrets, it takes
-    the last one.  The addresses are those of COORD_URL, or else of the node's settings.
+    the last one.  The addresses are those in the setting `nodes`, or else in COORD_URL or the node's other settings.
     """
-    from coord_core.cli.own_node import NO_SECRET, own_secrets, with_secret
+    from coord_core.cli.own_node import NO_SECRET, for_programs, own_secrets
     from coord_core.cli.target import format_url, target_of
 
     own = own_secrets()
     target = target_of(settings, own=own)
     if own is None and not (token_only and target.url.token):
         raise CommandFailed(Exit.USAGE, NO_SECRET)
-    found = target.url if own is None else with_secret(target.url, own.secrets[-1])
+    found = target.url if own is None else for_programs(target.url, own)
     click.echo(found.token if token_only else format_url(replace(found, timeout_ms=target.given.timeout_ms)))

@@ -36,9 +36,8 @@ class Token:
     def refused_by(self, node: str, said: str, *, was_valid: bool = False) -> str:
         """Return what happened, and what to do.  `said`: the node's reason.  `was_valid`: a node has accepted this token before."""
         if not self.text:
-            return (
-                f"{node}: {said}; name a file with it (?token_file=FILE in the URL; --token-file or COORD_TOKEN_FILE for commands)"
-            )
+            ways = "?token_file=FILE in the URL; --token-file or COORD_TOKEN_FILE for commands"
+            return f"{node}: {said}; name a file with it ({ways}), or use the whole URL, with the token before its '@'"
         copy = _COPY if said in _UNKNOWN and not was_valid else ""
         if said in _UNKNOWN:
             said = "it was removed from the cluster" if was_valid else "the node does not know it"

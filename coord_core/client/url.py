@@ -327,6 +327,8 @@ def _options(query: str, known: tuple[str, ...], tls: bool) -> dict[str, str]:
         raise InvalidUrl("the options 'cert' and 'key' must be given together", part="options", option="cert")
     if "trust" in options and "ca" in options:
         raise InvalidUrl("the options 'trust' and 'ca' exclude each other: remove one of them", part="options", option="trust")
+    if stray := re.search(r"[^\w/]", options.get("trust", ""), re.ASCII):
+        raise InvalidUrl(f"the option 'trust' has {typos.describe(stray[0])}: remove it", part="options", option="trust")
     if "trust" in options and not TRUST.fullmatch(options["trust"]):
         raise InvalidUrl(f"{TRUST_FAULT}, and write a namespace before the '?'", part="options", option="trust")
     return options

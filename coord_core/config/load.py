@@ -225,7 +225,7 @@ def _build(given: Mapping[str, tuple[str, object]], faults: list[str]) -> Server
         try:
             sections[section][name] = parse(value)
         except ValueError as error:
-            faults.append(f"{origin}: {error}, not {'that' if _is_secret(key, value) else repr(value)}")
+            faults.append(f"{origin}: {error}{'' if _is_secret(key, value) else f', not {value!r}'}")
     return ServerConfig(
         **sections[""],
         raft=RaftTimes(**sections["raft"]),

@@ -22,8 +22,8 @@ def new_secret() -> str:
 
 
 def secrets_in(text: str) -> tuple[str, ...]:
-    """Return the secrets in a text, between white space or commas.  Raises `ValueError`, whose message has none of them."""
-    words = [word.removeprefix("COORD_SECRET=") for word in re.split(r"[\s,]+", text) if word]
+    """Return the secrets in a text, between white space, commas or quotes.  Raises `ValueError`, whose message has none of them."""
+    words = re.findall(r"""[^\s,"']+""", text.replace("COORD_SECRET=", " "))
     for word in words:
         if "://" in word or word.startswith("COORD_"):
             raise ValueError("expected only the secret, the value of COORD_SECRET from `coord init`; the URL is for programs")

@@ -175,6 +175,13 @@ class _Facts:
         return found
 
     @cached_property
+    def unusable(self) -> list[str]:
+        """The members that count as down although they run: they refuse the URL's token, or the URL their certificate."""
+        distrusted = [each for each in self.report.nodes if each.error is not None and each.error.details.get("certificate")]
+        addresses = {each.address for each in (*self.report.refusing, *distrusted)}
+        return [member.name for member in self.report.members if member.name in self.down and member.client_address in addresses]
+
+    @cached_property
     def hung(self) -> Mapping[str, int]:
         """By name: the nodes whose disk or database does not answer, and for how many ms; 0: that is not known."""
         known = {name: 0 for status in self.answered for name in status.hung_disks}
@@ -215,6 +222,10 @@ def _stopped(facts: _Facts) -> Iterator[Finding]:
     voters, down = facts.report.voters, [name for name in facts.report.voters if name in facts.down]
     if facts.engine:
         yield from _stopped_on_database(facts)
+    elif len(voters) - len(down) < facts.majority and facts.unusable:
+        what = f"this URL works with only {len(voters) - len(down)} of {len(voters)} nodes, so programs with it may get no lock"
+        to_do = f"Give {' and '.join(facts.unusable)} the secret, the tokens or the certificates that the other nodes have"
+        yield Finding(what, to_do, kind=FindingKind.NO_QUORUM)
     elif len(voters) - len(down) < facts.majority:
         yield Finding(
             f"no quorum: {len(down)} of {len(voters)} nodes are down, so nobody can get a lock, and programs lose what they hold "
@@ -317,8 +328,9 @@ def _no_spare(facts: _Facts) -> Iterator[Finding]:
 def _ways_to_spare(facts: _Facts) -> list[str]:
     """Return what to do about the nodes that cannot replace another one."""
     # These run.  Another finding says what is wrong with them.
-    running = {report.address for report in (*facts.report.foreign, *facts.report.refusing)}
-    faulty = [member.name for member in facts.report.members if member.name in facts.down and member.client_address in running]
+    foreign = {report.address for report in facts.report.foreign}
+    faulty = [member.name for member in facts.report.members if member.name in facts.down and member.client_address in foreign]
+    faulty += facts.unusable
     faulty += [name for name in {**facts.hung, **dict.fromkeys(sorted(facts.low))} if name not in facts.down]
     stopped = [name for name in facts.down if name not in faulty]
     steps = [f"start {' and '.join(stopped)}"] if stopped else []
@@ -397,6 +409,9 @@ def _down(facts: _Facts) -> Iterator[Finding]:
     for name, why in facts.down.items():
         if places[name] in refusing:
             yield Finding(f"it {why}", "", WARNING, FindingKind.DOWN, name)
+        elif name in facts.unusable:
+            to_do = "Give it the secret that the other nodes have, or a certificate like theirs, and check its clock"
+            yield Finding(f"it runs, but cannot be verified: {why}", to_do, WARNING, FindingKind.DOWN, name)
         elif places[name] not in foreign:
             yield Finding(f"it does not answer at {places[name]}: {why}", to_do, WARNING, FindingKind.DOWN, name)
     for report in facts.report.nodes:

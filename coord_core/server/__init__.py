@@ -20,7 +20,7 @@ All decisions are in `replica`.  This package moves bytes and executes effects.
   `standby_clients`.
 - `owner`: the node that owns the storage.  `standbys`: the nodes that wait to succeed it.
 - `recovery`: makes a new cluster from the data of one node.
-- `credentials`: tokens and certificates; `credential_reloader` applies changed ones.
+- `credentials`: tokens and certificates; `credential_reloader` applies changed ones; `tls_contexts` makes the contexts.
 - `wrong_tokens`: delays answers to addresses that show wrong tokens again and again.
 - `audit`: the audit log; `log_limiter`: rate-limits repeated log messages.
 - `progress`: what a node is doing, for people and for `systemd`.

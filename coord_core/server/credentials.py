@@ -11,23 +11,19 @@ import hmac
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from ssl import SSLContext
 from typing import Generic, Literal, TypeAlias, TypeVar
 
 from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
-from coord_core.access.identity import NODE_URI
-from coord_core.config import ServerConfig, TlsConfig, certificate_fault
+from coord_core.config import ServerConfig, certificate_fault
 from coord_core.config.access import END, NamedToken, hash_of, hash_of_entries, is_complete, parse_access, read_access_text
-from coord_core.config.certificates import shown_by
-from coord_core.config.faults import WILDCARDS, host_of
-from coord_core.config.pem import faults_of_files, load_authorities, load_from_memory, load_pair
-from coord_core.config.secret import server_name
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
+from coord_core.server.tls_contexts import Contexts, FromSecret, accepting, accepting_anybody, dialling, expires
 
 T = TypeVar("T")
 _Purpose: TypeAlias = Literal["for_clients", "for_nodes", "for_all"]
@@ -54,22 +50,6 @@ class Tokens:
 
 
 @dataclass(frozen=True, slots=True)
-class Contexts:
-    """None: no TLS."""
-
-    for_clients: SSLContext | None = None
-    for_nodes: SSLContext | None = None
-    for_all: SSLContext | None = None
-    to_nodes: SSLContext | None = None
-    ends: float | None = None
-    #: Why others refuse the certificate; empty if no reason is known.
-    fault: str = ""
-
-    def authorities(self) -> set[bytes]:
-        return set() if self.for_nodes is None else set(self.for_nodes.get_ca_certs(binary_form=True))
-
-
-@dataclass(frozen=True, slots=True)
 class Login:
     """One way in which this node can connect to another."""
 
@@ -78,22 +58,6 @@ class Login:
     tls: SSLContext | None
     #: The name that the other node's certificate must have.  Empty: its host.
     server_name: str = ""
-
-
-class FromSecret:
-    """The tokens and the certificate that a node has from one secret."""
-
-    def __init__(self, secret: str, config: ServerConfig) -> None:
-        from coord_core.config.derived import Derived, Renewed  # a node without a secret starts faster
-
-        self.derived = Derived(secret)
-        self.server_name = server_name(self.derived.trust)
-        self.token_hash, self.node_token_hash = hash_of(self.derived.token), hash_of(self.derived.node_token)
-        addresses = (config.advertise, config.peer_advertise, config.listen, config.peer_listen, config.http)
-        hosts = [*config.tls.hosts, *(host for host in map(host_of, addresses) if host and host not in WILDCARDS)]
-        lifetime = timedelta(milliseconds=config.tls.lifetime_ms)
-        issue = partial(self.derived.issue, NODE_URI, config.name, hosts, lifetime)
-        self.contexts = Renewed(lambda: _contexts_with(*issue(), self.derived.authority), lifetime)
 
 
 class CredentialFiles(Generic[T]):
@@ -368,79 +332,3 @@ def _differs(present: NamedToken, found: NamedToken | None) -> bool:
 
 def _refusal(shown: str) -> AuthenticationFailed:
     return AuthenticationFailed("the token was refused", wrong_token=True) if shown else AuthenticationFailed(_NO_TOKEN)
-
-
-# --- TLS ------------------------------------------------------------------------------------------------------------------------
-#
-# Each node has one certificate, for clients and for other nodes.  Clients verify it and the host name.  If the configuration has an
-# authority (`tls.ca`), nodes verify each other's certificates in both directions.
-
-
-def accepting(config: ServerConfig, *, nodes_only: bool) -> ssl.SSLContext | None:
-    """Return the context of an address on which nodes connect; None: no TLS.
-
-    On a port for clients and nodes, a certificate is optional in TLS.  The protocol's handshake then requires it from nodes.  TLS
-    refuses a certificate of another authority, also from a client that needs none: it then connects again without it.
-    """
-    if not config.tls.enabled:
-        return None
-    context = _with_own_certificate(ssl.PROTOCOL_TLS_SERVER, config.tls)
-    if config.tls.ca is not None:
-        context.verify_mode = ssl.CERT_REQUIRED if nodes_only else ssl.CERT_OPTIONAL
-    return context
-
-
-def accepting_anybody(config: ServerConfig) -> ssl.SSLContext | None:
-    """Return the context of an address for clients or monitoring only, which asks for no certificate; None: no TLS."""
-    return _with_own_certificate(ssl.PROTOCOL_TLS_SERVER, config.tls) if config.tls.enabled else None
-
-
-def expires(tls: TlsConfig) -> float:
-    """Return when the node's own certificate expires, in Unix time.  Raises `InvalidConfig` if it cannot be used."""
-    showing = _with_own_certificate(ssl.PROTOCOL_TLS_SERVER, tls)
-    assert tls.cert is not None
-    return ssl.cert_time_to_seconds(str(shown_by(showing, tls.cert)["notAfter"]))
-
-
-def dialling(config: ServerConfig) -> ssl.SSLContext | None:
-    """Return the context for connections to other nodes; None: no TLS."""
-    if not config.tls.enabled:
-        return None
-    context = _with_own_certificate(ssl.PROTOCOL_TLS_CLIENT, config.tls)
-    if config.tls.ca is None:
-        # Verify the other node before sending the token; without tls.ca, with the system's authorities.
-        context.load_default_certs()
-    return context
-
-
-def _contexts_with(certificate: bytes, key: bytes, authority: str) -> Contexts:
-    """Return the contexts for a certificate that the node has made itself."""
-
-    def make(protocol: int, verify_mode: ssl.VerifyMode) -> SSLContext:
-        context = ssl.SSLContext(protocol)
-        context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_2, verify_mode
-        load_from_memory(context, certificate, key)
-        context.load_verify_locations(cadata=authority)
-        return context
-
-    return Contexts(
-        for_clients=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE),
-        for_nodes=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED),
-        for_all=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL),
-        to_nodes=make(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED),
-    )
-
-
-def _with_own_certificate(protocol: int, tls: TlsConfig) -> ssl.SSLContext:
-    assert tls.cert is not None
-    assert tls.key is not None
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    try:
-        load_pair(context, tls.cert, tls.key)
-        if tls.ca is not None:
-            load_authorities(context, tls.ca)
-    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-        faults = [*faults_of_files(tls.cert, tls.key, tls.ca)] or [f"tls: {error}"]
-        raise InvalidConfig("\n".join(faults), faults=faults) from error
-    return context

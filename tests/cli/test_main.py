@@ -1,6 +1,7 @@
 """The command line without a cluster: help, usage, exit codes, one line an error."""
 
 import gc
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -107,7 +108,12 @@ def test_flag_out_of_bounds_says_so_without_talk_of_urls(capfd: pytest.CaptureFi
 )
 def test_file_that_is_not_there_is_named(arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd) -> None:
     monkeypatch.chdir(tmp_path)
-    assert run(arguments) in (Exit.USAGE, Exit.AUTH)
+    # A node sets these for the rest of its process.  Later tests need them as they were.
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    code = run(arguments)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+    assert code in (Exit.USAGE, Exit.AUTH)
     shown = capfd.readouterr().err
     assert "nope.pem" in shown
     assert "Errno" not in shown

@@ -68,6 +68,7 @@ OTHERS = {
         "members transfer-leader",
     ),
     *("parking call-next", "parking drop", "recover", "server", "sessions kill", "status", "tls client", "tls init", "tls node"),
+    *("init", "install", "tls ca", "url"),
     *("tokens add", "tokens ls", "tokens revoke"),
     *("topic create", "topic delete", "topic publish", "topic seek", "topic subscribe"),
 }

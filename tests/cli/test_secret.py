@@ -80,6 +80,7 @@ def test_init_prints_a_new_secret_and_its_url(coord, monkeypatch: pytest.MonkeyP
     for name, value in values.items():
         monkeypatch.setenv(name, value)
     assert parse_url(coord("url").strip()) == url
+    assert parse_url(coord("--url", URL, "url").strip()) == url
     assert parse_url(coord("-n", "shop", "url").strip()).namespace == "/shop"
 
 
@@ -117,6 +118,16 @@ def test_damaged_url_never_trusts_everybody_or_shows_its_token(place: int, stray
 def test_secret_in_place_of_the_url_is_named(coord) -> None:
     for text in (A, f"coords://{A}@h1"):
         assert "this is the secret of the nodes" in coord("--url", text, "status", code=Exit.USAGE)
+
+
+def test_stray_character_is_named(coord) -> None:
+    assert "carriage return" in coord("--url", f"{URL}\r", "status", code=Exit.USAGE)
+    assert load_config(environ={"COORD_SECRET": f'"{A}"\r', "COORD_NODES": "h1"}).secrets() == (A,)
+
+
+@pytest.mark.parametrize("words", [("status", URL), ("install", "--nodes", "h1", A), (URL,), ("--timeout", A, "status")])
+def test_argument_in_the_wrong_place_is_not_repeated(coord, words: tuple[str, ...]) -> None:
+    assert Derived(A).token not in coord(*words, code=Exit.USAGE)
 
 
 def test_commands_take_what_the_url_lacks_from_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +245,9 @@ def test_install_writes_what_the_service_needs_and_keeps_secrets_apart(coord, ma
     assert (config.secrets(), config.engine_url()) == ((A,), "postgresql://app:passw0rd@db/app")
     assert (config.access_file, config.raft.heartbeat_ms, config.tls.hosts) == (tmp_path / "tokens.toml", 100, ("a", "b"))
     assert config.tokens() == ()
-    assert "gives access to everything" in authority_warning(load_config(tmp_path / "etc/coord.toml", flags={"token_file": "token"}))
+    assert "gives access to everything" in authority_warning(
+        load_config(tmp_path / "etc/coord.toml", flags={"token_file": "token"})
+    )
     public = [file for file in (*(tmp_path / "etc").iterdir(), install.UNIT_FILE) if file.stat().st_mode & 0o077]
     assert sorted(file.name for file in public) == ["coord.service", "coord.toml"]
     assert not [file for file in public for word in (A, "passw0rd") if word in file.read_text()]

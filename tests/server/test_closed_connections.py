@@ -16,8 +16,8 @@ import coord_core
 from coord_core.config import TlsConfig
 from coord_core.protocol.messages import MAGIC, Refused, Welcome
 from coord_core.server import peers
-from coord_core.server.credentials import accepting_anybody
 from coord_core.server.ports import reserve
+from coord_core.server.tls_contexts import accepting_anybody
 from coord_core.types import NodeId
 from tests.server.authority import Authority
 from tests.server.support import PATIENCE_S, Nodes, RawClient, hello, until

@@ -30,6 +30,7 @@ from coord_core.config.derived import Derived, authority_of
 from coord_core.config.pem import ignore_invalid_server_names, load_from_memory
 from coord_core.config.secret import server_name
 from coord_core.errors import AuthenticationFailed, PermissionDenied, Unavailable
+from coord_core.health.verdict import judge
 from coord_core.protocol.messages import PeerIdentity, Refused, Welcome
 from coord_core.server import credential_reloader, peers
 from coord_core.server.audit import AuditRecord
@@ -205,6 +206,17 @@ async def test_wrong_url_is_named(nodes: Nodes) -> None:
     assert "the URL is for another secret than the node has" in await refusal_of(url_of(nodes, B))
     assert "refused the token in the client's URL" in await refusal_of(url_of(nodes, A, token="typo"))
     assert "use the whole URL that `coord url` prints" in await refusal_of(url_of(nodes, A, trust=""))
+
+
+async def test_nodes_that_lack_the_new_secret_are_not_called_down(nodes: Nodes) -> None:
+    """Nobody must be told to recover a healthy cluster."""
+    await nodes.cluster(*NAMES, secret=(A,))
+    await nodes.stop("n1")
+    await (await nodes.start("n1", secret=(A, B))).wait_formed()
+    async with coord_core.AsyncClient(url_of(nodes, B)) as client:
+        said = str(judge(await client.status(PATIENCE_S)).findings)
+    assert "Give n2 and n3 the secret" in said
+    assert not [words for words in ("coord recover", "Start it again") if words in said]
 
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, by: timedelta) -> None:

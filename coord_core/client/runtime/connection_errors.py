@@ -31,7 +31,7 @@ def reason_of(error: BaseException, tls: NodeTls | None = None) -> str:
     """Write in a few words why a connection could not be made."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if tls is not None and tls.server_name and has_other_authority(error):
-            return "TLS: the URL is for another secret than the node has: use the URL that `coord url` prints on a node"
+            return "TLS: the URL is for another secret than the node has: `coord url` on a node shows the right `trust`"
         fault = fault_of(error, _NAME_AUTHORITY)
         return f"TLS: the node's certificate is not valid: {fault}"
     if isinstance(error, ssl.SSLError) and error.reason in NO_TLS:

@@ -154,7 +154,7 @@ class Connector:
             if self._pending is connection and not self.repeat(connection, error):
                 self._pending = None
                 reason, by_certificate = reason_of(error, self.tls), isinstance(error, ssl.SSLCertVerificationError)
-                self.outage_log.no_connection(connection.address, reason)
+                self.outage_log.no_connection(connection.address, reason, "certificate" if by_certificate else "connection")
                 self.session.connection_failed(connection.address, clock_ms(), reason, by_certificate=by_certificate)
                 self._failed()
                 self.flush()
@@ -246,11 +246,11 @@ class OutageLog:
         self._logged.clear()
         self._began_ms = None
 
-    def no_connection(self, address: str, reason: str) -> None:
+    def no_connection(self, address: str, reason: str, kind: str = "connection") -> None:
         if self._began_ms is None:
             self._began_ms = clock_ms()
         is_long = clock_ms() - self._began_ms >= self._normal_ms
-        level = logging.WARNING if is_long and self._is_first("connection") else logging.DEBUG
+        level = logging.WARNING if is_long and self._is_first(kind) else logging.DEBUG
         _log.log(level, "no connection to node %s: %s; trying again", shown_address(address), reason)
 
     def token_refused(self, reason: str, session: int | None) -> None:
