@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 import coord_core
-from coord_core.cli.main import run
+from coord_core.config.derived import Derived
+from coord_core.config.secret import new_secret
 from coord_core.server.ports import reserve
 from tests.cli.running import COORD, PATIENCE_S, until
 
@@ -58,19 +59,17 @@ NIGHTS = [*ENDINGS, "true", "exit 7", "kill -KILL $PPID; sleep 60", "true"]
 
 @contextmanager
 def production_node(directory: Path, environment: dict[str, str] | None = None) -> Iterator[str]:
-    """Start a node with TLS and a token.  Yield the URL of the crontab, with its address and files."""
-    secrets = directory / "secrets"
-    assert (
-        run(["tls", "init", "--dir", str(secrets)]) == run(["tls", "node", "--dir", str(secrets), "n1", "--host", "127.0.0.1"]) == 0
-    )
-    files = {"--token-file": "token", "--tls.cert": "n1.pem", "--tls.key": "n1.key", "--tls.ca": "ca.pem"}
+    """Start a node with a secret.  Yield the URL of the crontab, with its address, its key and its token's file."""
+    secrets, secret = directory / "secrets", new_secret()
+    secrets.mkdir()
+    (secrets / "secret").write_text(secret)
+    (secrets / "token").write_text(Derived(secret).token)
     with reserve("127.0.0.1") as port:
         address = f"127.0.0.1:{port.getsockname()[1]}"
-        words = [*COORD, "-q", "server", "--name", "n1", "--init", "--data-dir", str(directory / "n1"), "--listen", address]
-        words += [f"{flag}={secrets / file}" for flag, file in files.items()]
+        words = [*COORD, "-q", "server", "--nodes", address, "--data-dir", str(directory / "n1"), f"--secret-file={secrets}/secret"]
         with subprocess.Popen(words, env=environment) as node:
             try:
-                url = CRON_URL.replace("h1,h2,h3", address).replace("/etc/app", str(secrets))
+                url = CRON_URL.replace("h1,h2,h3", address).replace("KEY", Derived(secret).trust).replace("/etc/app", str(secrets))
                 with coord_core.connect(url) as client:
                     client.wait_connected(PATIENCE_S)
                 yield url

@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import pytest
 from coord_airflow.hooks.coord import CoordHook
@@ -77,10 +76,7 @@ def wrong_token(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.more
 def test_dag_fails_with_a_wrong_token(tmp_path: Path, wrong_token: str, run: Any, monkeypatch: pytest.MonkeyPatch):
-    url = urlsplit(wrong_token)
-    extra = {"tls": True, "ca": str(tmp_path / "secrets/ca.pem")}
-    connection = {"conn_type": "coord", "host": url.netloc, "password": "outdated", "extra": extra}
-    monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
+    monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", wrong_token.replace("://", "://:outdated@").partition("&")[0])
     (tmp_path / "load_orders.py").write_text(FILES["load_orders.py"])
     with pytest.raises(coord_core.AuthenticationFailed):
         CoordHook().get_conn().wait_connected(30)

@@ -83,6 +83,8 @@ class RabbitMQ:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                # Linux shares the processors among sessions.  In that of all tests, the server may need minutes to start.
+                start_new_session=True,
                 preexec_fn=lambda: die_with_parent(parent, signal.SIGKILL),
             )
         self._processes.append(process)

@@ -72,11 +72,15 @@ def test_killed_broker_costs_no_due_time(start_beat, rabbitmq):
     try:
         with ThreadPoolExecutor(1) as thread:
             ticking = thread.submit(tick_until, back.is_set, "the broker is back")
-            assert sending.wait(30)
-            assert not sent.wait(0.5), "the task counts as sent without a confirmation"
-            rabbitmq.stop(signal.SIGKILL)
-            rabbitmq.start()
-            back.set()
+            try:
+                assert sending.wait(30)
+                assert not sent.wait(0.5), "the task counts as sent without a confirmation"
+            finally:
+                rabbitmq.stop(signal.SIGKILL)
+                try:
+                    rabbitmq.start()
+                finally:
+                    back.set()
             ticking.result()
     finally:
         signals.before_task_publish.disconnect(dispatch_uid="sending")
