@@ -69,6 +69,7 @@ def test_program_takes_a_lock(url: str) -> None:
     assert run(sys.executable, "-c", LOCK, url, env=LAPTOP) == "held\n"
 
 
+@pytest.mark.more
 def test_command_runs_under_a_lock(url: str) -> None:
     """It is ended with its lock, and its exit code is passed on."""
     words = [*COORD, "--url", url, "lock", "/jobs/nightly", "--", "sh", "-c"]

@@ -141,7 +141,7 @@ def test_three_machines_write_one_report_each_night(cron: Cron, tmp_path: Path) 
     assert cron.reports() == list(range(10))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_one_machine_with_an_embedded_node_writes_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
     """Cron starts the job again an hour later."""
     url = f"coord+embedded://{tmp_path}/coord"

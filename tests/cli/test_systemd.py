@@ -115,6 +115,7 @@ def test_node_that_the_others_refuse_does_not_become_ready(systemd: Systemd, tmp
             assert "READY=1" not in second.hear("knows no leader; cannot reach n1")
 
 
+@pytest.mark.more
 def test_systemd_shows_why_a_node_has_ended(systemd: Systemd) -> None:
     with systemd.started("n1") as first, systemd.started("n9") as stranger:
         first.hear("READY=1")

@@ -43,6 +43,7 @@ def browser(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch) -> Itera
         yield browser
 
 
+@pytest.mark.more
 def test_page_shows_users_who_leads_and_who_holds_what(client: coord_core.Client, browser: TestClient):
     with (
         client.lock("/orders", label="<b>load</b>"),

@@ -91,7 +91,7 @@ def test_every_due_time_is_published_once_whenever_the_leader_is_killed(make_bea
     beats.assert_complete()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_every_due_time_is_published_once_whenever_the_leader_is_paused(make_beats):
     """At the same instants.  When they wake up, another beat has published what they were about to publish."""
     beats = make_beats(ttl="1")

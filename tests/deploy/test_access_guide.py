@@ -64,6 +64,7 @@ class WithTheSameFile(Administrator):
         return dict(re.findall(r"^\| `(\w+)` \| `(.+?)` \|", section, re.MULTILINE))
 
 
+@pytest.mark.slow
 def test_all_machines_have_the_same_file(tmp_path: Path) -> None:
     with WithTheSameFile(tmp_path) as admin:
         turn_access_control_on(admin)

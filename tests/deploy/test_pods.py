@@ -94,6 +94,7 @@ def test_program_keeps_its_lock_while_each_pod_gets_a_new_address_and_a_new_cert
         program.end()
 
 
+@pytest.mark.slow
 def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -> None:
     with Pods(tmp_path, 5) as pods:
         url = write_cluster_secret(pods)

@@ -9,6 +9,7 @@ import pytest
 from tests.engines.holders import Holders, Writer, nodes_on, start, value
 from tests.engines.servers import new_schema, postgresql, replicated_postgresql
 from tests.engines.switching import PAIRS, switch_often
+from tests.tiers import slow
 
 pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
 
@@ -16,8 +17,7 @@ pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
 SHORT_TTL = "15s"
 
 
-@pytest.mark.parametrize("owner_dies", [False, True], ids=["owner goes on", "owner dies"])
-@pytest.mark.parametrize("synchronous", [True, False], ids=["synchronous", "asynchronous"])
+@pytest.mark.parametrize(("synchronous", "owner_dies"), [(True, False), slow(True, True), slow(False, False), (False, True)])
 async def test_another_server_takes_over(tmp_path: Path, synchronous: bool, owner_dies: bool) -> None:
     """What was acknowledged stays, unless only the server and the owner that died had it: the table in docs/database.md."""
     with replicated_postgresql(synchronous=synchronous) as servers:

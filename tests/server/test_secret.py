@@ -125,6 +125,7 @@ def forged(secret: str, context: ssl.SSLContext) -> ssl.SSLContext:
     return context
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("ports", [{}, {"peer_listen": "127.0.0.1:0"}], ids=["one port", "two ports"])
 async def test_program_with_the_url_cannot_join(nodes: Nodes, ports: dict) -> None:
     """It has neither the certificate nor the token of a node, and either one alone is not enough."""
@@ -231,6 +232,7 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, by: timedelta) -> None:
         monkeypatch.setattr(module, "datetime", Shifted)
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("days", [1, -8])
 async def test_wrong_clock_is_named_and_needs_no_restart_when_corrected(nodes: Nodes, monkeypatch, days: int) -> None:
     shift_clock(monkeypatch, timedelta(days=days))

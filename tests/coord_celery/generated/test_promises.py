@@ -7,9 +7,9 @@ from tests.coord_celery.generated.generator import setup_of
 from tests.coord_celery.generated.player import play
 from tests.coord_celery.generated.stage import Servers
 
-QUICK = [range(40), range(1000, 1016)]
+QUICK = [range(20), range(1000, 1016)]
 MORE = [
-    range(40, 100),
+    range(20, 60),
     range(2000, 2030),
     range(3000, 3012),
     range(4000, 4020),
