@@ -27,6 +27,7 @@ def served(cluster: Dev) -> Iterator["subprocess.Popen[str]"]:
         process.kill()
 
 
+@pytest.mark.more
 def test_command_answers_messages_until_it_is_ended(cluster: Dev, served: "subprocess.Popen[str]") -> None:
     """Text as it is; all else as JSON."""
     assert bus(cluster, "send", "/services", "upper", "hello").stdout == "HELLO\n"

@@ -88,6 +88,7 @@ def test_second_dev_on_the_same_directory_is_refused_in_one_line(start_dev: Star
     assert len(second.stderr.splitlines()) == 1
 
 
+@pytest.mark.more
 def test_killed_dev_leaves_no_process(start_dev: StartDev) -> None:
     """SIGKILL leaves it no chance to clean up: the kernel ends its nodes."""
     dev = start_dev("--nodes", "3")

@@ -89,6 +89,7 @@ def test_killed_or_stopped_leader_takes_its_command_along_before_another_leads(c
             assert line_of(second) in ("Z", "gone")
 
 
+@pytest.mark.more
 def test_leadership_that_is_handed_on_ends_the_command_with_76(cluster: Dev) -> None:
     with electing(cluster, "/elect/transfer", PATIENT) as leader:
         first, _ = numbers_of(leader)
@@ -206,6 +207,7 @@ def test_election_in_which_nobody_stands_is_not_found(cluster: Dev) -> None:
         assert coord("--url", cluster.url, "elections", *words).returncode == Exit.NOT_FOUND
 
 
+@pytest.mark.more
 def test_member_joins_is_listed_watched_and_leaves_with_its_process(cluster: Dev) -> None:
     with running(cluster, "group", "watch", "/group/g", "-o", "jsonl") as watch:
         assert watch.stderr is not None

@@ -65,6 +65,7 @@ def run(*words: str, **options: object) -> str:
     return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True, timeout=100, **options).stdout  # type: ignore[call-overload, no-any-return]
 
 
+@pytest.mark.more
 def test_program_takes_a_lock(url: str) -> None:
     assert run(sys.executable, "-c", LOCK, url, env=LAPTOP) == "held\n"
 

@@ -169,6 +169,7 @@ def test_killed_lock_takes_its_command_and_grandchildren_along(cluster: Dev) -> 
         until(lambda: not any(map(is_running, group)), what="the end of the group")
 
 
+@pytest.mark.more
 def test_lock_of_a_killed_process_is_free_when_its_command_has_ended(cluster: Dev) -> None:
     """Not after the TTL, and so is the place in the queue of one that waits."""
     with locking(cluster, "/orphan", "sh", "-c", STUBBORN, ttl="10m") as process:

@@ -55,6 +55,7 @@ def test_command_has_the_message_on_stdin_and_the_rest_in_its_environment(cluste
     assert second == ["two\n", {**always, "COORD_OFFSET": "1"}]
 
 
+@pytest.mark.more
 def test_what_a_command_has_done_is_committed_and_what_it_has_not_comes_again(cluster: Dev, client: coord_core.Client) -> None:
     """Its exit code is returned, after as many tries as were asked for."""
     topic = client.topic("/work")

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.coord_airflow.releases import needs_watchers
 
 ROOM = Path(__file__).resolve().parents[2] / "integrations" / "airflow"
@@ -29,6 +31,7 @@ print(json.dumps([connected, sorted(set(sys.modules) - before)]))
 """
 
 
+@pytest.mark.more
 @needs_watchers  # an example has one
 def test_dag_file_opens_nothing_and_loads_no_client():
     """Importing the client would take more than ten times as long as the rest of the package."""

@@ -63,7 +63,7 @@ def test_waiting_tasks_come_after_those_of_the_holder():
     assert "absolute" in repr(section.locks[0].weight_rule).lower()
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("options", [{}, {"deferrable": True}, {"limit": 1}], ids=str)
 def test_dag_test_runs_parallel_sections_one_after_the_other(client: coord_core.Client, run: Any, options: Any):
     steps = []

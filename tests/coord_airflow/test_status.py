@@ -172,6 +172,7 @@ def test_page_says_that_there_is_no_connection(monkeypatch: pytest.MonkeyPatch):
     assert b"coord_default" in page.body
 
 
+@pytest.mark.more
 @has_form
 def test_connection_that_is_made_in_the_form_can_be_tested_there(cluster: RealCluster, browser: TestClient):
     admin = credentials("ADMIN")

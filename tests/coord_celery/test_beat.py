@@ -107,6 +107,7 @@ def test_every_due_time_is_published_once_whenever_the_leader_is_paused(make_bea
     beats.assert_complete()
 
 
+@pytest.mark.more
 def test_standby_takes_over_at_once_from_a_beat_that_is_shut_down(make_beats):
     """Long before the session's TTL is over."""
     beats = make_beats(ttl="100")

@@ -38,7 +38,7 @@ def shop(request, tmp_path_factory, redis_socket, cluster):
     assert "Exception ignored" not in worker.log.read_text(), "no thread has failed"
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("task_name", ["in_turn", "in_turn_acknowledged_late"])
 def test_tasks_of_a_key_run_one_at_a_time_and_in_order(shop, name, task_name):
     """The others wait in the cluster, and another key runs meanwhile."""

@@ -95,6 +95,7 @@ def ways_to_call(account, full, **tenant):
     return [(args, kwargs | tenant) for args, kwargs in ways + [((account,), {})] * (not full)]
 
 
+@pytest.mark.more
 @settings(max_examples=60, deadline=None)
 @given(STACKS, st.sampled_from([{}, {"autoretry_for": (OSError,)}, {"typing": False}]))
 def test_key_has_the_arguments_that_the_body_gets(stack, options):

@@ -19,6 +19,7 @@ def running(shop, name):
     return [run.task_id for run in shop.runs_of(name) if run.end is None]
 
 
+@pytest.mark.more
 def test_as_many_run_as_there_are_permits_and_the_others_wait_their_turn(shop, name):
     """The worker has a process to spare, and serves another key with it."""
     gates, limited = [shop.gate() for _ in range(4)], shop.task("limited")

@@ -126,6 +126,7 @@ def test_container_reports_a_wrong_token_a_missing_cluster_and_a_shutdown(start:
     assert (codes, "serving" in said) == ([128 + signal.SIGTERM], False), said
 
 
+@pytest.mark.more
 def test_tests_without_a_cluster_pass(start: Start, tmp_path: Path):
     for name in ("jobs.py", "test_jobs.py"):
         (tmp_path / name).write_text(FILES[name])

@@ -46,6 +46,7 @@ async def check(client: coord_core.AsyncClient, numbers: range) -> None:
     assert [message.payload for message in await client.topic("/messages").read()] == [b"%d" % number for number in numbers]
 
 
+@pytest.mark.more
 async def test_a_cluster_moves_into_a_database_and_back(postgresql_server: PostgreSQL, tmp_path: Path) -> None:
     engine = new_schema(postgresql_server.url)
     clients, tokens = [], []

@@ -26,6 +26,7 @@ def after_a_restore(log: Log, command: Command) -> tuple[Applied, Applied]:
     return applied, other.apply(log.index, log.time_ms, command)
 
 
+@pytest.mark.more
 def test_a_twin_restored_again_and_again_does_the_same_as_a_machine_that_never_restarted() -> None:
     """Otherwise the cluster takes a healthy node for a damaged one, because its hash differs from the others'."""
     restores, accepted = twins.run(20_000, first_seed=1)

@@ -47,16 +47,16 @@ def hears(server: Server, name: str) -> bool:
 
 
 async def ask(nodes: Nodes, request: Administration) -> Result:
-    """Ask whoever leads, as a client that follows redirects."""
+    """Ask whoever leads, as a client that follows redirects.  If the machine stands still during a transfer, ask again."""
     while True:
         server = await nodes.leader()
         client = await RawClient.greeted(server.client_address)
         client.say(Administer(1, request))
         answer = await client.heard()
         await client.close()
-        if isinstance(answer, Reply):
+        if isinstance(answer, Reply) and "did not take over" not in getattr(answer.result, "message", ""):
             return answer.result
-        assert isinstance(answer, Redirect | None)
+        assert isinstance(answer, Reply | Redirect | None)
 
 
 async def write(nodes: Nodes, count: int) -> None:

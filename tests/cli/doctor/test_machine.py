@@ -90,6 +90,7 @@ def test_too_few_open_files_are_found() -> None:
     assert "may open only 1024 files, so it accepts 768 clients instead of 10000.  Raise LimitNOFILE" in found
 
 
+@pytest.mark.more
 def test_a_directory_is_examined_and_left_as_it_is(tmp_path: Path) -> None:
     path = tmp_path / "data"
     assert not examine(path, 30.0).exists

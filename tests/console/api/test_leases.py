@@ -79,6 +79,7 @@ def test_python_program_waits_for_a_lock_over_http(consoles: Consoles, name: str
     lock.release()
 
 
+@pytest.mark.more
 def test_time_counts_from_the_start_of_the_request(consoles: Consoles, name: str, client: coord_core.Client):
     """It can wait for longer than the TTL."""
     lock = client.lock(f"/{name}")
@@ -100,6 +101,7 @@ def test_program_believes_for_less_time_than_the_cluster_waits(renewed_s: float,
     assert _valid_s(renewed_s, ttl_ms) == valid_s
 
 
+@pytest.mark.more
 def test_any_console_renews_a_lease(consoles: Consoles, shared_cluster: Dev, name: str):
     with console(shared_cluster.url) as mortal:
         held = mortal.ask("POST", f"locks/{name}", ttl=2)
