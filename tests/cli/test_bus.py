@@ -66,6 +66,7 @@ def test_command_that_does_not_exist_is_told_before_anybody_sends_to_it(cluster:
     assert "no-such-command: command not found" in found.stderr
 
 
+@pytest.mark.more
 def test_no_command_outlives_its_server(cluster: Dev, tmp_path: Path) -> None:
     """Not even where that is killed: the message goes to another one, and the work would be done twice at a time."""
     running = tmp_path / "pid"

@@ -31,6 +31,7 @@ def test_script_for_bash_is_one(capsys: pytest.CaptureFixture[str]) -> None:
     subprocess.run(["bash", "-n"], input=capsys.readouterr().out, text=True, check=True)
 
 
+@pytest.mark.more
 @pytest.mark.skipif(version("click") == "8.2.0", reason="this click completes nothing for the commands of a group")
 def test_names_come_from_the_cluster_written_as_they_were_begun(cluster: Dev) -> None:
     """Each command completes what it is about."""

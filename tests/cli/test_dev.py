@@ -118,6 +118,7 @@ def test_lock_can_be_taken_after_the_leader_was_killed(start_dev: StartDev) -> N
         assert client.lock("/a").acquire(timeout=PATIENCE_S) is not None
 
 
+@pytest.mark.more
 def test_command_runs_with_the_url_and_its_exit_code_is_returned() -> None:
     check = "import os, sys; sys.exit(7 if os.environ['COORD_URL'].startswith('coord://127.0.0.1:') else 1)"
     found = coord("-q", "dev", "--nodes", "1", "--", sys.executable, "-c", check)

@@ -244,6 +244,7 @@ def test_token_can_come_from_a_pipe(cluster: Dev, words: tuple[str, ...]) -> Non
     assert found.returncode == 0, found.stderr
 
 
+@pytest.mark.more
 def test_elections_and_groups_are_listed(cluster: Dev) -> None:
     with electing(cluster, "/elect/listed/one", PATIENT) as leader, running(cluster, "group", "join", "/group/listed") as member:
         epoch, _ = numbers_of(leader)

@@ -116,6 +116,7 @@ def inherited(shell: Shell, runner: str, options: dict[str, Any]) -> list[str]:
     ("runner", "case"),
     [("lock", case) for case in INHERITED] + [(runner, case) for runner in ("subscribe", "dev") for case in list(INHERITED)[:2]],
 )
+@pytest.mark.more
 def test_command_inherits_what_it_would_inherit_alone(shell: Shell, runner: str, case: str) -> None:
     options, differing = INHERITED[case]
     alone = inherited(shell, "alone", options)
@@ -183,6 +184,7 @@ STARTS = {
     ("runner", "command"),
     [("lock", each) for each in STARTS] + [("subscribe", "./windows"), ("subscribe", "twice"), ("dev", "twice")],
 )
+@pytest.mark.more
 def test_command_is_found_and_started_as_by_execvp(shell: Shell, runner: str, command: str) -> None:
     for name, (content, mode) in FILES.items():
         shell.write(name, content, mode)
@@ -268,6 +270,7 @@ def test_filter_of_a_script_writes_all_its_output(shell: Shell, runner: str) -> 
     assert gzip.decompress((shell.directory / "log.gz").read_bytes()).count(b"\n") == 1000
 
 
+@pytest.mark.more
 def test_lock_is_held_until_background_processes_have_ended(shell: Shell) -> None:
     script = "(while kill -0 $$ 2>&-; do sleep 0.01; done; echo alone; until [ -e go ]; do sleep 0.01; done) & exit 4"
     words = [*COORD, "lock", "/job", "--linger", "1m", "--", "sh", "-c", script]

@@ -126,6 +126,7 @@ def test_busy_lock_is_75_and_one_line_names_the_holder(cluster: Dev) -> None:
             assert " ago; no one waiting" in found.stderr
 
 
+@pytest.mark.more
 def test_lock_is_free_at_once_when_the_command_ends(cluster: Dev) -> None:
     """Not after the TTL of fifteen seconds."""
     with locking(cluster, "/handover", "sh", "-c", "echo up; exec sleep 60") as holder:

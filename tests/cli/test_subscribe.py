@@ -40,6 +40,7 @@ def first_line(process: "subprocess.Popen[str]") -> str:
     return process.stdout.readline().strip()
 
 
+@pytest.mark.more
 def test_command_has_the_message_on_stdin_and_the_rest_in_its_environment(cluster: Dev, client: coord_core.Client) -> None:
     """No shell reads any of it, and a zero byte hides only what has one."""
     topic = client.topic("/told")

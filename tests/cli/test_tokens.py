@@ -270,6 +270,7 @@ def test_file_comes_from_the_configuration_or_the_directory(tokens: Tokens, monk
     assert [*tokens.entries] == ["c"]
 
 
+@pytest.mark.more
 def test_tab_completes_names_in_the_file(tokens: Tokens) -> None:
     for name in ("shop-web", "shop-worker", "prom"):
         tokens.add(name, "--role", "use")

@@ -46,6 +46,7 @@ def shell() -> SyncShell:
     return SyncShell()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_waiting_lets_other_greenlets_run(library: str, fake: FakeCluster) -> None:
     """A web server must answer other requests while one waits for a lock."""

@@ -268,7 +268,7 @@ def enter_grant(handle: Any) -> None:
         assert grant.is_held_locally()
 
 
-@pytest.mark.quick(2)
+@pytest.mark.more
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "reader", "writer"])
 async def test_with_statement_that_gets_a_grant_releases_it_at_all_moments_but_two(
     kind: str, node: list[str], shell: SyncShell
@@ -345,6 +345,7 @@ async def test_interrupted_close_frees_everything(node: list[str], shell: SyncSh
             await shell.go(kept[-1].close)
 
 
+@pytest.mark.more
 def test_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection() -> None:
     """The signal comes during a long call of C code, which starts a collection.  Python ignores exceptions of its callbacks."""
     script = """

@@ -374,6 +374,7 @@ def work():
     ],
     ids=["atexit", "atexit without threads", "asyncio", "thread"],
 )
+@pytest.mark.more
 @pytest.mark.parametrize("loaded", ["coord_core.connect", "pass"], ids=["loaded", "not loaded"])
 async def test_first_client_can_be_made_after_the_end_of_the_main_thread(script: str, loaded: str, fake: FakeCluster) -> None:
     """To say that the program has ended, for example."""

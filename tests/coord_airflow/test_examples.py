@@ -35,7 +35,7 @@ def agent(client: coord_core.Client) -> Iterator[None]:
         yield
 
 
-@pytest.mark.quick(2)
+@pytest.mark.more
 @pytest.mark.parametrize("block", blocks())
 def test_block_of_a_page_is_a_dag_file_that_runs(block: str, tmp_path: Path, agent: None, run: Any):
     """A reader copies it as it stands: with its imports, and narrow enough for any editor."""

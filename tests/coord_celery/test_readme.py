@@ -76,7 +76,7 @@ def test_table_has_every_setting():
     assert settings["coord_lease_margin"] == str(MARGIN_S)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("page", ["README.md", "duplicates.md", "failures.md", "hooks.md", "signing.md"])
 def test_examples_run(page, tmp_path):
     """Examples with a file name are written to files, others run in one program.  All pages use the files of the README."""

@@ -191,7 +191,7 @@ CASES = [
 ]
 
 
-@pytest.mark.quick(2)
+@pytest.mark.more
 @pytest.mark.parametrize(("options", "limits"), CASES)
 def test_only_one_message_of_a_task_runs(play_all, options, limits):
     assert play_all(options, **limits) > 20

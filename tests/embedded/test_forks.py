@@ -56,6 +56,7 @@ def test_child_that_outlives_its_parents_node_does_not_keep_the_directory(url: s
             os.kill(child, signal.SIGKILL)
 
 
+@pytest.mark.more
 def test_child_serves_on_after_its_parent(url: str, directory: Path):
     """It is a process like any other."""
     with users() as found:

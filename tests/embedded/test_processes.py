@@ -97,6 +97,7 @@ def test_directory_goes_from_hand_to_hand(url: str, directory: Path):
         assert last.do(f"[client.value(f'/{{n}}').get() is None for n in {written}]") == str([False] * len(written))
 
 
+@pytest.mark.more
 def test_crash_leaves_a_store_that_can_be_used(url: str, directory: Path):
     """Nobody else is there: the next to come finds it."""
     with users() as found:
@@ -115,6 +116,7 @@ def is_stopped(pid: int) -> bool:
     return set(states) == {"T"}
 
 
+@pytest.mark.more
 def test_stopped_process_keeps_the_directory(url: str, directory: Path):
     """Its lock is held, so nobody serves beside it; it goes on when it is continued."""
     with users() as found:

@@ -21,6 +21,7 @@ def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
         yield found
 
 
+@pytest.mark.more
 def test_clients_go_on_after_the_owner_was_killed_or_stopped(nodes: Nodes) -> None:
     """Their session and what it holds stay.  Neither end is found out by silence."""
     start(nodes)

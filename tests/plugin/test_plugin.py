@@ -158,6 +158,7 @@ def test_cluster_without_a_majority_does_not_wait_for_each_client():
     assert sum(waited) <= 0.5
 
 
+@pytest.mark.more
 def test_a_paused_node_stands_still_at_once():
     """A thread of it might otherwise still answer the next call of the test."""
     with RealCluster(1) as cluster:
