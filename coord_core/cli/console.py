@@ -1,11 +1,17 @@
 """`coord console`: serves the console, a web application for operators, until SIGTERM or SIGINT."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.settings import Settings, pass_settings
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+    from coord_core.cli.own_node import OwnSecrets
 
 DEFAULT_LISTEN = "127.0.0.1:7490"
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -54,19 +60,13 @@ def console(
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key go together: give both or none")
     is_open = _is_open(listen)
-    from coord_core.cli.own_node import own_secrets
-
     needs_certificate = tls_cert is None and (bool(tls_hosts) or (is_open and not insecure))
-    own = own_secrets() if needs_certificate else None
-    if tls_hosts and own is None:
-        raise click.UsageError("--tls-host is for the certificate that the console makes: set COORD_SECRET, and no --tls-cert")
-    if needs_certificate and own is None:
+    if tls_hosts and tls_cert is not None:
         raise click.UsageError(
-            f"--listen {listen} can be reached from other machines without TLS: give --tls-cert and --tls-key, or set "
-            "COORD_SECRET, or listen on 127.0.0.1, or, in a network that you trust, use --insecure"
+            "--tls-host and --tls-cert exclude each other: --tls-host is for a certificate that the console makes"
         )
+    own = _secret_for_certificate(listen, has_hosts=bool(tls_hosts)) if needs_certificate else None
     try:
-        from coord_core.console import certificate
         from coord_core.console.app import create_app
         from coord_core.console.serving import Listening, serve
     except ImportError as error:
@@ -75,15 +75,8 @@ def console(
         ) from error
     from coord_core.cli.logs import log_as_node
     from coord_core.cli.target import target_of
-    from coord_core.config.faults import host_of
 
-    target = target_of(settings, own=own and own.newest())
-    tls = None
-    if tls_cert is not None and tls_key is not None:
-        tls = certificate.changing(certificate.FromFiles(tls_cert, tls_key))
-    elif own is not None:
-        hosts = (*tls_hosts, *filter(None, (host_of(listen), host_of(own.config.advertise))))
-        tls = certificate.changing(certificate.from_secret(own.secrets[-1], hosts))
+    target, tls = target_of(settings, own=own), _tls_of(tls_cert, tls_key, own, listen, tls_hosts)
     log_as_node(settings)
     path = f"/{root_path.strip('/')}".rstrip("/")
     app = create_app(
@@ -96,6 +89,34 @@ def console(
         next_due=_next_due,
     )
     serve(app, Listening(listen, tls, path), lambda url: click.echo(f"The console is at {url}"))
+
+
+def _secret_for_certificate(listen: str, *, has_hosts: bool) -> "OwnSecrets":
+    """Return the newest secret.  Raises `click.UsageError` if the console has none."""
+    from coord_core.cli.own_node import own_secrets
+
+    if own := own_secrets():
+        return own.newest()
+    if has_hosts:
+        raise click.UsageError("--tls-host needs COORD_SECRET, from which the console makes its certificate")
+    raise click.UsageError(
+        f"--listen {listen} can be reached from other machines without TLS: give --tls-cert and --tls-key, or set "
+        "COORD_SECRET, or listen on 127.0.0.1, or, in a network that you trust, use --insecure"
+    )
+
+
+def _tls_of(
+    cert: Path | None, key: Path | None, own: "OwnSecrets | None", listen: str, hosts: tuple[str, ...]
+) -> "SSLContext | None":
+    from coord_core.config.faults import host_of
+    from coord_core.console import certificate
+
+    if cert is not None and key is not None:
+        return certificate.changing(certificate.FromFiles(cert, key))
+    if own is None:
+        return None
+    own_hosts = filter(None, (host_of(listen), host_of(own.config.advertise)))
+    return certificate.changing(certificate.from_secret(own.secrets[-1], (*hosts, *own_hosts)))
 
 
 def _is_open(listen: str) -> bool:

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 USER: Final = "coord"
 UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
 #: Settings that go into files of their own, beside the configuration file, which only the node may read.
-_PRIVATE: Final = ("secret", "engine")
+_SECRET_FILES: Final = ("secret", "engine")
 #: Pause between two looks at the log of a node that starts.
-_LOOK_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 2.0
 #: With one of these variables, the environment describes a node.
-_SAYS_WHERE: Final = frozenset({"COORD_NODES", "COORD_NAME", "COORD_ENGINE", "COORD_ENGINE_FILE"})
+_NODE_VARIABLES: Final = frozenset({"COORD_NODES", "COORD_NAME", "COORD_ENGINE", "COORD_ENGINE_FILE"})
 
 
 @click.command(
@@ -66,7 +66,7 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     has_settings = any(value is not None for value in given.values())
     if config_file is not None and has_settings:
         raise click.UsageError("--config and other settings exclude each other: write them into that file")
-    if config_file is None and not has_settings and not _SAYS_WHERE & os.environ.keys() and CONFIG_FILE.exists():
+    if config_file is None and not has_settings and not _NODE_VARIABLES & os.environ.keys() and CONFIG_FILE.exists():
         config_file = CONFIG_FILE
     if config_file is None:
         config_file = CONFIG_FILE
@@ -78,7 +78,9 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     if only_print:
         click.echo(files[UNIT_FILE], nl=False)
         return
-    other = [str(file) for file, text in files.items() if file.exists() and file.read_text().split() != text.split()]
+    other = [
+        str(file) for file, text in files.items() if file.exists() and file.read_text(errors="replace").split() != text.split()
+    ]
     if other and not force:
         advice = "edit it and run `systemctl restart coord`, or replace it with --force"
         raise CommandFailed(Exit.CONFLICT, f"{' and '.join(other)} exists with other content, so nothing was changed: {advice}")
@@ -121,14 +123,17 @@ def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], 
     from coord_core.config import OPTIONS, file_faults, read_settings
     from coord_core.config.faults import refuse
     from coord_core.config.load import DEFAULT, value_of
+    from coord_core.config.values import parse_path
 
-    flags = {key: os.path.abspath(str(value)) if value and _is_path(key) else value for key, value in flags.items()}
     # For commands, this variable names the user's own token.  As a node's setting, it would give that token all rights.
     environ = {name: value for name, value in os.environ.items() if name != "COORD_TOKEN_FILE"}
     config, origins, faults = read_settings(environ=environ, flags=flags)
     if origins and not (origins.keys() & {"secret", "secret_file", "tls.cert", "insecure"}):
         environ["COORD_SECRET"] = secret()
-        config, origins, faults = read_settings(environ=environ, flags=flags)
+    # The service starts in another directory.
+    paths = [key for key, origin in origins.items() if origin != DEFAULT and OPTIONS[key][1] is parse_path]
+    absolute = {key: os.path.abspath(path) for key in paths if (path := value_of(config, key))}
+    config, origins, faults = read_settings(environ=environ, flags={**flags, **absolute})
     refuse(faults + file_faults(config))
     values = {key: value_of(config, key) for key in OPTIONS if origins.get(key, DEFAULT) != DEFAULT}
     files: dict[Path, str] = {}
@@ -143,16 +148,12 @@ def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], 
     return config, files
 
 
-def _is_path(key: str) -> bool:
-    return key.endswith(("_file", "_dir")) or key in ("tls.cert", "tls.key", "tls.ca")
-
-
 def _secret(*, asks_again: bool) -> str:
     """Return the secret of an earlier installation, or ask for it: an argument of sudo would be in its log."""
     from coord_core.cli.own_node import CONFIG_FILE
 
     file = CONFIG_FILE.with_name("secret")
-    present = file.read_text() if file.exists() else ""
+    present = file.read_text(errors="replace") if file.exists() else ""
     if present and not asks_again:
         return present
     if sys.stdin.isatty():
@@ -185,9 +186,9 @@ def _write(config: "ServerConfig", files: Mapping[Path, str]) -> None:
         os.umask(umask)
     write({file: text.encode() for file, text in files.items()})
     for file in files:
-        if file.name in _PRIVATE:
+        if file.name in _SECRET_FILES:
             os.chown(file, user.pw_uid, user.pw_gid)
-        file.chmod(0o600 if file.name in _PRIVATE else 0o644)
+        file.chmod(0o600 if file.name in _SECRET_FILES else 0o644)
 
 
 def _restart(settings: Settings) -> None:
@@ -197,7 +198,7 @@ def _restart(settings: Settings) -> None:
     with subprocess.Popen(["systemctl", "restart", "coord"], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as restart:
         while restart.returncode is None:
             with suppress(subprocess.TimeoutExpired):
-                restart.wait(_LOOK_S)
+                restart.wait(_POLL_INTERVAL_S)
             with suppress(OSError):
                 for line in subprocess.run(asking, capture_output=True, text=True, check=False).stdout.splitlines():
                     if line not in shown:

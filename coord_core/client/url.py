@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 from coord_core import typos
 from coord_core.config.secret import SECRET, TRUST
+from coord_core.config.values import DEFAULT_PORT as DEFAULT_PORT
 from coord_core.errors import CoordError, InvalidUrl
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
@@ -26,7 +27,6 @@ from coord_core.text import duration_ms
 P = ParamSpec("P")
 T = TypeVar("T")
 
-DEFAULT_PORT = 7400
 #: Half of what a path may have, so that half remains for the names inside the namespace.
 NAMESPACE_BYTES_MAX = PATH_BYTES_MAX // 2
 TRUST_FAULT = "the option 'trust' is cut off or has a typo: copy the URL again"

@@ -13,13 +13,12 @@ from urllib.parse import urlsplit
 
 from coord_core.config.faults import NAME, WILDCARDS, host_of
 from coord_core.config.stamps import ONCE, stamp_of
-from coord_core.config.values import format_address, is_loopback, parse_address, parse_list
+from coord_core.config.values import DEFAULT_PORT, format_address, is_loopback, parse_address, parse_list
 from coord_core.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from coord_core.config.model import ServerConfig
 
-PORT: Final = 7400
 DATA_DIR: Final = "/var/lib/coord"
 #: Addresses that only a default route leads to (RFC 5737, RFC 3849).  Nothing is sent to them.
 _ELSEWHERE: Final = ("192.0.2.1", "2001:db8::1")
@@ -41,12 +40,12 @@ def entry_of(text: str) -> NodeEntry:
     name, _, address = text.rpartition("=")
     has_port = not address.endswith("]") and address.count(":") > 0 and (address.count(":") == 1 or address.startswith("["))
     try:
-        host, port = parse_address(address if has_port else f"{address}:{PORT}")
+        host, port = parse_address(address if has_port else f"{address}:{DEFAULT_PORT}")
     except ValueError:
         host, port = "", 0
     if host in WILDCARDS or not port or not all(each.isascii() and (each.isalnum() or each in "._-:") for each in host):
         raise ValueError("expected the addresses of the nodes, with commas between them: HOST, HOST:PORT or NAME=HOST:PORT")
-    name = name or host.replace(":", "-").lstrip("-") + ("" if port == PORT else f"-{port}")
+    name = name or host.replace(":", "-").lstrip("-") + ("" if port == DEFAULT_PORT else f"-{port}")
     if not NAME.fullmatch(name):
         raise ValueError("expected NAME=HOST, with a name of 1 to 64 letters, digits, dots, dashes or underscores")
     return NodeEntry(name, host, port)
@@ -89,7 +88,7 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
         several = ", ".join(each.address for each in own)
         raise ValueError(f"nodes has several addresses of this machine ({several}): set advertise to the one of this node")
     if config.has_engine and config.has_secret:
-        listen = config.listen if is_given("listen") else f":{PORT}"
+        listen = config.listen if is_given("listen") else f":{DEFAULT_PORT}"
         host = _reachable_host(config) if host_of(listen) in WILDCARDS and not config.advertise else ""
         return {"listen": listen} | ({"advertise": format_address(host, parse_address(listen)[1])} if host else {})
     if entries and config.advertise:
@@ -142,7 +141,7 @@ def _reachable_host(config: "ServerConfig") -> str:
     for host in filter(None, (database, *_ELSEWHERE, socket.gethostname())):
         for family, address in _addresses(host):
             with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-                probe.connect((address, PORT))  # only chooses the route
+                probe.connect((address, DEFAULT_PORT))  # only chooses the route
                 if not is_loopback(own := str(probe.getsockname()[0])) and not own.startswith("fe80:"):
                     return own
     return ""
