@@ -204,7 +204,7 @@ class Nodes:
         return [first, *[await self.start(name, join=(first.peer_address,), **fields) for name in names[1:]]]
 
     async def cluster(self, *names: str, **fields: Any) -> list[Server]:
-        """Form a cluster and wait for its leader."""
+        """Form a cluster and wait until its leader takes commands."""
         servers = await self.begin(*names, **fields)
         await self.leader_of_formed()
         return servers
@@ -233,8 +233,11 @@ class Nodes:
         return f"coord://{','.join(server.client_address for server in self.running.values())}"
 
     async def leader_of_formed(self) -> Server:
+        """Wait until the nodes are past their start, so that none of them reports that it is behind."""
         for server in self.running.values():
             await server.wait_formed()
+        await self.leader()
+        await until(lambda: not any(each.status().lag for each in self.running.values()), "nodes that are up to date")
         return await self.leader()
 
     def forget_address(self, name: str) -> None:
