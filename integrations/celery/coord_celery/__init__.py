@@ -21,7 +21,9 @@ from coord_celery.app import init_app
 from coord_celery.beat.entries import BeatEntries
 from coord_celery.errors import CoordUnavailable, DuplicateTask, LockLost, SingletonConflict, SingletonError
 from coord_celery.events.handlers import on_event
+from coord_celery.publishing.status import TaskStatus
 from coord_celery.tasks.decorator import limited_task, singleton_task
+from coord_celery.tasks.limit import Limit
 from coord_celery.tasks.options import LimitedOptions, SingletonOptions
 from coord_celery.tasks.task import Coord, LimitedTask, SingletonTask
 from coord_core.text import escape_log
@@ -31,6 +33,7 @@ __all__ = [
     "Coord",
     "CoordUnavailable",
     "DuplicateTask",
+    "Limit",
     "LimitedOptions",
     "LimitedTask",
     "LockLost",
@@ -38,6 +41,7 @@ __all__ = [
     "SingletonError",
     "SingletonOptions",
     "SingletonTask",
+    "TaskStatus",
     "init_app",
     "limited_task",
     "on_event",

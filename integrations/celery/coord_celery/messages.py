@@ -7,6 +7,7 @@ Rule: names and values never change, because publishers and workers of different
 """
 
 import json
+import math
 import os
 import re
 import time
@@ -49,6 +50,9 @@ TENANT_HEADER = "coord_tenant"
 #: Set if the caller has chosen the task id, so that other calls can have the same one.
 GIVEN_ID_HEADER = "coord_given_id"
 
+#: Of a debounced task: "<ticket> <path of its windows>" (`publishing/windows.py`).  A retry keeps it.
+WINDOW_HEADER = "coord_window"
+
 # Headers of a task that was parked, or that a worker has sent back to the broker.
 
 #: How often workers have sent the task back to the broker because it could not run yet.
@@ -65,6 +69,9 @@ PARKED_HEADER = "coord_called"
 
 #: Of a task that waits for the result of another one (on_conflict="join"): the id of that task.
 JOINED_HEADER = "coord_joined"
+
+#: Of a task with `wait_timeout`: when that is over, in seconds of the wall clock.
+DEADLINE_HEADER = "coord_waits_until"
 
 #: Of a task that has waited: its project (`project.py`).
 PROJECT_HEADER = "coord_project"
@@ -99,7 +106,7 @@ TICKET = "coord_ticket"
 _OF_ONE_MESSAGE = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
+        *(DEADLINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
     }
 )
 
@@ -183,6 +190,27 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
+class WindowHeader:
+    """The message is a call of a debounced task."""
+
+    path: str
+    ticket: int
+
+    @property
+    def lock_path(self) -> str:
+        return f"{self.path.rpartition('/')[0]}/lock"
+
+    def header(self) -> str:
+        return f"{self.ticket} {self.path}"
+
+    @classmethod
+    def from_headers(cls, headers: Any) -> "WindowHeader | None":
+        text = (headers or {}).get(WINDOW_HEADER)
+        ticket, _, path = text.partition(" ") if isinstance(text, str) else ("", "", "")
+        return cls(path, int(ticket)) if ticket.isdigit() and path else None
+
+
+@dataclass(frozen=True, slots=True)
 class ParkedHeader:
     """The message is or was parked."""
 
@@ -230,6 +258,8 @@ def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any
     """
     headers, is_new_call = options.get("headers") or {}, not options.get("retries")
     theirs = {name: value for name, value in headers.items() if name not in _OF_ONE_MESSAGE and not name.startswith(_OF_BROKER)}
+    if is_new_call:
+        theirs.pop(WINDOW_HEADER, None)
     if task_id and is_new_call and headers.get(NUMBER_HEADER) == task_id:
         return theirs
     is_given = task_id and (is_new_call or may_share_id(headers))
@@ -464,6 +494,12 @@ def _plain(value: Any) -> Any:
 
 def _other_than(plain: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if name not in plain or plain[name] != value}
+
+
+def delay_s(app: Celery, seconds: float) -> float:
+    """Return the countdown for a delay.  With quorum queues, Celery rounds it down to whole seconds, and refuses 0."""
+    driver_type = app.producer_pool.connections.connection.transport.driver_type
+    return math.ceil(seconds) if detect_quorum_queues(app, driver_type)[0] else seconds
 
 
 def _is_delayed_by_broker(app: Celery, exchange: str) -> bool:

@@ -3,8 +3,11 @@
 /celery/singleton/<task>/<key>/lock      DistributedLock, held while the task runs
 /celery/singleton/<task>/<key>/queued    DistributedValue, exists from publish until the run starts
 /celery/singleton/<task>/<key>/queued-.. the same, while a task of another project has the first one
+/celery/singleton/<task>/<key>/windows   DistributedValue, of a debounced task (`publishing/windows.py`)
 /celery/limited/<task>/<key>/permits     DistributedSemaphore, of a limited task
 /celery/limited/<task>/<key>/rate        RateLimiter
+/<name>, /<name>/<key>                   DistributedLock or DistributedSemaphore of a `Limit`: other programs use it, too
+/celery/shared/<name>/<key>/rate         RateLimiter of a `Limit`
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
@@ -17,9 +20,11 @@ from collections.abc import Iterator
 from urllib.parse import unquote
 
 from coord_core import Client
+from coord_core.client.arguments import is_text
 
 ROOT = "/celery/singleton"
 LIMITED_ROOT = "/celery/limited"
+SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
 
 #: Longer keys and names are cut, and a digest is appended.  A path can have 512 bytes, and the namespace may take half of them.
@@ -57,6 +62,27 @@ def permits_path(task_name: str, key: str) -> str:
 def rate_path(task_name: str, key: str) -> str:
     """Return the path of the rate limiter of one key of a limited task."""
     return f"{_limited_base(task_name, key)}/rate"
+
+
+def shared_path(name: str, key: str | None) -> str:
+    """Return the path of the lock or semaphore of a limit with a name.
+
+    The key is appended as it is, with its slashes, because other programs do that.  Only one that cannot be is escaped.
+    """
+    root = f"/{name.removeprefix('/')}"
+    if key is None:
+        return root
+    return f"{root}/{key if all(key.split('/')) and is_text(key, KEY_BYTES_MAX) else _segment(key, KEY_BYTES_MAX)}"
+
+
+def shared_rate_path(name: str, key: str | None) -> str:
+    """Return the path of the rate limiter of a limit with a name."""
+    return f"{_task_prefix(SHARED_ROOT, name.removeprefix('/'))}{_segment(key or '', KEY_BYTES_MAX)}/rate"
+
+
+def windows_path(task_name: str, key: str) -> str:
+    """Return the path of the windows of one key of a debounced task."""
+    return f"{_task_prefix(ROOT, task_name)}{_segment(key, KEY_BYTES_MAX)}/windows"
 
 
 def reservation_path(task_name: str, key: str) -> str:

@@ -7,6 +7,7 @@
     with `link`              the same with on_duplicate="return": the callback of a dropped duplicate would never be called
     worker's event loop      the same: it must not wait for the cluster
     expires before its ETA   the same: it can serve no other call
+    debounced task           joins a window instead of reserving the key (`debounce.py`)
 
 A task that is revoked, has expired or has its result is no reason to drop a call.
 
@@ -35,13 +36,14 @@ from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import CONDITION_HEADER, JOINED_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
-from coord_celery.publishing import replies
+from coord_celery.publishing import debounce, replies
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
 from coord_celery.publishing.unsent import is_unsent, report_unsent
 from coord_celery.revoked import is_revoked, is_terminated
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
+from coord_celery.running.shared_limits import warn_of_nesting
 from coord_celery.tasks.call_key import key_of_message, name_tenant
 from coord_celery.wrapping import method_of_class
 from coord_core import Client, errors
@@ -98,6 +100,8 @@ class Sender:
         task = options.get("task_type") or (None if reserves is None else self._app.tasks.get(name))
         if task is None or not hasattr(task, "coord_options"):
             return send(**options)
+        if task.coord_options.limits:
+            warn_of_nesting(self._app.current_worker_task, task)
         if reserves is False or not hasattr(task, "singleton"):
             return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
         return publish(task, args, kwargs, options, functools.partial(send, **options))
@@ -109,9 +113,11 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
     task_id, link = options.get("task_id") or uuid(), task.coord_link
     if not options.get("retries"):  # a retry has the tenant of its run
         name_tenant(task, headers)
-    if not _asks_first(task, link, options):
+    if not _asks_first(task, link, options) or (task.singleton.debounce and not debounce.is_debounced(task, options)):
         return send(task_id=task_id, headers=headers)
     key = key_of_message(task, args, kwargs, headers, options.get("serializer") or task.serializer)
+    if task.singleton.debounce:
+        return debounce.publish(task, key, headers, send)
     connection = link.connection()
     wanted = _queued_task(task, connection.settings.project, task_id, headers[NUMBER_HEADER], options)
     found = None if 0 < wanted.expires <= wanted.due else _reserve(task, connection, key, wanted, options)

@@ -199,7 +199,7 @@ def restore(link: AppLink, reserved: KeyReserved) -> None:
 
 def _rewrite(link: AppLink, reservation: Reservation, queued: QueuedTask, ttl: float) -> None:
     value = queued.encode()
-    _now_or_later(
+    now_or_later(
         reservation.path, lambda: link.client().value(reservation.path).compare_and_set(reservation.version, value, ttl=ttl)
     )
 
@@ -210,7 +210,7 @@ def withdraw(link: AppLink, reservation: Reservation) -> bool:
     If the cluster does not answer, or a soft time limit or Ctrl-C interrupts the call, it is deleted in the background.  Otherwise
     it would block the key until its TTL ends.
     """
-    return _now_or_later(reservation.path, lambda: _delete(link, reservation))
+    return now_or_later(reservation.path, lambda: _delete(link, reservation))
 
 
 def withdraw_number(link: AppLink, path: str, number: str) -> None:
@@ -222,10 +222,11 @@ def withdraw_number(link: AppLink, path: str, number: str) -> None:
             if value.delete(expected=present.version):
                 return
 
-    _now_or_later(path, act)
+    now_or_later(path, act)
 
 
-def _now_or_later(path: str, act: Callable[[], object]) -> bool:
+def now_or_later(path: str, act: Callable[[], object]) -> bool:
+    """Call `act`.  Return False if it has failed, and is repeated in the background."""
     try:
         act()
     except errors.RequestError:
@@ -240,7 +241,7 @@ def _now_or_later(path: str, act: Callable[[], object]) -> bool:
 
 def abandon(link: AppLink, reservation: Reservation, number: str | None) -> None:
     """Like `withdraw`, for a message that will not run: see `abandon_reservation`."""
-    _now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
+    now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
 
 
 def abandon_reservation(client: Client, reservation: Reservation, number: str | None) -> None:

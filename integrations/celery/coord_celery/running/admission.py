@@ -1,4 +1,4 @@
-"""Decides whether a message runs now: takes the lock of its key, or a permit.
+"""Decides whether a message runs now: takes the lock of its key or a permit, and then the limits that it shares.
 
 The lock belongs to this process's own attachment to the worker's session.  `conflict_policy.py` decides what happens to a task
 that does not get it.
@@ -8,13 +8,14 @@ import contextlib
 from collections.abc import Sequence
 
 from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import CONDITION_HEADER
+from coord_celery.messages import CONDITION_HEADER, is_second_number
 from coord_celery.publishing.reservation import withdraw
-from coord_celery.running import conflict_policy, replacing
+from coord_celery.running import conflict_policy, debouncing, replacing
 from coord_celery.running.copies import run_record_path
 from coord_celery.running.rate_limit import apply_rate_limit
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
 from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.running.shared_limits import take_limits
 from coord_celery.waiting.parking import unpark_spare
 from coord_celery.worker import arrival_order
 from coord_celery.worker.shared_state import LeaseFence
@@ -27,8 +28,6 @@ SAME_TASK_WAIT_S = 3.0
 #: How often to ask again for a lock that was refused, but then has no holder.
 ATTEMPTS = 3
 
-_FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
-
 
 def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
     """Return None if the body can be called.  Otherwise return or raise the outcome of the message.
@@ -36,6 +35,7 @@ def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | Non
     `callers`: the runs in this thread.
     """
     try:
+        debouncing.check(run)
         _identify(run)
         if run.limit in (None, 1):
             arrival_order.wait_for_earlier(run.request, run.lock_path)
@@ -43,7 +43,7 @@ def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | Non
         if alternative is not None:
             return alternative
         holder = _take_lock(run, callers)
-        return _check_holder(run) if holder is None else conflict_policy.apply_policy(run, holder)
+        return _check_holder(run, callers) if holder is None else conflict_policy.apply_policy(run, holder)
     except CoordUnavailable:
         raise  # `requeue` has decided that the task fails
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
@@ -76,22 +76,29 @@ def _shares_lock(caller: RunState, run: RunState) -> bool:
     return has_lock and (run.options.conflict in ("wait", "join") or caller.is_ending)
 
 
-def _check_holder(run: RunState) -> AlternativeResult | None:
+def _check_holder(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
     """Make the checks that need the lock."""
     conflict_policy.check_first(run)
-    alternative = replacing.check_at_start(run)
-    if alternative is not None:
+    if run.limits and (alternative := take_limits(run, callers)) is not None:
         return alternative
     apply_rate_limit(run)
+    if (alternative := replacing.check_at_start(run) or debouncing.check_at_start(run)) is not None:
+        return alternative
+    if run.limits and not is_second_number(run.number):
+        _leave_queue(run)
     if run.parked_header is not None and run.options.merges_waiting:
         unpark_spare(run.task, run.task.coord_link.client(), run.parked_header.key)
     return None
 
 
 def _leave_queue(run: RunState) -> None:
-    """Delete the reservation of a task without a lock.  After that nobody sends it again, but somebody may have done so before."""
+    """Delete the reservation where no grant does.  After that nobody sends the task again, but somebody may have done so."""
     reservation = run.reservation
-    if reservation is not None and not (withdraw(run.task.coord_link, reservation) and conflict_policy.check_copies(run)):
+    if reservation is None:
+        return
+    if withdraw(run.task.coord_link, reservation) and conflict_policy.check_copies(run):
+        run.release_records_run = False  # it has another number now
+    else:
         run.reservation = None
 
 
@@ -107,7 +114,7 @@ def _acquire(run: RunState) -> conflict_policy.Holder | None:
     else:
         lock = key_lock(client, path, run.task_id, after_parked=after_parked)
     run.lock = lock
-    run.add_fence(connection, _FENCES[options.on_lost] if options.locks else LeaseFence.NONE)
+    run.add_fence(connection, None if options.locks else LeaseFence.NONE)
     grant, holder = _ask(run, lock)
     if grant is not None and grant.is_held_locally():
         return None
@@ -128,8 +135,9 @@ def _ask(run: RunState, lock: RunLock) -> tuple[Grant | None, conflict_policy.Ho
         grant = lock.take(queue_timeout_s, job)
         if grant is not None:
             if job is not None:
-                run.mark_started()
                 run.release_records_run = job.done is not None
+                if job.queued is not None:
+                    run.mark_started()
             return grant, None
         if conflict_policy.check_copies(run):
             continue
@@ -149,5 +157,6 @@ def _job(run: RunState) -> Job | None:
     reservation, number = run.reservation, run.checked_number
     if reservation is None and number is None:
         return None
-    queued = None if reservation is None else (reservation.path, reservation.version)
+    # A task that may still have to wait for a limit keeps its reservation: calls in that time are its duplicates.
+    queued = None if reservation is None or run.limits else (reservation.path, reservation.version)
     return Job(None if number is None else run_record_path(run.task, number), queued)

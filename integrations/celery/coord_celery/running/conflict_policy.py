@@ -19,7 +19,9 @@ delivers it again after a pause.
 """
 
 import logging
+import math
 import random
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NoReturn
@@ -29,7 +31,15 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.errors import CoordUnavailable, SingletonConflict
-from coord_celery.messages import ATTEMPT_HEADER, JOINED_HEADER, TaskMessage, headers_of_copies, is_second_number, publish_again
+from coord_celery.messages import (
+    ATTEMPT_HEADER,
+    DEADLINE_HEADER,
+    JOINED_HEADER,
+    TaskMessage,
+    headers_of_copies,
+    is_second_number,
+    publish_again,
+)
 from coord_celery.paths import is_spare, reservation_path, task_ids_of
 from coord_celery.project import Project
 from coord_celery.publishing.reservation import QueuedTask
@@ -38,7 +48,7 @@ from coord_celery.running.copies import held_long_s, is_redelivered, number_to_r
 from coord_celery.running.ending import is_any_ending
 from coord_celery.running.results import store_waiting
 from coord_celery.running.run_state import AlternativeResult, RunState
-from coord_celery.waiting.parking import WAITING, park, park_joined, park_spare, waiting_ids
+from coord_celery.waiting.parking import WAITING, park, park_joined, park_spare, unpark, waiting_ids
 from coord_celery.worker.deferred_acks import is_unacknowledged
 from coord_core import errors
 from coord_core.protocol.base import Owner
@@ -130,10 +140,10 @@ def check_turn(run: RunState) -> AlternativeResult | None:
     run.connection = run.task.coord_link.connection()
     check_copies(run)
     if has_timed_out:
-        raise SingletonConflict(run.key, None, f"its turn did not come within {run.options.wait_timeout} s")
+        raise _timed_out(run)
     if parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _OVERTAKINGS_MAX and _is_queued(run, str(joined)):
         requeue(run, SingletonConflict(run.key, joined, "that task has not started yet"))
-    return _result_of(run, str(joined))
+    return result_of(run, str(joined))
 
 
 def _is_queued(run: RunState, task_id: str) -> bool:
@@ -173,7 +183,7 @@ def check_first(run: RunState) -> None:
     check_copies(run)
 
 
-def _result_of(run: RunState, task_id: str) -> AlternativeResult | None:
+def result_of(run: RunState, task_id: str) -> AlternativeResult | None:
     """Return what the other task returned or raised; return None if it has left no result."""
     if isinstance(run.task.backend, DisabledBackend):
         return None
@@ -205,7 +215,7 @@ def apply_policy(run: RunState, holder: Holder) -> AlternativeResult:
         if how == "join":
             return _join(run, holder.task_id) if holder.task_id else _wait(run, holder)
     if how == "skip":
-        return _skip(run, f"task {holder.task_id} has the lock, or its cooldown is not over")
+        return skip(run, f"task {holder.task_id} has the lock, or its cooldown is not over")
     raise SingletonConflict(run.key, holder.task_id)
 
 
@@ -220,7 +230,7 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     never_skipped = is_copy or run.request.retries or run.parked_header or is_second_number(run.number)
     limit = None if never_skipped else _waiting_max(run, holder) if is_conflict else _following_max(run, holder)
     try:
-        ahead = _park(run, options.parked_s if is_conflict and not (is_copy or holder.other_project) else None, limit)
+        ahead = _park(run, run.lock_path, limit, may_time_out=is_conflict and not (is_copy or holder.other_project))
         if options.merges_waiting and holder.other_project is None:
             park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:
@@ -228,24 +238,62 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     why = "a task already waits" if limit == 1 else f"{limit} tasks already wait"
     if options.conflict == "fail":
         raise SingletonConflict(run.key, holder.task_id, why)
-    return _skip(run, why)
+    return skip(run, why)
 
 
-def _park(run: RunState, timeout: float | None, limit: int | None) -> str:
+def wait_for_limit(run: RunState, path: str, holder_task_id: str | None, *, is_conflict: bool) -> AlternativeResult:
+    """Park the task at a limit that it shares.  Returns if `max_waiting` tasks wait already, so that this one is skipped."""
+    store_waiting(run, holder_task_id, path)
+    never_skipped = run.request.retries or run.parked_header or not is_conflict
+    limit = None if never_skipped else run.options.waiting_at_limit_max
+    try:
+        _park(run, path, limit, may_time_out=is_conflict)
+    except errors.CoordError as error:
+        _not_parked(run, error)
+    return skip(run, f"{limit} tasks already wait for {path}")
+
+
+def give_up_turn(run: RunState) -> None:
+    """Let the next task go on where this one has waited."""
+    if run.parked_header is not None:
+        unpark(run.task, run.task.coord_link.client(), run.parked_header.key)
+
+
+def _park(run: RunState, path: str, limit: int | None, *, may_time_out: bool) -> str:
     """Park the task and end its delivery, unless `limit` tasks wait that will run.  Then return the id of the first one's piece."""
     client, idle = run.task.coord_link.client(), 0
+    timeout, headers = _time_to_wait(run) if may_time_out else (None, {})
+    if run.parked_header is not None and run.parked_header.key != path:
+        give_up_turn(run)  # first: otherwise two copies that change places could remove each other
     for _ in range(_PARK_ATTEMPTS):
         waiting_max = WAITING_MAX if limit is None else min(WAITING_MAX, limit + idle)
-        if park(run.task, client, run.lock_path, timeout=timeout, max_waiting=waiting_max) is not None:
-            _end_delivery(run)
+        if park(run.task, client, path, timeout=timeout, max_waiting=waiting_max, headers=headers) is not None:
+            _end_delivery(run, run.key if path == run.lock_path else path)
         if limit is None:
             break
-        waiting = waiting_ids(run.task, client, run.lock_path, _CHECKED_MAX)
+        waiting = waiting_ids(run.task, client, path, _CHECKED_MAX)
         will_run = [each for each in waiting if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
         known, idle = idle, len(waiting) - len(will_run)
         if will_run and (len(will_run) >= limit or (len(waiting) == _CHECKED_MAX and idle == known)):
             return will_run[0]
     return requeue(run, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
+
+
+def _time_to_wait(run: RunState) -> tuple[float | None, dict[str, int]]:
+    """Return for how long to park the task, and headers for its message: `wait_timeout` counts for all of its waits together."""
+    timeout, now = run.options.wait_timeout, time.time()
+    if timeout is None:
+        return run.options.parked_s, {}
+    deadline = run.headers.get(DEADLINE_HEADER) if run.parked_header is not None else None
+    if not isinstance(deadline, int | float):
+        return timeout, {DEADLINE_HEADER: math.ceil(now + timeout)}
+    if deadline <= now:
+        raise _timed_out(run)
+    return min(timeout, deadline - now), {}
+
+
+def _timed_out(run: RunState) -> SingletonConflict:
+    return SingletonConflict(run.key, None, f"its turn did not come within {run.options.wait_timeout} s")
 
 
 def _waiting_max(run: RunState, holder: Holder) -> int | None:
@@ -273,18 +321,18 @@ def _join(run: RunState, holder_task_id: str) -> NoReturn:
         park_joined(task, task.coord_link.client(), run.lock_path, holder_task_id, timeout=run.options.wait_timeout)
     except errors.CoordError as error:
         _not_parked(run, error)
-    _end_delivery(run)
+    _end_delivery(run, run.key)
 
 
 def _not_parked(run: RunState, error: errors.CoordError) -> NoReturn:
     requeue(run, CoordUnavailable(run.key, None, f"the task cannot wait in the cluster: {error}"))
 
 
-def _end_delivery(run: RunState) -> NoReturn:
+def _end_delivery(run: RunState, key: str) -> NoReturn:
     """End this delivery: the cluster has the message now, so the broker can delete it."""
     run.mark_requeued()
-    logger.info("Task %s[%s] waits for key %r", run.task.name, run.task_id, run.key)
-    raise Ignore(f"it waits for key {run.key!r}")
+    logger.info("Task %s[%s] waits for key %r", run.task.name, run.task_id, key)
+    raise Ignore(f"it waits for key {key!r}")
 
 
 def requeue(run: RunState, reason: Exception, *, pause_s: float | None = None) -> NoReturn:
@@ -316,7 +364,8 @@ def requeue(run: RunState, reason: Exception, *, pause_s: float | None = None) -
     raise Retry(exc=reason, when=countdown) from reason
 
 
-def _skip(run: RunState, why: str) -> AlternativeResult:
+def skip(run: RunState, why: str) -> AlternativeResult:
+    """Return the result of a task that is skipped."""
     logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, why)
     return AlternativeResult()
 

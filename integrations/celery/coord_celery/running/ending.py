@@ -45,11 +45,15 @@ def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
     if not (holders and _matters(run)):
         return False
-    client = run.task.coord_link.client()
-    marked = client.value(_path(run)).get()
-    if marked is not None and marked.value.decode(errors="replace") in holders:
-        return True
-    return stored_state(run.task, holders[0]) in states.READY_STATES or is_terminated(client, holders[0])
+    marked = run.task.coord_link.client().value(_path(run)).get()
+    return (marked is not None and marked.value.decode(errors="replace") in holders) or has_ended(run, holders[0])
+
+
+def has_ended(run: RunState, task_id: str | None) -> bool:
+    """Whether a task in the way of `run` has its result, or is being terminated."""
+    if not task_id:
+        return False
+    return stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
 
 
 def _matters(run: RunState) -> bool:

@@ -6,14 +6,18 @@ fast as the rate allows.
 
 The line is a second rate limiter.  Its bucket holds the places of the next minutes: what is missing in it are the tasks in front.
 The line only saves work; the first limiter decides.
+
+A start cannot be given back.  So rates come after all locks and permits, and of several rates the slowest is taken last, after a
+look has shown that it has a start left.  Otherwise the backlog of one key would use up the rate that all keys share.
 """
 
 import math
 import random
+from typing import NamedTuple, NoReturn
 
 from coord_celery.errors import SingletonConflict
 from coord_celery.messages import ATTEMPT_HEADER
-from coord_celery.paths import rate_path
+from coord_celery.paths import rate_path, shared_rate_path
 from coord_celery.running import conflict_policy
 from coord_celery.running.run_state import RunState
 from coord_core import Client
@@ -28,18 +32,42 @@ _LINE_SPEED = 0.95
 _WAIT_S = 0.3
 
 
+class _Rate(NamedTuple):
+    per_s: float
+    burst: int
+    path: str
+
+
 def apply_rate_limit(run: RunState) -> None:
     """Raise `Retry` if `rate_limit` is reached; the broker delivers the task again after a pause."""
-    rate = run.options.starts_a_second
-    if not rate:
+    rates = _rates(run)
+    if not rates:
         return
-    client, path = run.task.coord_link.client(), rate_path(run.task.name, run.key)
-    limiter = client.rate_limiter(path, rate, run.options.starts_at_once)
-    was_in_line = ATTEMPT_HEADER in (run.request.headers or {})
-    if not limiter.acquire(timeout=None if run.is_call else _WAIT_S if was_in_line else 0):
-        run.release_lock()
-        pause_s = _join_line(client, f"{path}/line", rate * _LINE_SPEED)
-        conflict_policy.requeue(run, SingletonConflict(run.key, None, "rate_limit is reached"), pause_s=pause_s)
+    client, was_in_line = run.task.coord_link.client(), ATTEMPT_HEADER in run.headers
+    for rate in () if run.is_call else rates[1:]:
+        state = client.rate_limiter(rate.path, rate.per_s, rate.burst).state()
+        if state.burst and state.level < 1:
+            _wait_in_line(run, client, rate)
+    timeout = None if run.is_call else _WAIT_S if was_in_line else 0
+    for rate in rates:
+        if not client.rate_limiter(rate.path, rate.per_s, rate.burst).acquire(timeout=timeout):
+            _wait_in_line(run, client, rate)
+
+
+def _rates(run: RunState) -> list[_Rate]:
+    """Return the task's own rate and those of its limits, the fastest first."""
+    rates = [
+        _Rate(each.starts_a_second, each.burst, shared_rate_path(each.name, key)) for each, key in run.limits if each.rate_limit
+    ]
+    if per_s := run.options.starts_a_second:
+        rates.append(_Rate(per_s, run.options.starts_at_once, rate_path(run.task.name, run.key)))
+    return sorted(rates, reverse=True)
+
+
+def _wait_in_line(run: RunState, client: Client, rate: _Rate) -> NoReturn:
+    run.release_lock()
+    pause_s = _join_line(client, f"{rate.path}/line", rate.per_s * _LINE_SPEED)
+    conflict_policy.requeue(run, SingletonConflict(run.key, None, "rate_limit is reached"), pause_s=pause_s)
 
 
 def _join_line(client: Client, path: str, rate: float) -> float:

@@ -58,13 +58,16 @@ def store_started(run: RunState) -> None:
         task.backend.store_result(run.task_id, {"pid": os.getpid(), "hostname": request.hostname}, states.STARTED, request=request)
 
 
-def store_waiting(run: RunState, holder_task_id: str | None) -> None:
-    """Store WAITING.  Call it before the task is parked, because after that another worker may write the result."""
+def store_waiting(run: RunState, holder_task_id: str | None, key: str | None = None) -> None:
+    """Store WAITING.  Call it before the task is parked, because after that another worker may write the result.
+
+    `key`: what it waits for, if that is not its own key.
+    """
     task = run.task
     if task.ignore_result or run.request.ignore_result or stored_state(task, run.task_id) not in _BEFORE_RUN:
         return
     try:
-        task.update_state(state=WAITING, meta={"key": run.key, "holder_task_id": holder_task_id})
+        task.update_state(state=WAITING, meta={"key": key or run.key, "holder_task_id": holder_task_id})
     except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.link import ProcessConnection
-from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, is_second_number, number_of
-from coord_celery.paths import reservation_path
-from coord_celery.publishing import replies
-from coord_celery.publishing.reservation import abandon, withdraw, withdraw_number
+from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, WindowHeader, is_second_number, number_of
+from coord_celery.paths import parked_id, reservation_path
+from coord_celery.publishing import replies, windows
+from coord_celery.publishing.reservation import abandon, now_or_later, withdraw, withdraw_number
 from coord_celery.running.copies import can_have_copies, is_delivered_again, message_lock_path, record_run, remembered_s
 from coord_celery.running.run_lock import RunLock
-from coord_celery.tasks.call_key import arguments_for_key, key_of_call
+from coord_celery.tasks.call_key import PassedOn, arguments_for_key, as_received, key_of_call
 from coord_celery.waiting.parking import unpark
 from coord_celery.worker import arrival_order
 from coord_celery.worker.shared_state import LeaseFence
@@ -24,10 +24,13 @@ from coord_core import Grant, errors
 from coord_core.protocol.locks import LockBroken
 
 if TYPE_CHECKING:
+    from coord_celery.tasks.limit import Limit
     from coord_celery.tasks.options import Call, GuardOptions
     from coord_celery.tasks.task import GuardedTask
 
 logger = logging.getLogger("coord.celery")
+
+_FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,10 @@ class RunState:
     key: str = ""
     #: How many runs the key can have at a time.  None: it has a lock, or no limit.
     limit: int | None = None
+    #: The limits that the task shares with others, each with its key for this call.
+    limits: "list[tuple[Limit, str | None]]" = field(default_factory=list)
+    #: Of a debounced task: its window, until that is closed or passed on with the message.
+    window: WindowHeader | None = None
     #: The reservation of the key, until it is deleted or passed on with the message.
     reservation: Reservation | None = None
     #: Set if the task was parked.  None as soon as the message is sent again or no copy of it can run.
@@ -66,6 +73,10 @@ class RunState:
     release_records_run: bool = False
     #: Set before the lock is requested, so that `release` can release it even if the request is interrupted.
     lock: RunLock | None = None
+    #: The same for the locks and permits of `limits`, by path.
+    shared: dict[str, RunLock] = field(default_factory=dict)
+    #: Of an eager call: the locks and permits of `limits` that it uses, and that belong to other runs in the same thread.
+    borrowed: list[RunLock] = field(default_factory=list)
     connection: ProcessConnection | None = None
     #: What the shared state says about this run.
     fence: LeaseFence = LeaseFence.NONE
@@ -109,16 +120,27 @@ class RunState:
         run = cls(task, task_id, ((), {}))
         if not run.is_call:
             run.reservation, run.parked_header = Reservation.from_headers(run.headers), ParkedHeader.from_headers(run.headers)
+            run.window = WindowHeader.from_headers(run.headers)
             run.number = number_of(run.request) if can_have_copies(task) else None
         return run
 
     def identify(self) -> None:
-        """Calculate the key and the limit, once.  Raises what the task's functions raise."""
+        """Calculate the keys and the limit, once.  Raises what the task's functions raise."""
         if not self._is_identified:
             call = arguments_for_key(self.task, *self.call, self.request)
             self.key = key_of_call(self.task, *call) if self.is_call else self.task.key_of_run(*call)
             self.limit = self.options.limit_of(self.call)
+            self.limits = [(limit, self._key_of(limit)) for limit in self.options.limits]
             self._is_identified = True
+
+    def _key_of(self, limit: "Limit") -> str | None:
+        """Use the arguments of the message, or else those that the `__call__` of a subclass has made of them."""
+        passed_on = PassedOn(self.call[0]), self.call[1]
+        sent = passed_on if self.request.called_directly else (self.request.args, self.request.kwargs)
+        try:
+            return self.task.coord_limit_key(limit, *(as_received(self.task, *sent) if self.is_call and limit.key else sent))
+        except Exception:  # noqa: BLE001 - of the user's function: it is raised again if these arguments are no better
+            return self.task.coord_limit_key(limit, *passed_on)
 
     @property
     def headers(self) -> dict[str, Any]:
@@ -145,6 +167,12 @@ class RunState:
         return None if lock is None else lock.grant
 
     @property
+    def grants(self) -> list[Grant]:
+        """All that the run holds: the lock of its key, and its limits."""
+        grants = (self.grant, *(lock.grant for lock in (*self.shared.values(), *self.borrowed)))
+        return [grant for grant in grants if grant is not None]
+
+    @property
     def checked_number(self) -> str | None:
         """The number of the message, if it must not run when there is a record with that number."""
         return self.number or (None if self.reservation is None else number_of(self.request))
@@ -152,34 +180,35 @@ class RunState:
     @property
     def takes_lock(self) -> bool:
         """Whether this run takes a lock or a permit.  If its task has none, a lock of the message keeps copies apart."""
-        return self.options.locks or self.number is not None
+        return self.options.locks or self.number is not None or bool(self.options.limits and not self.is_call)
 
     @property
     def lock_path(self) -> str:
-        if self.options.locks or self.number is None:
+        if self.options.locks or not self.takes_lock:
             return self.options.gate_path(self.task.name, self.key)
-        return message_lock_path(self.task, self.number)
+        return message_lock_path(self.task, self.number or number_of(self.request) or parked_id(self.task_id, 0, 0))
 
     @property
     def token(self) -> int | None:
-        grant = self.grant
-        return self.ended_with if grant is None else grant.token
+        """The greatest token: it was given while the run had all its locks, so each later holder of one has a greater token."""
+        return max((grant.token for grant in self.grants), default=self.ended_with)
 
     def check(self) -> None:
         """Ask the cluster.  Raises `LockLost` if the lock is not held, and `CoordUnavailable` if the cluster does not answer."""
-        grant = self.grant
+        grants = self.grants
         if self.ended_with is not None:
             raise LockLost(self.key, None, "this run has ended")
-        if grant is None:
-            return
         try:
-            grant.check()
+            for grant in grants:
+                grant.check()
         except errors.RetryableError as error:
             raise CoordUnavailable(self.key, None, str(error)) from error
         except errors.CoordError as error:
             raise LockLost(self.key, None, str(error)) from error
 
-    def add_fence(self, connection: ProcessConnection, fence: LeaseFence) -> None:
+    def add_fence(self, connection: ProcessConnection, fence: LeaseFence | None = None) -> None:
+        """Have this run stopped when the lease ends.  `fence`: how; by default as `on_lost` says."""
+        fence = _FENCES[self.options.on_lost] if fence is None else fence
         self.connection, self.fence = connection, fence
         enforce = connection.add_fence(fence, self.key)
         if enforce is not None:
@@ -187,8 +216,7 @@ class RunState:
 
     def _on_lock_broken(self, enforce: Callable[[], None], broken: LockBroken) -> None:
         """Treat a break of this run's lock like the end of its lease."""
-        grant = self.grant
-        if self.fence and grant is not None and grant.broken() == broken:
+        if self.fence and any(grant.broken() == broken for grant in self.grants):
             logger.error("Task %s[%s] is stopped: %s", self.task.name, self.task_id, broken.describe())
             enforce()
 
@@ -209,8 +237,10 @@ class RunState:
             withdraw(self.task.coord_link, reservation)
 
     def abandon_reservation(self) -> None:
-        """Give up the reservation of a message that does not run."""
-        reservation, self.reservation = self.reservation, None
+        """Give up the reservation, or the window, of a message that does not run."""
+        reservation, window, self.reservation, self.window = self.reservation, self.window, None, None
+        if window is not None:
+            now_or_later(window.path, partial(windows.close, self.task.coord_link, window, self.task_id))
         if reservation is not None:
             abandon(self.task.coord_link, reservation, self.number or number_of(self.request))
 
@@ -221,7 +251,7 @@ class RunState:
 
     def mark_requeued(self) -> None:
         """The message was sent again or parked.  The reservation and the place in the queue belong to that message."""
-        self.reservation = self.parked_header = None
+        self.reservation = self.parked_header = self.window = None
         self.is_finished = False
 
     def release(self) -> None:
@@ -241,26 +271,36 @@ class RunState:
             arrival_order.finish(self.request)
 
     def release_at_start(self) -> None:
-        """Release the lock before the body is called (`until="start"`)."""
+        """Release the lock before the body is called (`until="start"`).  The run keeps its limits."""
         self.cooldown_s = self.options.cooldown_s
         # With `acks_late` the message has to run again if this process dies.
         is_recorded = self.number is not None and self.release_records_run and not self.task.acks_late
-        self.release_lock(remembered_s(self.task, self.number) if is_recorded else None)
+        if not self.shared:
+            self.remove_fence()
+        lock, self.lock = self.lock, None
+        self._release(lock, remembered_s(self.task, self.number) if is_recorded else None, cooldown=self.cooldown_s)
         if is_recorded:
             self.number = self.parked_header = None
 
     def release_lock(self, done_for: float | None = None, *, wait: bool = True) -> None:
-        """Release the lock or the permit.
+        """Release the lock or the permit, and the limits.
 
         `done_for`: store for so many seconds that the message has run, so that no copy of it runs.
         `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
         """
         self.remove_fence()
-        lock, self.lock = self.lock, None
+        lock, shared, self.lock, self.shared, self.borrowed = self.lock, self.shared, None, {}, []
+        with ExitStack() as releases:  # in reverse order, and each of them even if another is interrupted
+            releases.callback(self._release, lock, done_for, wait=wait, cooldown=self.cooldown_s)
+            for each in shared.values():
+                # The cluster answers in order, so it is enough to wait for the last one.
+                releases.callback(self._release, each, wait=wait and lock is None)
+
+    def _release(self, lock: RunLock | None, done_for: float | None = None, *, wait: bool = True, cooldown: float = 0) -> None:
         if lock is None or lock.grant is None:
             return
         try:
-            lock.release(done_for, wait=wait, cooldown=self.cooldown_s)
+            lock.release(done_for, wait=wait, cooldown=cooldown)
         except errors.OutcomeUnknown as error:
             logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", self.task.name, self.key, error)
         except errors.CoordError as error:

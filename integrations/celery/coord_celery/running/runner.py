@@ -360,5 +360,5 @@ def _raise_lost(signum: int, frame: Any) -> None:
     for run in reversed(_runs.stack):
         if run.fence is LeaseFence.RAISE:
             run.remove_fence()
-            is_broken = run.grant is not None and run.grant.broken() is not None
+            is_broken = any(grant.broken() is not None for grant in run.grants)
             raise LockLost(run.key, None, "an operator has broken it" if is_broken else "the lease is about to end")

@@ -84,12 +84,8 @@ def call_key(
     `key`.
     """
     try:
-        if callable(key):
-            return _key_of_function(key, parameters, args, kwargs)
         if key is not None:
-            places = parameters().places(args, kwargs)
-            values = {name: value_of(_find(places, name), args, kwargs) for name in template_fields(key)}
-            return without_process_details(key.format_map(values), values.values())
+            return _key_of_option(key, parameters, args, kwargs)
         if unique_on is not None:
             return (
                 _joined(_chosen(parameters().places(args, kwargs), unique_on, task_name), args, kwargs) if unique_on else GLOBAL_KEY
@@ -99,6 +95,26 @@ def call_key(
             task_name, f"its key needs the argument {error}, which was not found in a call, so all arguments are the key", _BY_NAME
         )
     return _joined(parameters().places(args, kwargs).whole, args, kwargs)
+
+
+def limit_key(
+    parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any], *, key: str | KeyFunction
+) -> str:
+    """Return the key of a shared limit.  Raises `TypeError` if an argument is not found: other tasks would have another key."""
+    try:
+        return _key_of_option(key, parameters, args, kwargs)
+    except _NotFoundError as error:
+        raise TypeError(f"the key of a limit needs the argument {error}, which was not found in the call: {_BY_NAME}") from None
+
+
+def _key_of_option(
+    key: str | KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> str:
+    if callable(key):
+        return _key_of_function(key, parameters, args, kwargs)
+    places = parameters().places(args, kwargs)
+    values = {name: value_of(_find(places, name), args, kwargs) for name in template_fields(key)}
+    return without_process_details(key.format_map(values), values.values())
 
 
 _BY_NAME = "pass the argument by name, or give a function of the call's arguments as key"
@@ -229,11 +245,20 @@ def _key_in_worker(task: "SingletonTask", args: Any, kwargs: Any, serializer: st
 
 def key_of_call(task: "GuardedTask", args: Any, kwargs: Any) -> str:
     """Return the key of a direct or eager call: the one that a worker would have for it, if its arguments can be sent."""
-    with contextlib.suppress(Exception):  # of the serializer, or of a key that only works with the caller's objects
+    received = as_received(task, args, kwargs)
+    if received[1] is not kwargs:
+        with contextlib.suppress(Exception):  # of a key that only works with the caller's objects
+            return task.key_of_run(*received)
+    return task.key_of_run(args, kwargs)
+
+
+def as_received(task: "GuardedTask", args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """Return the arguments of a call as a worker would get them; as they are if they cannot be sent."""
+    with contextlib.suppress(Exception):  # of the serializer
         if (receive := _sent(task, tuple(args), kwargs, task.serializer)) is not None:
             received, named = receive()
-            return task.key_of_run(PassedOn(received) if isinstance(args, PassedOn) else received, named)
-    return task.key_of_run(args, kwargs)
+            return PassedOn(received) if isinstance(args, PassedOn) else received, named
+    return args, kwargs
 
 
 def _sent(task: "GuardedTask", args: Any, kwargs: Any, serializer: str) -> Callable[[], Any] | None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from celery import Task
 
+from coord_celery.tasks.limit import Limit, register_limits
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions, names_in_key
 from coord_celery.tasks.parameters import Parameters
 
@@ -40,6 +41,9 @@ _ELSEWHERE = {
     "heimdall": 'write key=... for its "key", on_duplicate="raise" for "unique_raises", and use @limited_task for its rates',
 }
 
+#: Options that came after release 0.3.0.  A task class may have had an attribute of such a name, with a meaning of its own.
+_NEWER = ("debounce", "max_wait", "limits")
+
 #: How similar an attribute of a task class is to an option that it misspells.  Classes may have any attributes, so this is strict.
 _MISSPELT = 0.88
 
@@ -57,6 +61,7 @@ def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
         setattr(kind, name, options)
         if parameters is not None:
             check_names(options, parameters)
+            _check_with_app(kind, options)
         if isinstance(options, SingletonOptions) and options.cooldown and options.is_over_at_start:
             _warn_of_repeats(kind, options.cooldown)
         if parameters is not None:
@@ -67,6 +72,21 @@ def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> 
     """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
     if names := names_in_key(options):
         options.check_against(parameters().accepted(names))
+
+
+def taken_by_base(kind: type, name: str, value: Any) -> bool:
+    """Whether a newer option's name belongs to a class of the program that does not inherit from ours."""
+    return not _has_limit(value) and any(name in vars(owner) and "coord_options" not in dir(owner) for owner in kind.__mro__)
+
+
+def _has_limit(value: Any) -> bool:
+    return any(isinstance(each, Limit) for each in (value if isinstance(value, list | tuple) else [value]))
+
+
+def _check_with_app(kind: Any, options: GuardOptions) -> None:
+    register_limits(kind.app, kind.name, options.limits)
+    if isinstance(options, SingletonOptions) and options.debounce and kind.expires is not None:
+        raise ValueError(f"the task {kind.name} cannot have debounce and expires: one old call would revoke all of its window")
 
 
 def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
@@ -113,14 +133,25 @@ def _declared(kind: type, name: str, ours: type[GuardOptions]) -> GuardOptions:
         changes = {field: attributes[field] for field in fields if field in attributes} | changes
         if name in attributes:
             break
+    changes = {field: value for field, value in changes.items() if field not in _NEWER or _is_option(kind, field, changes)}
     options = attributes[name]
     if not isinstance(options, ours):
         raise TypeError(f"{name} must be {ours.__name__}(...), not {options!r}")
     return replace(options, **changes) if changes else options
 
 
+def _is_option(kind: Any, name: str, attributes: Mapping[str, Any]) -> bool:
+    """Whether an attribute with the name of a newer option is meant as that option."""
+    value = attributes[name]
+    if name == "limits":
+        return _has_limit(value)
+    if name == "max_wait" and not ("debounce" in attributes or kind.singleton.debounce):
+        return False
+    return not (callable(value) or isinstance(value, bool | property) or taken_by_base(kind, name, value))
+
+
 def _reject_misspelt(attributes: Mapping[str, Any], fields: list[str]) -> None:
-    long_names = [field for field in fields if "_" in field]
+    long_names = [field for field in fields if "_" in field and field not in _NEWER]
     for attribute, value in attributes.items():
         if attribute in _ELSEWHERE and value is not None and (attribute not in ("once", "heimdall") or isinstance(value, dict)):
             raise TypeError(f"unknown option {attribute!r}: {_ELSEWHERE[attribute]}")

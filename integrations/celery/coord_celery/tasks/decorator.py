@@ -1,14 +1,15 @@
 """`@singleton_task` and `@limited_task`: `app.task(base=...)` with the options checked first."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import MethodType
 from typing import TYPE_CHECKING, Any, cast
 
 from celery import Celery, Task, current_app, shared_task
 
 from coord_celery.tasks.call_key import KeyFunction
-from coord_celery.tasks.declaration import check_names, reject_unknown
+from coord_celery.tasks.declaration import check_names, reject_unknown, taken_by_base
+from coord_celery.tasks.limit import Limit, register_limits
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.tasks.parameters import Parameters
 from coord_celery.tasks.task import LimitedTask, SingletonTask
@@ -32,6 +33,9 @@ def singleton_task(
     wait_timeout: Seconds | None = None,
     queued_ttl: Seconds = 86400,
     cooldown: Seconds = 0,
+    debounce: Seconds = 0,
+    max_wait: Seconds | None = None,
+    limits: Sequence[Limit] = (),
     on_lost: str = "abort",
     on_unavailable: tuple[str, str] = ("raise", "retry"),
     bind: "Bind" = False,  # type: ignore[assignment]
@@ -63,6 +67,7 @@ def singleton_task(
         wait_timeout=wait_timeout,
         queued_ttl=queued_ttl,
         cooldown=cooldown,
+        **_newer(celery_task_options, debounce=debounce, max_wait=max_wait, limits=limits),
         on_lost=on_lost,
         on_unavailable=on_unavailable,
     )
@@ -75,6 +80,7 @@ def limited_task(
     limit: int | Callable[..., int] | None = None,
     rate_limit: str | float | None = None,
     burst: int = 1,
+    limits: Sequence[Limit] = (),
     key: str | KeyFunction | None = None,
     unique_on: tuple[str, ...] | list[str] | str | None = (),
     on_full: str = "wait",
@@ -94,8 +100,8 @@ def limited_task(
         @limited_task(app, rate_limit="100/m")
         def geocode(address): ...
 
-    The limits hold for each key.  Without `key` and `unique_on`, all calls of the task have the same key.  `LimitedOptions`
-    describes the options; all options that are not listed there go to `app.task`.
+    The limits hold for each key.  Without `key` and `unique_on`, all calls of the task have the same key.  `limits` are shared with
+    other tasks: see `Limit`.  `LimitedOptions` describes the options; all options that are not listed there go to `app.task`.
 
     Raises `TypeError` for an unknown option and `ValueError` for an invalid value, when the module is imported.
     """
@@ -104,6 +110,7 @@ def limited_task(
         limit=limit,
         rate_limit=rate_limit,
         burst=burst,
+        **_newer(celery_task_options, limits=limits),
         key=key,
         unique_on=unique_on,
         on_full=on_full,
@@ -113,6 +120,15 @@ def limited_task(
         on_unavailable=on_unavailable,
     )
     return _declare(app, LimitedTask, {"limited": options}, {"bind": bind, **celery_task_options})
+
+
+def _newer(celery_task_options: dict[str, Any], **given: Any) -> dict[str, Any]:
+    """Return the options that are ours.  Those that the task's `base` has an attribute for go to `app.task`."""
+    base = celery_task_options.get("base") or Task
+    for name, value in list(given.items()):
+        if value != getattr(SingletonOptions, name) and taken_by_base(base, name, value):
+            celery_task_options[name] = given.pop(name)
+    return given
 
 
 def _check_app(app: Any, name: str) -> None:
@@ -139,6 +155,9 @@ def _declare(
                 raise
             # The app's task class may have the argument.  Not looked at before, because that imports the class.
             check_names(options, functools.partial(Parameters, body, (app or current_app).Task.__mro__))
+        if app is not None and options.limits:  # Celery may bind the task much later
+            name = celery_task_options.get("name") or app.gen_task_name(function.__name__, function.__module__)
+            register_limits(app, name, options.limits)
         make = shared_task if app is None else app.task
         return make(base=base, **declared, **celery_task_options)(function)
 

@@ -117,9 +117,9 @@ class TaskClass:
 
     @property
     def has_functions(self) -> bool:
-        """Whether `key` or `limit` is a function."""
+        """Whether `key`, `limit` or the key of one of the `limits` is a function."""
         options = self.task.coord_options
-        return callable(options.key) or callable(getattr(options, "limit", None))
+        return any(map(callable, (options.key, getattr(options, "limit", None), *(limit.key for limit in options.limits))))
 
     @property
     def starts_before_call(self) -> bool:

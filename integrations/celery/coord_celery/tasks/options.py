@@ -11,16 +11,14 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeAlias, TypeGuard
-
-from celery.utils.time import rate
+from typing import Any, TypeAlias
 
 from coord_celery.paths import lock_path, permits_path
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
 from coord_celery.tasks.call_key import KeyFunction, template_fields
-from coord_core import Client, errors
+from coord_celery.tasks.limit import Limit, is_number, key_faults, rate_faults, starts_a_second
+from coord_core import Client
 from coord_core.client import arguments
-from coord_core.protocol.limiters import BURST_MAX
 from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX
 from coord_core.protocol.semaphores import PERMITS_MAX
@@ -40,11 +38,6 @@ ON_FULL = ("wait", "skip", "fail")
 ON_LOST = ("abort", "raise", "ignore")
 UNAVAILABLE_AT_PUBLISH = ("raise", "send")
 UNAVAILABLE_AT_RUN = ("retry", "fail")
-
-#: The periods of a `rate_limit` by their units, except for the second.
-_PERIODS_S = {"m": 60, "h": 3600}
-#: How much longer one run may take than another from the cluster's permission to its start, in seconds.
-_DELAY_S = 0.05
 
 #: Given as any duration, such as a `timedelta`, and kept in seconds.
 _Duration: TypeAlias = float | Any
@@ -68,10 +61,14 @@ class GuardOptions:
     on_lost: str = "abort"
     #: When coord does not answer: (at publish "raise" or "send", at run "retry" or "fail").
     on_unavailable: tuple[str, str] = ("raise", "retry")
+    #: Locks, limits and rates that the task shares with other tasks.  It runs when it has all of them.
+    limits: Sequence[Limit] = ()
 
     def __post_init__(self) -> None:
+        if isinstance(self.limits, Limit | list):
+            object.__setattr__(self, "limits", (self.limits,) if isinstance(self.limits, Limit) else tuple(self.limits))
         object.__setattr__(self, "on_unavailable", tuple(self.on_unavailable))
-        for name in ("wait_timeout", "cooldown", "queued_ttl"):
+        for name in ("wait_timeout", "cooldown", "queued_ttl", "debounce", "max_wait"):
             if not math.isnan(value := arguments.seconds(getattr(self, name, None))):
                 object.__setattr__(self, name, value)
         faults = [*_key_faults(self.key, self.unique_on), *self.faults()]
@@ -91,8 +88,18 @@ class GuardOptions:
         raise NotImplementedError
 
     @property
+    def when_limit_is_full(self) -> str:
+        """What a task does if one of its `limits` is reached: wait, skip or fail."""
+        return self.conflict
+
+    @property
+    def waiting_at_limit_max(self) -> int | None:
+        """How many tasks may wait for one of its `limits`; None: any number."""
+        return self.max_waiting
+
+    @property
     def locks(self) -> bool:
-        """Whether a run takes a lock or a permit."""
+        """Whether a run takes a lock or a permit of its own key."""
         return True
 
     @property
@@ -159,9 +166,10 @@ class GuardOptions:
         """Yield a message for each invalid value."""
         yield from _choice("on_lost", self.on_lost, ON_LOST)
         yield from _pair(self.on_unavailable)
+        yield from _limits_faults(self.limits)
         if self.wait_timeout is not None:
             yield from _seconds("wait_timeout", self.wait_timeout)
-        if self.max_waiting is not None and not _is_number(self.max_waiting, WAITING_MAX):
+        if self.max_waiting is not None and not is_number(self.max_waiting, WAITING_MAX):
             yield f"max_waiting must be a number from 1 to {WAITING_MAX}, or None, not {self.max_waiting!r}"
 
 
@@ -192,10 +200,23 @@ class SingletonOptions(GuardOptions):
     rerun_if_dirty: bool = False
     #: Seconds after its ETA, or after now, for which a queued task blocks its key if no worker ever sees it.
     queued_ttl: _Duration = 86400
+    #: Seconds after the last call at which the task runs, with that call's arguments.  All calls until then share this run.
+    debounce: _Duration = 0
+    #: With `debounce`: seconds after the first call at which the task runs, even if the calls go on.  None: no limit.
+    max_wait: _Duration | None = None
 
     @property
     def conflict(self) -> str:
         return self.on_conflict
+
+    @property
+    def when_limit_is_full(self) -> str:
+        """Another task in the way is no duplicate, so it cannot do this one's work."""
+        return "wait"
+
+    @property
+    def waiting_at_limit_max(self) -> None:
+        return None
 
     @cached_property
     def reserves(self) -> bool:
@@ -209,15 +230,19 @@ class SingletonOptions(GuardOptions):
     @property
     def waiting_max(self) -> int | None:
         """1 if the key is reserved at publish: the waiting task does the work of all that are published meanwhile."""
-        return 1 if self.max_waiting is None and self.reserves and not self.is_replaceable else self.max_waiting
+        return 1 if self.max_waiting is None and self.reserves and not self._drops_older else self.max_waiting
 
     @property
     def parked_s(self) -> float | None:
-        return REPLACED_S if self.wait_timeout is None and self.is_replaceable else self.wait_timeout
+        return REPLACED_S if self.wait_timeout is None and self._drops_older else self.wait_timeout
 
     @property
     def keeps_order(self) -> bool:
-        return self.conflict == "wait" and self.locks and not (self.merges_waiting or self.is_replaceable)
+        return self.conflict == "wait" and self.locks and not (self.merges_waiting or self._drops_older)
+
+    @property
+    def _drops_older(self) -> bool:
+        return self.is_replaceable or bool(self.debounce)
 
     @cached_property
     def is_replaceable(self) -> bool:
@@ -256,6 +281,19 @@ class SingletonOptions(GuardOptions):
             yield 'on_duplicate="replace" needs scope="both" or "queued", on_conflict="wait" and no max_waiting'
         if self.rerun_if_dirty and (self.scope, self.on_conflict) != ("both", "wait"):
             yield 'rerun_if_dirty needs scope="both" and on_conflict="wait": the second run is a task that waits'
+        yield from self._debounce_faults()
+
+    def _debounce_faults(self) -> Iterable[str]:
+        if self.debounce == 0:
+            if self.max_wait is not None:
+                yield "max_wait needs debounce; to limit the wait for the lock, use wait_timeout"
+            return
+        yield from _seconds("debounce", self.debounce)
+        if self.max_wait is not None and not arguments.seconds(self.max_wait) > arguments.seconds(self.debounce):
+            yield f"max_wait must be a number of seconds above debounce, not {self.max_wait!r}"
+        fixed = ("scope", "on_duplicate", "on_conflict", "max_waiting", "rerun_if_dirty")
+        if changed := [name for name in fixed if getattr(self, name) != getattr(SingletonOptions, name)]:
+            yield f"debounce decides what a second call does: remove {' and '.join(changed)}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -275,8 +313,8 @@ class LimitedOptions(GuardOptions):
     #: When `limit` tasks are running.  "wait": the task waits for its turn, without taking up a worker.  "skip": it succeeds at
     #: once with None.  "fail": it fails with SingletonConflict.
     on_full: str = "wait"
-    #: How often runs may start, such as "100/m" or a number a second, on all workers together.  The starts are evenly spaced, so no
-    #: minute has more.  Celery's own option of this name counts for each worker.
+    #: How often runs may start, such as "100/m", "500/d" or a number a second, on all workers together.  The starts are evenly
+    #: spaced, so no minute has more.  Celery's own option of this name counts for each worker.
     rate_limit: str | float | None = None
     #: How many runs may start at the same time after a pause.  With "5/s" and a burst of 10, up to 14 start within a second.
     burst: int = 1
@@ -291,7 +329,7 @@ class LimitedOptions(GuardOptions):
 
     @property
     def starts_a_second(self) -> float:
-        return 0 if self.rate_limit is None else _starts_a_second(self.rate_limit)
+        return starts_a_second(self.rate_limit)
 
     @property
     def starts_at_once(self) -> int:
@@ -308,41 +346,32 @@ class LimitedOptions(GuardOptions):
             return None
         args, kwargs = call
         limit = self.limit(*args, **kwargs) if callable(self.limit) else self.limit
-        if not _is_number(limit, PERMITS_MAX):
+        if not is_number(limit, PERMITS_MAX):
             raise ValueError(f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}")
         return limit
 
     def faults(self) -> Iterable[str]:
         yield from _choice("on_full", self.on_full, ON_FULL)
         yield from GuardOptions.faults(self)
-        if self.limit is None and self.rate_limit is None:
-            yield "give a limit, a rate_limit, or both"
-        if self.limit is not None and not callable(self.limit) and not _is_number(self.limit, PERMITS_MAX):
+        if self.limit is None and self.rate_limit is None and not self.limits:
+            yield "give a limit, a rate_limit, or both, or limits that it shares with other tasks"
+        elif self.limit is None and self.rate_limit is None and (self.key is not None or self.unique_on):
+            yield "key and unique_on belong to the task's own limit and rate_limit: give the key to its Limit"
+        if self.limit is not None and not callable(self.limit) and not is_number(self.limit, PERMITS_MAX):
             yield f"limit must be a number from 1 to {PERMITS_MAX} or a callable, not {self.limit!r}"
-        yield from _rate_faults(self)
-        if not _is_number(self.burst, BURST_MAX):
-            yield f"burst must be a number from 1 to {BURST_MAX}, not {self.burst!r}"
-        elif self.burst > 1 and self.rate_limit is None:
-            yield "burst needs a rate_limit"
+        yield from rate_faults(self.rate_limit, self.burst)
 
 
 def names_in_key(options: GuardOptions) -> frozenset[str]:
-    """Return the names of the arguments that `key` or `unique_on` use."""
-    return template_fields(options.key) if isinstance(options.key, str) else frozenset(options.key_names or ())
+    """Return the names of the arguments that `key` or `unique_on` use, and the keys of `limits`."""
+    own = template_fields(options.key) if isinstance(options.key, str) else frozenset(options.key_names or ())
+    return own.union(*(template_fields(limit.key) for limit in options.limits if isinstance(limit.key, str)))
 
 
 def _seconds(name: str, value: Any, most: float = math.inf) -> Iterable[str]:
     if not 0 < arguments.seconds(value) <= most:
         limit = "" if most == math.inf else f" and at most {most:g}"
         yield f"{name} must be a number of seconds above 0{limit}, not {value!r}"
-
-
-def _is_number(value: Any, most: int) -> TypeGuard[int]:
-    """Return whether the value is a whole number from 1 to `most`, of whatever type."""
-    try:
-        return bool(arguments.whole("", value, 1, most))
-    except errors.InvalidRequest:
-        return False
 
 
 def _choice(name: str, value: Any, choices: tuple[str, ...]) -> Iterable[str]:
@@ -363,29 +392,11 @@ def _key_faults(key: Any, unique_on: Any) -> Iterable[str]:
         yield f'unique_on must be a tuple of names such as ("user_id",), not {unique_on!r}'
     if key is not None and unique_on:
         yield "give key or unique_on, not both"
-    if isinstance(key, str):
-        try:
-            template_fields(key)
-        except ValueError as error:
-            yield f"key {key!r} is not a format string over the arguments: {error}"
-    elif key is not None and not callable(key):
-        yield f"key must be a format string or a callable, not {key!r}"
+    yield from key_faults(key)
 
 
-def _starts_a_second(rate_limit: str | float) -> float:
-    """Return the rate.  It is a little lower than the user's, so that no period has one start too many if starts are delayed."""
-    per_s = float(rate(rate_limit))
-    if not per_s > 0:
-        return per_s
-    unit = rate_limit.rpartition("/")[2] if isinstance(rate_limit, str) else ""
-    period_s = max(_PERIODS_S.get(unit, 1), 1 / per_s)
-    return per_s * period_s / (period_s + _DELAY_S)
-
-
-def _rate_faults(options: LimitedOptions) -> Iterable[str]:
-    try:
-        is_rate = options.rate_limit is None or options.starts_a_second > 0
-    except (ValueError, KeyError, TypeError):
-        is_rate = False
-    if not is_rate:
-        yield f'rate_limit must be a number of starts a second, or text such as "100/m", not {options.rate_limit!r}'
+def _limits_faults(limits: Any) -> Iterable[str]:
+    if not isinstance(limits, tuple) or not all(isinstance(each, Limit) for each in limits):
+        yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}'
+    elif len({limit.root for limit in limits}) < len(limits):
+        yield "limits has one name twice"

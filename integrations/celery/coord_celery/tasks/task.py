@@ -11,6 +11,7 @@ hooks are wrapped in the same way (`hooks.py`).
 The body gets a `self` of its own for each run, so that `self.coord` is that run's in all threads that use this `self`.
 """
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -22,12 +23,14 @@ from celery import Celery, Task
 from coord_celery.link import AppLink
 from coord_celery.messages import TENANT_HEADER, queue_of
 from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
+from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.running.run_state import RunState
 from coord_celery.tasks import hooks
-from coord_celery.tasks.call_key import PassedOn, TenantOf, call_key, headers_of_run, key_of_message, tenant_function
+from coord_celery.tasks.call_key import PassedOn, TenantOf, call_key, headers_of_run, key_of_message, limit_key, tenant_function
 from coord_celery.tasks.declaration import complete
+from coord_celery.tasks.limit import Limit
 from coord_celery.tasks.models import Arguments, converter_of
 from coord_celery.tasks.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.tasks.parameters import Parameters
@@ -64,7 +67,8 @@ class Coord:
     def token(self) -> int | None:
         """The fencing token: later runs with this key have greater ones.
 
-        None if the run has no lock: in eager and direct calls, with `scope="queued"` and with `until="start"`.
+        That also holds for all tasks and programs that share a lock of its `limits`.  None if the run has no lock: in eager and
+        direct calls, with `scope="queued"` and with `until="start"`.
         """
         return None if self._run is None else self._run.token
 
@@ -83,7 +87,7 @@ class Coord:
         `.owner.label` is the task id, `.token` the fencing token, `.since_ms` how many milliseconds ago it was granted.
         """
         lock = None if self._run is None else (self._run.caller or self._run).lock
-        return lock.handle.holder() if isinstance(lock, KeyLock) else None
+        return lock.handle.holder() if isinstance(lock, KeyLock) and self._task.coord_options.locks else None
 
 
 class Body:
@@ -219,13 +223,22 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def coord_key(self, args: Any, kwargs: Any) -> str:
         """Return the key of a call of this task whose message has these arguments."""
-        parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
+        options = self.coord_options
+        key_of = functools.partial(call_key, key=options.key, unique_on=options.key_names, task_name=self.name)
+        return self._coord_key(key_of, args, kwargs, uses_models=options.key is not None)
+
+    def coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None:
+        """Return the key of one of the task's `limits` for a call whose message has these arguments; None if it has none."""
+        if limit.key is None:
+            return None
+        return self._coord_key(functools.partial(limit_key, key=limit.key), args, kwargs, uses_models=True)
+
+    def _coord_key(self, calculate: Callable[..., str], args: Any, kwargs: Any, *, uses_models: bool) -> str:
+        key_of = functools.partial(calculate, functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn)))
         args, kwargs = args or (), kwargs or {}
         if self._dump_pydantic_arguments is not None:
             args, kwargs = self._dump_pydantic_arguments(args, kwargs)
-        options = self.coord_options
-        key_of = functools.partial(call_key, parameters, key=options.key, unique_on=options.key_names, task_name=self.name)
-        if self._coord_models is None or options.key is None:
+        if self._coord_models is None or not uses_models:
             return key_of(args, kwargs)
         try:
             return key_of(*self._coord_models(args, kwargs))
@@ -322,6 +335,20 @@ class SingletonTask(GuardedTask):
 
     def key_of_run(self, args: Any, kwargs: Any) -> str:
         return key_of_message(self, args, kwargs, headers_of_run(self))
+
+    def coord_status(self, /, *args: Any, **kwargs: Any) -> TaskStatus | None:
+        """Return the task that runs for the key of these arguments, or else the next one; None if there is none.
+
+            if status := sync_user.coord_status(7):
+                print(status.state, "since", status.since)
+
+        Publishes nothing.  Raises `CoordUnavailable` if the cluster does not answer.
+        """
+        return StatusQuery(self, args, kwargs).ask()
+
+    async def coord_status_async(self, /, *args: Any, **kwargs: Any) -> TaskStatus | None:
+        """As `coord_status`, without blocking the event loop."""
+        return await asyncio.to_thread(StatusQuery(self, args, kwargs).ask)
 
 
 class LimitedTask(GuardedTask):

@@ -5,6 +5,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, overload
 
 from typing_extensions import TypeVar
 
+from coord_celery.publishing.status import TaskStatus
 from coord_celery.tasks.task import Coord
 
 _P = ParamSpec("_P")
@@ -18,6 +19,9 @@ class DeclaredTask(Any, Generic[_P, _R]):  # type: ignore[misc]
     def coord(self) -> Coord: ...
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
     def delay(self, *args: _P.args, **kwargs: _P.kwargs) -> Any: ...
+    # Only singleton tasks have these.
+    def coord_status(self, *args: _P.args, **kwargs: _P.kwargs) -> TaskStatus | None: ...
+    async def coord_status_async(self, *args: _P.args, **kwargs: _P.kwargs) -> TaskStatus | None: ...
 
 class Decorator(Generic[Bind]):
     @overload

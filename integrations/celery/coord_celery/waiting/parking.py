@@ -39,7 +39,7 @@ from coord_celery.messages import (
     new_number,
     number_of,
 )
-from coord_celery.paths import app_path, parked_id, spare_id
+from coord_celery.paths import app_path, is_lock_of, parked_id, spare_id
 from coord_celery.running.copies import held_long_s, is_redelivered
 from coord_celery.signing import Keyring
 from coord_core import Client, ParkingLot, errors
@@ -85,13 +85,17 @@ def location_of(app: Celery, key: str, id: str) -> Location:
     return Location(f"{app.coord_link.settings.namespace}{parking_path(app)}", key, id)
 
 
-def park(task: Task, client: Client, lock: str, *, timeout: float | None, max_waiting: int) -> "Parked | None":
-    """Park the running task's message until `lock` is free.  Return None if `max_waiting` tasks already wait.
+def park(
+    task: Task, client: Client, lock: str, *, timeout: float | None, max_waiting: int, headers: dict[str, Any] | None = None
+) -> "Parked | None":
+    """Park the running task's message, with more `headers`, until `lock` is free.  Return None if `max_waiting` tasks already wait.
 
     Raises `CoordError`, such as `LimitExceeded` if the message is too large.
     """
     id, message = _message_of(task)
-    grace_s = TURN_S if task.coord_options.keeps_order else GRACE_MS_DEFAULT / 1000
+    message.headers.update(headers or {})
+    # At a shared limit, a task in a slow queue must not hold up the tasks of all other queues.
+    grace_s = TURN_S if task.coord_options.keeps_order and is_lock_of(task.name, lock) else GRACE_MS_DEFAULT / 1000
     stored, timeout = _stored(task, message, lock, id), _until_expiry(task, timeout)
     return _parking_lot(task, client).park(lock, id, stored, lock=lock, timeout=timeout, max_waiting=max_waiting, grace=grace_s)
 

@@ -1,8 +1,8 @@
 """Ends the messages that no pool process ends: revoked and expired ones, unknown tasks, and those whose process was killed.
 
-`abandon` gives up what `RunState.release` would have: the reservation, the turn among the waiting tasks, and the ticket.  It reads
-them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all calls of the
-cluster are made in the background.
+`abandon` gives up what `RunState.release` would have: the reservation or window, the turn among the waiting tasks, and the ticket.
+It reads them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all calls of
+the cluster are made in the background.
 """
 
 from typing import Any
@@ -12,8 +12,8 @@ from celery.app.task import Context
 from celery.utils.imports import symbol_by_name
 
 from coord_celery.cleanup import cleanup
-from coord_celery.messages import ParkedHeader, Reservation, may_share_id, number_of, own_headers
-from coord_celery.publishing import replies
+from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, may_share_id, number_of, own_headers
+from coord_celery.publishing import replies, windows
 from coord_celery.publishing.reservation import abandon_reservation
 from coord_celery.running.results import stored_state
 from coord_celery.waiting.parking import parking_path, piece_id
@@ -27,6 +27,7 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
     names = ("id", "retries", "replaced_task_nesting", "reply_to")
     request = Context({name: facts[name] for name in names if name in facts}, headers=headers)
     reservation, parked_header = Reservation.from_headers(headers), ParkedHeader.from_headers(headers)
+    window = WindowHeader.from_headers(headers)
     task = app.tasks.get(facts.get("task"))
     is_forwarded = error is not None and task is not None and replies.are_forwarded(task)
     arrival_order.finish(facts)
@@ -34,12 +35,14 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
     def act() -> None:
         if reservation is not None:
             abandon_reservation(app.coord_link.client(), reservation, number_of(request))
+        if window is not None:
+            windows.close(app.coord_link, window, request.id)
         if parked_header is not None:
             app.coord_link.client().parking(parking_path(app)).unpark(parked_header.key, piece_id(request))
         if is_forwarded:
             replies.forward(task, request.id, state, error, request.reply_to)
 
-    if isinstance(request.id, str) and (reservation or parked_header or is_forwarded):
+    if isinstance(request.id, str) and (reservation or window or parked_header or is_forwarded):
         cleanup.put(f"the reservation and the turn of task {request.id}", act)
 
 

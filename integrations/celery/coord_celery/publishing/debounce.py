@@ -1,0 +1,138 @@
+"""Publishes the calls of a debounced task.  `windows.py` has the rules.
+
+    1. read the windows of the key, and open one if none takes calls
+    2. send the message, with the window's task id and with the time at which the run is due as its ETA
+    3. write the call's ticket into the window
+
+If the window has closed meanwhile, an older message has started.  Then the call starts again, in the next window.
+"""
+
+import functools
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from kombu.utils.uuid import uuid
+from msgspec.structs import replace
+
+from coord_celery.errors import CoordUnavailable
+from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, NUMBER_HEADER, WINDOW_HEADER, WindowHeader, delay_s, new_number
+from coord_celery.paths import project_path, windows_path
+from coord_celery.project import Project
+from coord_celery.publishing import replies, windows
+from coord_celery.publishing.windows import WINDOWS_MAX, Window, Windows
+from coord_celery.revoked import is_revoked
+from coord_core import errors
+
+if TYPE_CHECKING:
+    from coord_celery.tasks.task import SingletonTask
+
+logger = logging.getLogger("coord.celery")
+
+#: A call with one of these options has a time or an id of its own, which it cannot share with other calls.
+_OWN_OPTIONS = ("countdown", "eta", "expires", "task_id")
+
+#: How often a call is sent if its windows close meanwhile.  The last message runs all the same.
+_ATTEMPTS = 5
+
+_UNANSWERED = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError)
+
+
+def is_debounced(task: "SingletonTask", options: dict[str, Any]) -> bool:
+    """Return whether this call joins a window.  A retry belongs to the window that it has come from."""
+    if options.get("retries"):
+        return False
+    own = [name for name in _OWN_OPTIONS if options.get(name) is not None]
+    if own and ENTRY_HEADER not in (options.get("headers") or {}):
+        _warn(task.name, own[0])
+    return not own
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn(task_name: str, option: str) -> None:
+    logger.warning("Task %s: calls with %s are not debounced: each of them runs", task_name, option)
+
+
+def publish(task: "SingletonTask", key: str, headers: dict[str, Any], send: Callable[..., Any]) -> Any:
+    """Send a call with `send`, and return the result of its window."""
+    result = None
+    for _ in range(_ATTEMPTS):
+        try:
+            path, ticket, found = _join(task, key)
+        except _UNANSWERED as error:
+            if result is not None:
+                break
+            if task.singleton.on_unavailable[0] == "send":
+                return send(task_id=uuid(), headers=headers)
+            raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
+        window, now = found.windows[-1], time.time()
+        left_s = _deadline(task, window) - now
+        # After the deadline, the window only waits for an older one.  If its messages were due at once, each would be parked.
+        countdown = min(task.singleton.debounce, left_s) if left_s > 0 else task.singleton.debounce
+        own = {NUMBER_HEADER: new_number(), GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
+        result = send(task_id=window.task_id, headers=headers | own, countdown=delay_s(task.app, countdown))
+        try:
+            if _confirm(task, path, found, replace(window, ticket=ticket, due=now + countdown)):
+                break
+        except _UNANSWERED as error:  # the message is sent, and runs; but the one before it may run, too
+            logger.warning("%s[%s] is sent, but may not replace the call before it: %s", task.name, window.task_id, error)
+            break
+    return result
+
+
+def find_windows(task: "SingletonTask", key: str) -> tuple[str, int, Windows]:
+    """Return the path, the version and the windows of a key.  If another project uses that path, this one has another."""
+    link, path = task.coord_link, windows_path(task.name, key)
+    version, found = windows.read(link, path)
+    if link.settings.project.is_other(Project.parse(found.project)):
+        path = project_path(path, link.settings.project.name)
+        version, found = windows.read(link, path)
+    return path, version, found
+
+
+def _join(task: "SingletonTask", key: str) -> tuple[str, int, Windows]:
+    """Return the path, the call's ticket and the windows.  The call belongs to the last one."""
+    link = task.coord_link
+    while True:
+        path, version, found = find_windows(task, key)
+        ticket: int | None = version
+        if not _takes_calls(task, found):
+            now = time.time()
+            older = [each for each in found.windows if each.ticket][1 - WINDOWS_MAX :]
+            found = replace(found, project=link.settings.project.text, windows=(*older, Window(uuid(), now)))
+            ticket = windows.write(link, path, version, found)
+        if ticket is not None:
+            if replies.are_forwarded(task) and not task.ignore_result:
+                replies.subscribe(task, found.windows[-1].task_id)
+            return path, ticket, found
+
+
+def _takes_calls(task: "SingletonTask", found: Windows) -> bool:
+    """Whether a new call joins the last window."""
+    if not found.windows or 0 < found.windows[-1].ticket <= found.started:
+        return False
+    window, now = found.windows[-1], time.time()
+    if not window.ticket:  # its first call is under way, or has failed
+        return now < window.since + task.singleton.debounce
+    is_sealed = window.is_sealed or (now >= _deadline(task, window) and len(found.pending) == 1)
+    return (not is_sealed or len(found.pending) >= WINDOWS_MAX) and not is_revoked(task.coord_link.client(), window.task_id)
+
+
+def _deadline(task: "SingletonTask", window: Window) -> float:
+    return float(window.since + (task.singleton.max_wait or math.inf))
+
+
+def _confirm(task: "SingletonTask", path: str, found: Windows, sent: Window) -> bool:
+    """Note that a message is sent.  Return False if its window has closed, and an older message has started in its place."""
+
+    def change(present: Windows) -> Windows:
+        own = present.find(sent.task_id)
+        if own is None or own.ticket >= sent.ticket:
+            return present
+        until = max(present.until, sent.due + task.singleton.queued_ttl)
+        return replace(present.changed(replace(own, ticket=sent.ticket, due=sent.due)), until=until)
+
+    present = windows.update(task.coord_link, path, change, known=(sent.ticket, found))
+    return present.find(sent.task_id) is not None or (present.started_id == sent.task_id and present.started >= sent.ticket)

@@ -1,0 +1,101 @@
+"""Finds the task that has the key of a call, without publishing anything."""
+
+import time
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Literal
+
+from coord_celery.errors import CoordUnavailable
+from coord_celery.paths import is_spare, project_path, singleton_paths, task_ids_of
+from coord_celery.project import Project
+from coord_celery.publishing.debounce import find_windows
+from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.revoked import is_revoked
+from coord_celery.tasks.call_key import as_received, key_of_message, name_tenant
+from coord_celery.waiting.parking import parking_path
+from coord_core import Client, errors
+from coord_core.protocol.parking import PIECES_NAMED_MAX
+
+if TYPE_CHECKING:
+    from coord_celery.tasks.task import SingletonTask
+
+
+@dataclass(frozen=True, slots=True)
+class TaskStatus:
+    """What the task with the key of a call is doing.
+
+    if status := sync_user.coord_status(7):
+        print(status.state, "since", status.since, "as task", status.task_id)
+    """
+
+    #: "queued": the broker or a worker has its message.  "waiting": the cluster keeps it until its lock or a limit is free.
+    state: Literal["queued", "waiting", "running"]
+    task_id: str
+    #: When it was called, has started to wait, or has got its lock.  In UTC.
+    since: datetime
+
+
+class StatusQuery:
+    """The question about one call.  It is made in the caller's thread, which knows the tenant; any thread can `ask`."""
+
+    def __init__(self, task: "SingletonTask", args: Any, kwargs: Any) -> None:
+        headers: dict[str, Any] = {}
+        name_tenant(task, headers)
+        self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
+        self._lock, self._reservation = singleton_paths(task.name, self._key)
+        received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
+        self._limits = [limit.path(task.coord_limit_key(limit, *received)) for limit in task.singleton.limits if limit.limit]
+
+    def ask(self) -> TaskStatus | None:
+        """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""
+        try:
+            client = self._task.coord_link.client()
+            # A queued task becomes a running one, and a running one its queued retry.  So neither is missed in between.
+            queued = self._queued(client)
+            running = self._running(client)
+            if running is not None and (queued is None or queued.task_id != running.task_id):
+                return running
+            queued = queued or self._queued(client)
+            return self._waiting(client, queued) or queued
+        except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+            raise CoordUnavailable(self._key, None, str(error)) from error
+
+    def _running(self, client: Client) -> TaskStatus | None:
+        holder = client.lock(self._lock).holder()
+        if holder is None or self._project.is_other(Project.of_owner(holder.owner)):
+            return None
+        return TaskStatus("running", holder.owner.label, _moment(time.time() - holder.since_ms / 1000))
+
+    def _queued(self, client: Client) -> TaskStatus | None:
+        if self._task.singleton.debounce:
+            found = [(window.task_id, window.since) for window in find_windows(self._task, self._key)[2].pending]
+        else:
+            queued = _reserved(client, self._reservation)
+            if queued is not None and self._project.is_other(queued.project):
+                queued = _reserved(client, project_path(self._reservation, self._project.name))
+            found = [] if queued is None or queued.has_ended() else [(queued.task_id, queued.since or time.time())]
+        return next((TaskStatus("queued", id, _moment(since)) for id, since in found if not is_revoked(client, id)), None)
+
+    def _waiting(self, client: Client, queued: TaskStatus | None) -> TaskStatus | None:
+        """Other tasks wait at a shared limit, too.  So only the task that has reserved the key is looked for there."""
+        lot = client.parking(parking_path(self._task.app))
+        for path in (self._lock, *(self._limits if queued else ())):
+            for piece in lot.waiting(path, PIECES_NAMED_MAX):
+                ids = task_ids_of(piece.id)
+                task_id = min(ids, key=len) if queued is None else queued.task_id
+                if task_id in ids and not is_spare(piece.id) and not is_revoked(client, task_id):
+                    return TaskStatus("waiting", task_id, _moment(time.time() - piece.since))
+        return None
+
+    @property
+    def _project(self) -> Project:
+        return self._task.coord_link.settings.project
+
+
+def _reserved(client: Client, path: str) -> QueuedTask | None:
+    present = client.value(path).get()
+    return None if present is None else QueuedTask.decode(present.value)
+
+
+def _moment(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)

@@ -1,0 +1,109 @@
+"""The windows of a debounced key: a value in the cluster that says which calls share a run, and which message does it.
+
+Each call sends a message with the task id of its window, and a *ticket*: the version of this value when the call has read it.
+After it has sent the message, the call writes its ticket into the window.  So tickets follow the cluster's order of the calls,
+and a publish that fails leaves nothing to undo.
+
+    a message runs          unless its window has a greater ticket, or a message with a greater ticket has started
+    a window closes         when one of its messages starts, under the lock
+    a window is sealed      at its deadline: it takes no more calls, so its last message cannot be replaced behind a backlog
+
+A window is not sealed while an older one is pending.  Otherwise runs that take longer than `max_wait` would pile up.
+
+`debounce.py` has the publisher's steps, and `running/debouncing.py` the worker's.
+"""
+
+import time
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from coord_celery.link import AppLink
+from coord_celery.messages import WindowHeader
+
+#: How many windows a key has at most.  Then calls join the last one, even if it is sealed.
+WINDOWS_MAX = 8
+
+
+class Window(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The calls that share one run.  Times are seconds of the wall clock."""
+
+    task_id: str
+    #: When its first call was made, and when its run is due.
+    since: float
+    due: float = 0
+    #: The ticket of its last call.  0: no message is known to be sent.
+    ticket: int = 0
+    #: A worker has sealed it, because its messages are replaced behind a backlog.
+    is_sealed: bool = False
+
+
+class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the cluster stores for a key."""
+
+    project: str = ""
+    #: The oldest first.  One that a later window has overtaken stays until its message has come for the result.
+    windows: tuple[Window, ...] = ()
+    #: Ticket, task id and number of the message that has started last.
+    started: int = 0
+    started_id: str = ""
+    started_number: str = ""
+    #: Until when pending windows are kept if no worker sees them.
+    until: float = 0
+
+    @property
+    def pending(self) -> list[Window]:
+        """The windows that have a message, and are still to run."""
+        return [window for window in self.windows if window.ticket > self.started]
+
+    def find(self, task_id: str) -> Window | None:
+        return next((window for window in self.windows if window.task_id == task_id), None)
+
+    def changed(self, window: Window) -> "Windows":
+        return replace(self, windows=tuple(window if each.task_id == window.task_id else each for each in self.windows))
+
+    def without(self, task_id: str) -> "Windows":
+        return replace(self, windows=tuple(each for each in self.windows if each.task_id != task_id))
+
+
+_decode = msgspec.json.Decoder(Windows).decode
+
+
+def read(link: AppLink, path: str) -> tuple[int, Windows]:
+    """Return the version and the content.  A value that is missing or damaged has no windows."""
+    present = link.client().value(path).get()
+    try:
+        return (0, Windows()) if present is None else (present.version, _decode(present.value))
+    except msgspec.MsgspecError:
+        assert present is not None
+        return present.version, Windows()
+
+
+def write(link: AppLink, path: str, version: int, windows: Windows) -> int | None:
+    """Store the windows if the value still has this version, and return the new one.
+
+    Without a window, the value stays for as long as a broker may deliver a replaced message again.
+    """
+    ttl = max(windows.until - time.time() if windows.windows else 0, 2 * link.settings.visibility_timeout_s, 600)
+    return link.client().value(path).compare_and_set(version, msgspec.json.encode(windows), ttl=ttl)
+
+
+def update(link: AppLink, path: str, change: Callable[[Windows], Windows], known: tuple[int, Windows] | None = None) -> Windows:
+    """Apply `change` to the present content, and return the result.  `known`: what was read before, which saves a round trip."""
+    while True:
+        version, present = known or read(link, path)
+        wanted = change(present)
+        if (wanted == present and known is None) or (wanted != present and write(link, path, version, wanted)):
+            return wanted
+        known = None
+
+
+def close(link: AppLink, header: WindowHeader, task_id: str) -> None:
+    """Remove the window of a message that will not run, unless a later call has replaced that message."""
+
+    def change(windows: Windows) -> Windows:
+        own = windows.find(task_id)
+        return windows.without(task_id) if own is not None and own.ticket <= header.ticket else windows
+
+    update(link, header.path, change)

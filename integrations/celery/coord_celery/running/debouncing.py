@@ -1,0 +1,97 @@
+"""Decides which messages of a debounced task run.  `publishing/windows.py` has the rules.
+
+All messages of a window have one task id.  So one that was replaced stores no result, and calls no callback.
+
+Older arguments never run after newer ones.  If a later window has overtaken this one, or its retry, the message takes over the
+result of that window's run.
+"""
+
+import logging
+import time
+from typing import NoReturn
+
+from celery import states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Ignore
+from msgspec.structs import replace
+
+from coord_celery.errors import SingletonConflict
+from coord_celery.messages import WindowHeader, number_of
+from coord_celery.publishing import windows
+from coord_celery.publishing.windows import Windows
+from coord_celery.running.conflict_policy import result_of
+from coord_celery.running.copies import is_redelivered
+from coord_celery.running.results import is_readable, stored_state
+from coord_celery.running.run_state import AlternativeResult, RunState
+
+logger = logging.getLogger("coord.celery")
+
+
+def check(run: RunState) -> None:
+    """Raise `Ignore` if a later call has replaced the message."""
+    header, link = run.window, run.task.coord_link
+    if header is None:
+        return
+    run.connection = link.connection()
+    version, found = windows.read(link, header.path)
+    if not _is_replaced(run, header, found):
+        return
+    own = found.find(run.task_id)
+    # Behind a backlog, each message may be replaced before a worker gets it.  The last one is due by now, so let that one run.
+    is_late = own is not None and own.due <= time.time() and not own.is_sealed
+    if own is not None and is_late and link.client().lock(header.lock_path).holder() is None:
+        windows.write(link, header.path, version, found.changed(replace(own, is_sealed=True)))
+    _drop(run)
+
+
+def check_at_start(run: RunState) -> AlternativeResult | None:
+    """Under the lock: close the window, and return None if the body is called.  Raises `Ignore` as `check` does."""
+    header = run.window
+    if header is None:
+        return None
+
+    def start(found: Windows) -> Windows:
+        if _is_replaced(run, header, found):
+            _drop(run)
+        if found.started > header.ticket:
+            return found
+        number = number_of(run.request) or ""
+        return replace(found.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
+
+    found = windows.update(run.task.coord_link, header.path, start)
+    if found.started > header.ticket:
+        return _take_over(run, found.started_id)
+    run.window = None
+    return None
+
+
+def _is_replaced(run: RunState, header: WindowHeader, found: Windows) -> bool:
+    """Whether another message with this task id gives the result."""
+    own = found.find(run.task_id)
+    if own is not None:
+        return header.ticket < own.ticket
+    if found.started_id == run.task_id and header.ticket == found.started:  # calls at the same moment have the same ticket
+        return not run.request.retries and found.started_number != number_of(run.request)
+    if found.started_id == run.task_id and header.ticket < found.started:
+        return True
+    if run.request.retries:
+        return False
+    if is_redelivered(run.request) or not found.started:
+        # It may have been running when its worker was killed, or the cluster has forgotten the key: better twice than not at all.
+        return stored_state(run.task, run.task_id) in (*states.READY_STATES, states.RETRY)
+    # Its call has found the window closed.  It has sent another message, unless the cluster did not answer.
+    return header.ticket < found.started or any(window.ticket > header.ticket for window in found.pending)
+
+
+def _take_over(run: RunState, task_id: str) -> AlternativeResult:
+    logger.info("Task %s[%s] does not run: task %s has run with newer arguments", run.task.name, run.task_id, task_id)
+    if run.task.ignore_result or isinstance(run.task.backend, DisabledBackend):
+        return AlternativeResult()
+    result = result_of(run, task_id) if is_readable(run.task.backend) else None
+    return result or AlternativeResult(error=SingletonConflict(run.key, task_id, "that task has run with newer arguments"))
+
+
+def _drop(run: RunState) -> NoReturn:
+    run.window = None
+    logger.debug("Task %s[%s] does not run: a later call has replaced it", run.task.name, run.task_id)
+    raise Ignore("a later call has replaced it")

@@ -1,0 +1,165 @@
+"""`Limit`: a lock, a number of permits or a rate that several tasks share by its name.
+
+Rule: a name has one set of numbers in an app.  The cluster uses those of the latest caller, so two sets would take turns.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
+from typing import Any, TypeGuard
+from weakref import WeakKeyDictionary
+
+from celery import Celery
+from celery.utils.time import rate
+
+from coord_celery.paths import NAME_BYTES_MAX, shared_path
+from coord_celery.tasks.call_key import KeyFunction, template_fields
+from coord_core import errors
+from coord_core.client import arguments
+from coord_core.protocol.limiters import BURST_MAX, RATE_PER_MS_MAX
+from coord_core.protocol.semaphores import PERMITS_MAX
+
+#: The periods of a `rate_limit` by their units.
+_PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+#: How much longer one run may take than another from the cluster's permission to its start, in seconds.
+_DELAY_S = 0.05
+
+#: The limits of each app's tasks, by the name of the task.
+_declared: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
+
+
+@dataclass(frozen=True)
+class Limit:
+    """A lock, a number of runs at a time, or a rate, that all tasks share which have it in their `limits`.
+
+        repository = Limit("repository", limit=1, key="{repo}")
+        crm = Limit("crm", limit=5, rate_limit="100/m")
+
+        @limited_task(app, limits=[repository, crm])
+        def push(repo): ...
+
+    Other programs take it by its `path`: as a lock if `limit` is 1, and otherwise as a semaphore.
+
+    Immutable.  Raises one `ValueError` that lists all invalid values.
+    """
+
+    #: Such as "crm" or "/jobs/crm".  The slash in front makes no difference.
+    name: str
+    _: KW_ONLY
+    #: How many tasks run at a time.  None: any number.
+    limit: int | None = None
+    #: How often they may start, as in `LimitedOptions`.
+    rate_limit: str | float | None = None
+    #: How many may start at the same time after a pause.
+    burst: int = 1
+    #: Format string over the task's arguments, or a function of them: each key has a limit of its own.  None: there is one for all.
+    key: str | KeyFunction | None = None
+
+    def __post_init__(self) -> None:
+        faults = [*_name_faults(self.name), *key_faults(self.key), *limit_faults(self.limit, self.rate_limit, self.burst)]
+        if faults:
+            raise ValueError(f"Limit({self.name!r}): {'; '.join(faults)}")
+
+    def path(self, key: object = None) -> str:
+        """Return the path of the lock or semaphore, for other programs.  `key`: the value of `key`, if the limit has one.
+
+        Limit("repository", limit=1, key="{repo}").path("shop") == "/repository/shop"
+        """
+        if (key is None) != (self.key is None):
+            raise TypeError(f"the limit {self.name!r} has no key" if self.key is None else f"the limit {self.name!r} needs a key")
+        return shared_path(self.name, None if key is None else str(key))
+
+    @cached_property
+    def starts_a_second(self) -> float:
+        """How many runs may start in a second; 0: any number."""
+        return starts_a_second(self.rate_limit)
+
+    @property
+    def root(self) -> str:
+        """The name as a path."""
+        return shared_path(self.name, None)
+
+
+def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> None:
+    """Note the limits of a task.  Raises `ValueError` if another task of the app has one of these names with other numbers."""
+    if not limits:
+        return
+    tasks = _declared.setdefault(app, {})
+    own = {limit.root: limit for limit in limits}
+    for name, others in tasks.items():
+        for other in others if name != task_name else ():
+            if (limit := own.get(other.root)) is not None and _terms(limit) != _terms(other):
+                raise ValueError(
+                    f"the limit {limit.name!r} is {_terms(limit)} in {task_name}, but {_terms(other)} in {name}:"
+                    " make one Limit, and give it to both tasks"
+                )
+    tasks[task_name] = limits
+
+
+def _terms(limit: Limit) -> str:
+    """Return what all tasks must agree on.  They may find the key in arguments with different names."""
+    numbers = f"limit={limit.limit}, rate_limit={limit.rate_limit!r}, burst={limit.burst}"
+    return f"({numbers}, {'without' if limit.key is None else 'with'} a key)"
+
+
+def starts_a_second(rate_limit: str | float | None) -> float:
+    """Return the rate.  It is a little lower than the user's, so that no period has one start too many if starts are delayed."""
+    number, _, unit = rate_limit.partition("/") if isinstance(rate_limit, str) else (rate_limit, "", "")
+    period_s = _PERIODS_S[unit or "s"]
+    per_s = float(rate(number)) / period_s
+    if not per_s > 0:
+        return per_s
+    longest_s = max(period_s, 1 / per_s)
+    return per_s * longest_s / (longest_s + _DELAY_S)
+
+
+def is_number(value: Any, most: int) -> TypeGuard[int]:
+    """Return whether the value is a whole number from 1 to `most`, of whatever type."""
+    try:
+        return bool(arguments.whole("", value, 1, most))
+    except errors.InvalidRequest:
+        return False
+
+
+def key_faults(key: Any) -> Iterable[str]:
+    """Yield what is wrong with the option `key`."""
+    if isinstance(key, str):
+        try:
+            template_fields(key)
+        except ValueError as error:
+            yield f"key {key!r} is not a format string over the arguments: {error}"
+    elif key is not None and not callable(key):
+        yield f"key must be a format string or a callable, not {key!r}"
+
+
+def limit_faults(limit: Any, rate_limit: Any, burst: Any) -> Iterable[str]:
+    """Yield what is wrong with these options."""
+    if limit is None and rate_limit is None:
+        yield "give a limit (1 for a lock), a rate_limit, or both"
+    if limit is not None and not is_number(limit, PERMITS_MAX):
+        yield f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}"
+    yield from rate_faults(rate_limit, burst)
+
+
+def rate_faults(rate_limit: Any, burst: Any) -> Iterable[str]:
+    """Yield what is wrong with these options."""
+    try:
+        is_rate = rate_limit is None or starts_a_second(rate_limit) * RATE_PER_MS_MAX >= 1000
+    except (ValueError, KeyError, TypeError):
+        is_rate = False
+    if not is_rate:
+        yield f'rate_limit must be a number of starts a second, or text such as "100/m" or "500/d", not {rate_limit!r}'
+    if not is_number(burst, BURST_MAX):
+        yield f"burst must be a number from 1 to {BURST_MAX}, not {burst!r}"
+    elif burst > 1 and rate_limit is None:
+        yield "burst needs a rate_limit"
+
+
+def _name_faults(name: Any) -> Iterable[str]:
+    parts = name.removeprefix("/").split("/") if isinstance(name, str) else [""]
+    if not all(parts) or not arguments.is_text(name, NAME_BYTES_MAX):
+        yield f'the name must be text such as "crm" or "/jobs/crm", of at most {NAME_BYTES_MAX} bytes'
+    elif "{" in name:
+        yield 'the name is no format string: write Limit("team", key="{team}", ...)'
+    elif parts[0] == "celery":
+        yield "names under /celery belong to the plugin"
