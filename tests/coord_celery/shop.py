@@ -20,6 +20,7 @@ from coord_celery.running import admission, conflict_policy
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
+from tests.coord_celery.flow import declare_flow
 from tests.coord_celery.waiting import until
 
 #: Celery has this option from 5.7 on.  `scripts.versions lowest` runs some of these tests with an older release.
@@ -31,7 +32,7 @@ SEEN = ("args", "kwargs", "retries", "timelimit", "eta", "expires", "shadow", "p
 SEEN += ("chord", "chain", "callbacks", "errbacks", "reply_to", "correlation_id", "ignore_result", "stamps", "stamped_headers")
 
 
-def note(event, task, **facts):
+def note(event, task, /, **facts):
     """Append one line: one `write` of an O_APPEND file is not mixed with others'."""
     line = {
         "event": event,
@@ -132,6 +133,8 @@ def make_app(environment):
             for name, exchange, kind, key in json.loads(environment["SHOP_QUEUES"])
         ]
     declare_tasks(app)
+    if "SHOP_FLOW" in environment:
+        declare_flow(app, note)
     return app
 
 

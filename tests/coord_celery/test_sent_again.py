@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery
-from coord_celery import init_app, singleton_task
+from coord_celery import Limit, init_app, singleton_task
 from coord_celery.paths import reservation_path
 from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.publishing.sent_again import PAUSE_S
@@ -174,6 +174,10 @@ CASES = [
     case("its first message is late", switches=1),
     case("it has no lock", switches=1, options={"scope": "queued"}),
     case("calls during its run are sent", switches=1, options={"rerun_if_dirty": True}),
+    case("it shares a limit", switches=1, options={"limits": [Limit("store", limit=2)]}),
+    case(
+        "it has only a shared lock", pytest.mark.slow, switches=1, options={"scope": "queued", "limits": [Limit("store", limit=1)]}
+    ),
     case("its first message is a retry", switches=1, retries=1, options={"on_conflict": "skip"}),
     case("a process is killed", switches=0, kills=1),
     case("its first message is late, more orders", pytest.mark.slow, switches=2),

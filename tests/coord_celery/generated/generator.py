@@ -33,7 +33,14 @@ def generate(seed: int) -> Scenario:
     is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies)
     draft = (_WithoutConflicts if is_compared else _WithConflicts)(random.Random(seed), setup)
     draft.write()
-    return Scenario(seed, setup, draft.task, tuple(draft.calls), tuple(draft.steps), is_compared)
+    task = replace(draft.task, shares=_shares(seed, draft.task))
+    return Scenario(seed, setup, task, tuple(draft.calls), tuple(draft.steps), is_compared)
+
+
+def _shares(seed: int, task: TaskSpec) -> str | None:
+    if task.kind == "limited" and seed % 2 and task.key_form in ("format", "function") and not task.has_limit_function:
+        return "instead"
+    return "beside" if seed % 3 == 1 else None
 
 
 class _Draft:

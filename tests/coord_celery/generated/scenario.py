@@ -56,6 +56,8 @@ class TaskSpec(Brief):
     context: str | None = None
     #: Whether that class defers calls in a transaction until the commit.
     sends_at_commit: bool = False
+    #: Whether it has shared limits that are never reached, "beside" its own lock; or a shared limit "instead" of its own.
+    shares: str | None = None
 
     @property
     def scope(self) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 import kombu
 from celery import Celery, signals
 from celery.backends.redis import RedisBackend
-from coord_celery import CoordUnavailable, LimitedTask, LockLost, SingletonTask, init_app, limited_task, singleton_task
+from coord_celery import CoordUnavailable, Limit, LimitedTask, LockLost, SingletonTask, init_app, limited_task, singleton_task
 
 from tests.cli.running import is_running
 from tests.coord_celery.generated.calls import Subject, context, number_in, transaction
@@ -161,7 +161,12 @@ def _guard_options(scenario: Scenario) -> dict[str, Any]:
 
     keys = {"unique_on": {"unique_on": ("account",)}, "format": {"key": "account-{account}"}, "function": {"key": key}}
     keys |= {"none": {"unique_on": ()}, "all": {"unique_on": None}}
-    return spec.options | keys[spec.key_form] | ({"limit": limit} if spec.has_limit_function else {})
+    options = spec.options | keys[spec.key_form] | ({"limit": limit} if spec.has_limit_function else {})
+    if spec.shares == "instead":
+        options["limits"] = [Limit(f"own{scenario.seed}", limit=options.pop("limit"), key=options.pop("key"))]
+    elif spec.shares == "beside":
+        options["limits"] = [Limit("all", limit=1000), Limit(f"call{scenario.seed}", limit=100, key="{number}")]
+    return options
 
 
 def _task_class(subject: Subject, base: type) -> type:

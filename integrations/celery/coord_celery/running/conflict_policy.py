@@ -24,7 +24,7 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from celery import states
 from celery.backends.base import DisabledBackend
@@ -79,6 +79,13 @@ class Holder:
     other_project: Project | None = None
     #: All tasks of this project that have the lock or a permit.
     all_task_ids: tuple[str, ...] = ()
+
+
+class _Stay(NamedTuple):
+    """For how many seconds a task is parked at most, and headers to add to its message."""
+
+    timeout: float | None = None
+    headers: dict[str, int] | None = None
 
 
 def holder_among(run: RunState, owners: Sequence[Owner]) -> Holder | None:
@@ -229,8 +236,9 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     # A retry, and a task that has waited before, is never skipped.  If a task was sent again, perhaps the one that waits is itself.
     never_skipped = is_copy or run.request.retries or run.parked_header or is_second_number(run.number)
     limit = None if never_skipped else _waiting_max(run, holder) if is_conflict else _following_max(run, holder)
+    stay = _stay(run) if is_conflict and not (is_copy or holder.other_project) else _Stay()
     try:
-        ahead = _park(run, run.lock_path, limit, may_time_out=is_conflict and not (is_copy or holder.other_project))
+        ahead = _park(run, run.lock_path, limit, stay)
         if options.merges_waiting and holder.other_project is None:
             park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:
@@ -246,8 +254,9 @@ def wait_for_limit(run: RunState, path: str, holder_task_id: str | None, *, is_c
     store_waiting(run, holder_task_id, path)
     never_skipped = run.request.retries or run.parked_header or not is_conflict
     limit = None if never_skipped else run.options.waiting_at_limit_max
+    stay = _stay(run) if is_conflict else _Stay()
     try:
-        _park(run, path, limit, may_time_out=is_conflict)
+        _park(run, path, limit, stay)
     except errors.CoordError as error:
         _not_parked(run, error)
     return skip(run, f"{limit} tasks already wait for {path}")
@@ -259,15 +268,14 @@ def give_up_turn(run: RunState) -> None:
         unpark(run.task, run.task.coord_link.client(), run.parked_header.key)
 
 
-def _park(run: RunState, path: str, limit: int | None, *, may_time_out: bool) -> str:
+def _park(run: RunState, path: str, limit: int | None, stay: _Stay) -> str:
     """Park the task and end its delivery, unless `limit` tasks wait that will run.  Then return the id of the first one's piece."""
     client, idle = run.task.coord_link.client(), 0
-    timeout, headers = _time_to_wait(run) if may_time_out else (None, {})
     if run.parked_header is not None and run.parked_header.key != path:
         give_up_turn(run)  # first: otherwise two copies that change places could remove each other
     for _ in range(_PARK_ATTEMPTS):
         waiting_max = WAITING_MAX if limit is None else min(WAITING_MAX, limit + idle)
-        if park(run.task, client, path, timeout=timeout, max_waiting=waiting_max, headers=headers) is not None:
+        if park(run.task, client, path, timeout=stay.timeout, max_waiting=waiting_max, headers=stay.headers) is not None:
             _end_delivery(run, run.key if path == run.lock_path else path)
         if limit is None:
             break
@@ -279,17 +287,17 @@ def _park(run: RunState, path: str, limit: int | None, *, may_time_out: bool) ->
     return requeue(run, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
 
 
-def _time_to_wait(run: RunState) -> tuple[float | None, dict[str, int]]:
-    """Return for how long to park the task, and headers for its message: `wait_timeout` counts for all of its waits together."""
+def _stay(run: RunState) -> _Stay:
+    """Return for how long to park the task.  Raises `SingletonConflict` after `wait_timeout`, which counts for all its waits."""
     timeout, now = run.options.wait_timeout, time.time()
     if timeout is None:
-        return run.options.parked_s, {}
+        return _Stay(run.options.parked_s)
     deadline = run.headers.get(DEADLINE_HEADER) if run.parked_header is not None else None
     if not isinstance(deadline, int | float):
-        return timeout, {DEADLINE_HEADER: math.ceil(now + timeout)}
+        return _Stay(timeout, {DEADLINE_HEADER: math.ceil(now + timeout)})
     if deadline <= now:
         raise _timed_out(run)
-    return min(timeout, deadline - now), {}
+    return _Stay(min(timeout, deadline - now))
 
 
 def _timed_out(run: RunState) -> SingletonConflict:

@@ -1,0 +1,310 @@
+"""`debounce` and `max_wait`.  The tasks run in the test's process, which decides when a worker gets which message."""
+
+import logging
+import random
+import time
+from datetime import datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery import chain, states
+from coord_celery import CoordUnavailable, SingletonConflict, singleton_task
+from coord_celery.publishing import windows
+from coord_celery.publishing.windows import WINDOWS_MAX
+from coord_celery.revoked import record
+from kombu.exceptions import OperationalError
+
+from coord_core import errors
+from tests.coord_celery.interleavings import Play, Process, end_steps_at_requests, orders
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """The wall clock of publishers and workers.  It stands still unless the test moves it."""
+    clock = SimpleNamespace(now=time.time(), time=lambda: clock.now)
+    for module in ("publishing.debounce", "publishing.windows", "running.debouncing"):
+        monkeypatch.setattr(f"coord_celery.{module}.time", clock)
+    return clock
+
+
+@pytest.fixture
+def sync(declare):
+    return declare(debounce=30, max_wait=100)
+
+
+def queued(task):
+    """Take all messages from the queue."""
+    with task.app.connection_for_read() as connection:
+        count = connection.SimpleQueue(task.app.conf.task_default_queue).qsize()
+    return [take(task) for _ in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"debounce": -1}, "debounce must be a number of seconds"),
+        ({"debounce": 30, "max_wait": 30}, "above debounce"),
+        ({"max_wait": 30}, "max_wait needs debounce"),
+        ({"debounce": 30, "on_duplicate": "replace", "scope": "queued"}, "remove scope and on_duplicate"),
+        ({"debounce": 30, "expires": 60, "lazy": False}, "cannot have debounce and expires"),
+    ],
+)
+def test_invalid_options_are_refused(declare, options, message):
+    with pytest.raises(ValueError, match=message):
+        declare(**options)
+
+
+def test_durations_can_be_timedeltas(declare):
+    options = declare(debounce=timedelta(seconds=30), max_wait=timedelta(minutes=5)).singleton
+    assert (options.debounce, options.max_wait) == (30, 300)
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
+def test_last_call_runs_and_all_callers_get_its_result(sync, ran, order):
+    results = [sync.delay(7, text) for text in "abc"]
+    other = sync.delay(8, "other")
+    messages = queued(sync)
+    for index in order:
+        run(sync, messages[index])
+        assert results[0].state == (states.SUCCESS if ran else states.PENDING)
+    assert ran == ["c"]
+    assert [result.get(timeout=30) for result in results] == ["c"] * 3
+    assert other.id != results[0].id
+
+
+def test_run_is_due_after_the_last_call_but_not_after_the_deadline(sync, clock, monkeypatch):
+    countdowns, send = [], type(sync.app).send_task
+    monkeypatch.setattr(type(sync.app), "send_task", lambda *args, **to: countdowns.append(to["countdown"]) or send(*args, **to))
+    ids = []
+    for pause in (0, 25, 25, 25, 24.5, 1):
+        clock.now += pause
+        ids.append(sync.delay(7).id)
+    assert countdowns == pytest.approx([30, 30, 30, 25, 0.5, 30])
+    assert [id == ids[0] for id in ids] == [True] * 5 + [False]
+    assert datetime.fromisoformat(queued(sync)[0].headers["eta"]).timestamp() > time.time() - 60
+
+
+def test_call_during_a_run_opens_the_next_window(app, ran):
+    @singleton_task(app, name="sync", shared=False, unique_on=(), debounce=30)
+    def sync(text):
+        ran.append(text)
+        return sync.delay("second").id if text == "first" else None
+
+    first = sync.delay("first")
+    run_next(sync)
+    assert first.get(timeout=30) == sync.delay("third").id != first.id
+    run_next(sync)
+    run_next(sync)
+    assert ran == ["first", "third"]
+
+
+@pytest.mark.parametrize("options", [{"debounce": 3, "max_wait": 10}, {"debounce": 0.5}])
+def test_steady_calls_behind_a_backlog_still_run(declare, ran, clock, options):
+    """A call each second, and each message reaches a worker 5 s late."""
+    sync, backlog = declare(**options), []
+    for second in range(32):
+        sync.delay(7, str(second))
+        backlog += queued(sync)
+        clock.now += 1
+        if second >= 5:
+            run(sync, backlog.pop(0))
+    assert len(ran) >= 2
+    assert ran == sorted(ran, key=int)
+
+
+def test_slow_runs_do_not_pile_up(sync, ran, clock):
+    with lock_of(sync, 7):
+        ids = []
+        for number in range(6):
+            ids.append(sync.delay(7, str(number)).id)
+            clock.now += 101
+            run_next(sync)
+    while parked(sync.app):
+        dispatch(sync.app)
+        run_next(sync)
+    assert len(set(ids)) == 2
+    assert ran == ["0", "5"]
+
+
+def test_lost_messages_block_nothing_and_leave_a_bounded_trace(sync, ran, clock):
+    for _ in range(WINDOWS_MAX + 3):
+        sync.delay(7, "replaced")
+        sync.delay(7, "lost")
+        clock.now += 101
+        run(sync, queued(sync)[0])
+    assert len(windows.read(sync.coord_link, "/celery/singleton/sync/account=7/windows")[1].windows) == WINDOWS_MAX
+    result = sync.delay(7, "last")
+    run_next(sync)
+    assert (ran, result.get(timeout=30)) == (["last"], "last")
+
+
+def test_window_that_is_overtaken_gets_the_newer_result(sync, ran, clock):
+    older = sync.delay(7, "older")
+    clock.now += 101
+    newer = sync.delay(7, "newer")
+    for message in reversed(queued(sync)):
+        run(sync, message)
+    assert older.id != newer.id
+    assert (ran, older.get(timeout=30)) == (["newer"], "newer")
+
+
+def test_window_that_is_overtaken_fails_if_the_newer_run_has_no_result(sync, clock):
+    older = sync.delay(7, "older")
+    clock.now += 101
+    newer = sync.delay(7, "newer")
+    first, second = queued(sync)
+    run(sync, second)
+    newer.forget()
+    run(sync, first)
+    assert isinstance(older.result, SingletonConflict)
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_retry_moves_no_window_and_never_follows_a_newer_run(app, ran, is_overtaken):
+    @singleton_task(app, name="sync", shared=False, bind=True, unique_on=(), debounce=30)
+    def sync(self, text):
+        ran.append(text)
+        if text == "old" and not self.request.retries:
+            raise self.retry(countdown=0)
+        return text
+
+    old = sync.delay("old")
+    run_next(sync)
+    new = sync.delay("new")
+    for message in queued(sync)[:: -1 if is_overtaken else 1]:
+        run(sync, message)
+    assert ran == (["old", "new"] if is_overtaken else ["old", "old", "new"])
+    assert (old.get(timeout=30), new.get(timeout=30)) == ("new" if is_overtaken else "old", "new")
+
+
+def test_failed_publish_leaves_the_older_call_in_force(sync, ran, monkeypatch):
+    def fail(*_, **__):
+        raise OperationalError("the broker is down")
+
+    for text in ("older", None):
+        with monkeypatch.context() as patch:
+            patch.setattr(type(sync.app), "send_task", fail)
+            with pytest.raises(OperationalError):
+                sync.delay(7, "failed")
+        if text:
+            assert sync.coord_status(7) is None
+            sync.delay(7, text)
+    run_next(sync)
+    assert ran == ["older"]
+
+
+@pytest.mark.parametrize("at_publish", ["raise", "send"])
+def test_on_unavailable_holds(declare, monkeypatch, at_publish):
+    def fail(*_):
+        raise errors.Unavailable("no leader")
+
+    sync = declare(debounce=30, on_unavailable=(at_publish, "retry"))
+    monkeypatch.setattr(windows, "read", fail)
+    if at_publish == "raise":
+        with pytest.raises(CoordUnavailable):
+            sync.delay(7)
+    else:
+        sync.delay(7)
+    assert len(queued(sync)) == (at_publish == "send")
+
+
+def test_call_does_not_join_a_window_that_is_revoked(sync):
+    first = sync.delay(7)
+    record(sync.coord_link.client(), [first.id], terminate=False)
+    assert sync.delay(7).id != first.id
+
+
+def test_call_does_not_join_a_window_that_has_failed_before_its_start(app):
+    @singleton_task(app, name="sync", shared=False, debounce=30)
+    def sync(): ...
+
+    first = sync.delay()
+    sync.key_of_run = lambda *_: 1 / 0
+    run_next(sync)
+    assert first.state == states.FAILURE
+    assert sync.delay().id != first.id
+
+
+def test_message_runs_again_if_its_worker_was_killed(declare, ran):
+    sync = declare(debounce=30, acks_late=True)
+    sync.delay(7, "replaced")
+    result = sync.delay(7, "last")
+    replaced, last = queued(sync)
+    run(sync, last)
+    result.forget()
+    run(sync, replaced, redelivered=True)
+    run(sync, last, redelivered=True)
+    run(sync, last, redelivered=True)
+    assert ran == ["last", "last"]
+
+
+def test_members_of_a_chain_and_calls_with_a_time_of_their_own_all_run(sync, ran, caplog):
+    sync.delay(7, "debounced")
+    chain(sync.si(7, "one"), sync.si(7, "two")).delay()
+    with caplog.at_level(logging.WARNING, "coord.celery"):
+        sync.apply_async((7, "later"), countdown=5)
+    for _ in range(4):
+        run_next(sync)
+    assert ran == ["debounced", "one", "later", "two"]
+    assert "calls with countdown are not debounced" in caplog.text
+
+
+# --- generated -------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 100))])
+def test_every_call_gets_the_result_of_a_later_run_and_no_older_call_follows_a_newer_one(declare, ran, clock, seed):
+    """Messages come in any order, at any time and more than once."""
+    rng = random.Random(seed)
+    sync = declare(debounce=30, max_wait=rng.choice((None, 50, 100)))
+    results, messages, lock = [], [], lock_of(sync, 7)
+
+    def deliver(*, may_repeat):
+        message = messages.pop(rng.choice((0, 0, rng.randrange(len(messages)))))
+        if may_repeat and rng.random() < 0.2:
+            messages.append(message)
+            run(sync, message, held=3600)
+        else:
+            run(sync, message, held=3600 * may_repeat, redelivered=not may_repeat)
+
+    for _ in range(40):
+        clock.now += rng.choice((0, 1, 20, 40))
+        messages += queued(sync)
+        step = rng.choices(("call", "deliver", "lock"), (5, 4 * bool(messages), 1))[0]
+        if step == "call":
+            results.append(sync.delay(7, str(len(results))))
+        elif step == "deliver":
+            deliver(may_repeat=True)
+        else:
+            lock.release() if lock.token else lock.acquire()
+    if lock.token:
+        lock.release()
+    while messages.extend(queued(sync)) or messages or parked(sync.app):
+        deliver(may_repeat=False) if messages else dispatch(sync.app)
+    assert ran == sorted(set(ran), key=int)
+    assert all(int(result.get(timeout=30)) >= number for number, result in enumerate(results))
+    assert sync.coord_status(7) is None
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("callers", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_call_that_races_with_the_start_of_its_window_is_served(declare, ran, monkeypatch, callers):
+    """In every order of their requests.  The last call has the greatest text, unless two calls are made at once."""
+    sync = declare(debounce=30)
+    end_steps_at_requests(monkeypatch)
+    for account, order in enumerate(orders()):
+        play, results = Play(order, switches=3 - callers), [sync.delay(account, "a")]
+        ran.clear()
+        play.add(Process("worker", lambda message=take(sync): run(sync, message)))  # noqa: B008
+        for _ in range(callers):
+            play.add(Process("caller", lambda: results.append(sync.delay(account, "b"))))  # noqa: B023
+        play.run(lambda _: None)
+        for message in queued(sync):
+            run(sync, message)
+        assert [result.get(timeout=30) for result in results[1:]] == ["b"] * callers, str(play)
+        assert ran[-1] == "b", str(play)
+        assert len(ran) <= 1 + callers, str(play)
+    assert account > 20

@@ -1,0 +1,83 @@
+"""`coord_status`: what the task with the key of a call is doing."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from coord_celery import CoordUnavailable, Limit, singleton_task
+from coord_celery.revoked import record
+
+from tests.coord_celery.queued import dispatch, lock_of, run_next
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+
+def seen(task, *args, **kwargs):
+    status = task.coord_status(*args, **kwargs)
+    return status and (status.state, status.task_id)
+
+
+@pytest.mark.parametrize("options", [{}, {"on_duplicate": "replace"}, {"rerun_if_dirty": True}, {"debounce": 30}])
+def test_call_is_queued_waits_runs_and_is_gone(app, options):
+    limit = Limit("store", limit=1, key="{account[0]}")
+
+    @singleton_task(app, name="sync", shared=False, unique_on=("account",), limits=[limit], **options)
+    def sync(account, full=False):
+        return seen(sync, account)
+
+    began = datetime.now(UTC)
+    assert seen(sync, (7, "north")) is None
+    result = sync.delay((7, "north"))
+    assert seen(sync, account=[7, "north"], full=True) == ("queued", result.id)
+    assert seen(sync, (8, "north")) is None
+    with app.coord_link.client().lock("/store/7"):
+        run_next(sync)
+        status = asyncio.run(sync.coord_status_async((7, "north")))
+        assert (status.state, status.task_id) == ("waiting", result.id)
+        assert began - timedelta(minutes=1) < status.since <= datetime.now(UTC)
+    dispatch(app)
+    assert seen(sync, (7, "north")) == ("queued", result.id)
+    run_next(sync)
+    assert result.get(timeout=30) == ["running", result.id]
+    assert seen(sync, (7, "north")) is None
+
+
+def test_running_task_comes_before_the_next_one(declare):
+    sync = declare(rerun_if_dirty=True)
+    with lock_of(sync, 7, label="first"):
+        second = sync.delay(7)
+        assert seen(sync, 7) == ("running", "first")
+    assert seen(sync, 7) == ("queued", second.id)
+
+
+def test_task_without_a_reservation_is_known_when_it_waits(declare):
+    sync, lock = (sync := declare(scope="running")), lock_of(sync, 7)
+    result = sync.delay(7)
+    assert seen(sync, 7) is None
+    lock.acquire()
+    run_next(sync)
+    lock.release(quarantine=600)
+    assert seen(sync, 7) == ("waiting", result.id)
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 30}])
+def test_revoked_task_does_not_count(declare, options):
+    sync = declare(**options)
+    record(sync.coord_link.client(), [sync.delay(7).id], terminate=False)
+    assert seen(sync, 7) is None
+
+
+def test_each_tenant_sees_its_own_task(app, declare):
+    tenant = ["north"]
+    app.conf.coord_key_prefix = lambda headers: tenant[0]
+    sync = declare()
+    result = sync.delay(7)
+    assert seen(sync, 7) == ("queued", result.id)
+    tenant[0] = "south"
+    assert seen(sync, 7) is None
+
+
+def test_cluster_that_does_not_answer_is_an_error(app, declare):
+    app.conf.coord_url = "coord://127.0.0.1:1/?timeout=100ms"
+    with pytest.raises(CoordUnavailable):
+        declare().coord_status(7)
