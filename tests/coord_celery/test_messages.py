@@ -40,6 +40,8 @@ def test_headers_stay_as_released() -> None:
         "PUBLISHED_HEADER": "coord_published",
         "GIVEN_ID_HEADER": "coord_given_id",
         "TENANT_HEADER": "coord_tenant",
+        "WINDOW_HEADER": "coord_window",
+        "DEADLINE_HEADER": "coord_waits_until",
         "ENTRY_HEADER": "coord_entry",
         "DUE_HEADER": "coord_due",
         "COMPRESSION_HEADER": "compression",

@@ -67,3 +67,20 @@ def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, 
     assert sorted(ran["fetch"]) == ["queued", "queued step", "waits", "waits step"]
     assert ran["render"] == ["queued 2"]
     assert ran["sync"][0] == "waits 1"
+
+
+@pytest.mark.slow
+def test_older_worker_ignores_new_options_as_the_changelog_says_and_loses_no_call(shop, tmp_path):
+    old = released("88bb08f0", tmp_path / "old", "integrations/celery").path
+    ran = lambda: [run["text"] for run in written(Path(shop.environment["SHOP_LOG"]))]  # noqa: E731
+    with shop.client.lock("/repository"):
+        with worker(shop, old):
+            publish(shop, ROOT, "new options")
+            until(lambda: sorted(ran()) == ["last", "pull", "replaced"], "the older worker has run each call")
+        with worker(shop, ROOT):
+            pulled, _, saved = publish(shop, ROOT, "new options")
+            until(lambda: pulled.state == "WAITING" and len(ran()) == 4, "the newer worker keeps the limit")
+    assert (ran()[3], saved.get(timeout=90)) == ("last", "last")
+    with worker(shop, old):  # its dispatcher sends the task that has waited for the limit
+        assert pulled.get(timeout=90) == "pull"
+    assert "Workers that run your former code ignore the new options" in (ROOT / "CHANGELOG.md").read_text()

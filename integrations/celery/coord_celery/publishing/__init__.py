@@ -1,1 +1,1 @@
-"""Publishes singleton tasks, and reserves their keys until they run."""
+"""Publishes singleton tasks, and reserves their keys until they run.  Debounces calls, and finds the task of a key."""
