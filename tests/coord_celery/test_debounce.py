@@ -211,6 +211,31 @@ def test_on_unavailable_holds(declare, monkeypatch, at_publish):
     assert len(queued(sync)) == (at_publish == "send")
 
 
+@pytest.mark.parametrize("calls_before", [0, 1])
+def test_publisher_whose_session_has_expired_opens_another(sync, ran, monkeypatch, calls_before):
+    for _ in range(calls_before):
+        sync.delay(7, "replaced")
+    write, failures = windows.write, [errors.SessionExpired("it was asleep")]
+
+    def fail_once(*arguments):
+        if failures:
+            raise failures.pop()
+        return write(*arguments)
+
+    monkeypatch.setattr(windows, "write", fail_once)
+    sync.delay(7, "last")
+    for message in queued(sync):
+        run(sync, message)
+    assert ran == ["last"]
+
+
+def test_call_does_not_join_a_window_that_a_worker_without_debounce_has_run(sync, clock):
+    first = sync.delay(7)
+    clock.now += 31
+    sync.backend.store_result(first.id, "older", states.SUCCESS)
+    assert sync.delay(7).id != first.id
+
+
 def test_call_does_not_join_a_window_that_is_revoked(sync):
     first = sync.delay(7)
     record(sync.coord_link.client(), [first.id], terminate=False)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery, Task, chain, states
 from coord_celery import Limit, LimitedTask, SingletonConflict, SingletonTask, limited_task, singleton_task
+from coord_celery.bootsteps import CoordStep
 from coord_celery.waiting.parking import parking_path
 
 from tests.coord_celery.queued import dispatch, parked, run, run_next, take
@@ -96,8 +97,16 @@ def test_one_name_with_other_numbers_is_refused_at_import(other):
 def test_limits_can_be_an_attribute_of_the_task_class(app):
     task = app.task(name="pull", shared=False, base=SingletonTask, limits=[REPOSITORY])(nothing)
     assert task.singleton.limits == (REPOSITORY,)
+    assert app.task(name="commit", shared=False, base=LimitedTask, limits=[REPOSITORY])(nothing).limited.limit is None
     with pytest.raises(ValueError, match="make one Limit"):
         app.task(name="push", shared=False, base=LimitedTask, lazy=False, limits=[Limit("repository", limit=2)])(nothing)
+
+
+def test_worker_refuses_a_plain_task_with_limits(app):
+    app.task(name="plain", shared=False, limits=[REPOSITORY])(nothing)
+    worker = SimpleNamespace(app=app, use_eventloop=True)
+    with pytest.raises(TypeError, match="declare it with @limited_task"):
+        CoordStep(worker)._prepare_requests(worker)
 
 
 def test_task_class_keeps_its_own_attributes_with_the_names_of_newer_options(app):
@@ -196,6 +205,15 @@ def test_task_moves_to_the_limit_that_is_full_and_lets_the_next_one_go_on(make, 
     resume(both)
     assert ran == ["one shop", "both shop"]
     assert not parked(both.app)
+
+
+@pytest.mark.parametrize("options", [{"on_duplicate": "replace"}, {"debounce": 1}])
+def test_task_that_can_be_replaced_keeps_its_place_among_other_tasks(app, make, client, options):
+    pull = make(singleton_task, "pull", limits=[REPOSITORY], **options)
+    with client.lock(REPOSITORY.path("shop")):
+        pull.delay("shop")
+        run_next(pull)
+        assert [piece.expires_in for piece in client.parking(parking_path(app)).waiting(REPOSITORY.path("shop"))] == [None]
 
 
 def test_new_task_does_not_overtake_those_that_wait(make, client, ran):

@@ -21,6 +21,7 @@ from coord_celery.revoked import record_received_commands
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
 from coord_celery.tasks import hooks
+from coord_celery.tasks.declaration import check_plain
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.worker.arrival_order import ArrivalOrder
@@ -98,6 +99,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
                 keep_results(task)
                 if can_read_acks and not worker.app.conf.worker_deduplicate_successful_tasks:
                     defer_acks(task)
+            else:
+                check_plain(task)
 
     def listen(self, hub: Any) -> None:
         """Called whenever the worker's event loop starts."""

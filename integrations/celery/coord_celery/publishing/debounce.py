@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from celery import states
 from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
@@ -24,6 +25,7 @@ from coord_celery.project import Project
 from coord_celery.publishing import replies, windows
 from coord_celery.publishing.windows import WINDOWS_MAX, Window, Windows
 from coord_celery.revoked import is_revoked
+from coord_celery.running.results import stored_state
 from coord_core import errors
 
 if TYPE_CHECKING:
@@ -58,10 +60,12 @@ def _warn(task_name: str, option: str) -> None:
 def publish(task: "SingletonTask", key: str, headers: dict[str, Any], send: Callable[..., Any]) -> Any:
     """Send a call with `send`, and return the result of its window."""
     result = None
-    for _ in range(_ATTEMPTS):
+    for attempt in range(_ATTEMPTS):
         try:
             path, ticket, found = _join(task, key)
         except _UNANSWERED as error:
+            if isinstance(error, errors.SessionExpired) and not attempt:
+                continue  # the process was asleep for long, and opens a new session
             if result is not None:
                 break
             if task.singleton.on_unavailable[0] == "send":
@@ -76,6 +80,8 @@ def publish(task: "SingletonTask", key: str, headers: dict[str, Any], send: Call
         try:
             if _confirm(task, path, found, replace(window, ticket=ticket, due=now + countdown)):
                 break
+        except errors.SessionExpired:
+            continue
         except _UNANSWERED as error:  # the message is sent, and runs; but the one before it may run, too
             logger.warning("%s[%s] is sent, but may not replace the call before it: %s", task.name, window.task_id, error)
             break
@@ -117,7 +123,11 @@ def _takes_calls(task: "SingletonTask", found: Windows) -> bool:
     if not window.ticket:  # its first call is under way, or has failed
         return now < window.since + task.singleton.debounce
     is_sealed = window.is_sealed or (now >= _deadline(task, window) and len(found.pending) == 1)
-    return (not is_sealed or len(found.pending) >= WINDOWS_MAX) and not is_revoked(task.coord_link.client(), window.task_id)
+    if is_sealed and len(found.pending) < WINDOWS_MAX:
+        return False
+    # A worker that does not debounce the task, as during a deploy, runs a window without closing it.
+    has_run = window.due <= now and not task.ignore_result and stored_state(task, window.task_id) in states.READY_STATES
+    return not (has_run or is_revoked(task.coord_link.client(), window.task_id))
 
 
 def _deadline(task: "SingletonTask", window: Window) -> float:

@@ -254,7 +254,8 @@ def wait_for_limit(run: RunState, path: str, holder_task_id: str | None, *, is_c
     store_waiting(run, holder_task_id, path)
     never_skipped = run.request.retries or run.parked_header or not is_conflict
     limit = None if never_skipped else run.options.waiting_at_limit_max
-    stay = _stay(run) if is_conflict else _Stay()
+    # Without `wait_timeout` it stays, even if a newer call may replace it.  It would lose its place among the other tasks.
+    stay = _stay(run) if is_conflict and run.options.wait_timeout is not None else _Stay()
     try:
         _park(run, path, limit, stay)
     except errors.CoordError as error:

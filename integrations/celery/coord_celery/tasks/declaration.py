@@ -79,6 +79,12 @@ def taken_by_base(kind: type, name: str, value: Any) -> bool:
     return not _has_limit(value) and any(name in vars(owner) and "coord_options" not in dir(owner) for owner in kind.__mro__)
 
 
+def check_plain(task: Task) -> None:
+    """Raise `TypeError` if a task that is not ours has `limits`.  Celery accepts any option, and would run it without them."""
+    if _has_limit(getattr(task, "limits", None)):
+        raise TypeError(f"the task {task.name} has limits, which @app.task ignores: declare it with @limited_task(app, limits=...)")
+
+
 def _has_limit(value: Any) -> bool:
     return any(isinstance(each, Limit) for each in (value if isinstance(value, list | tuple) else [value]))
 
@@ -134,6 +140,8 @@ def _declared(kind: type, name: str, ours: type[GuardOptions]) -> GuardOptions:
         if name in attributes:
             break
     changes = {field: value for field, value in changes.items() if field not in _NEWER or _is_option(kind, field, changes)}
+    if name == "limited" and "limits" in changes and "coord_options" in attributes:
+        changes.setdefault("limit", None)  # `LimitedTask` has a limit of 1 only because it needs some limit
     options = attributes[name]
     if not isinstance(options, ours):
         raise TypeError(f"{name} must be {ours.__name__}(...), not {options!r}")
