@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from celery import chain, states
 from coord_celery import CoordUnavailable, SingletonConflict, singleton_task
-from coord_celery.publishing import windows
+from coord_celery.publishing import debounce, windows
 from coord_celery.publishing.windows import WINDOWS_MAX
 from coord_celery.revoked import record
 from kombu.exceptions import OperationalError
@@ -115,6 +115,49 @@ def test_steady_calls_behind_a_backlog_still_run(declare, ran, clock, options):
     assert ran == sorted(ran, key=int)
 
 
+def test_lost_message_does_not_switch_the_longest_wait_off(sync, ran, clock):
+    """A call each 10 s, and each message reaches a worker 45 s later."""
+    sync.delay(7, "lost")
+    queued(sync)
+    clock.now += 101
+    backlog = []
+    for number in range(25):
+        sync.delay(7, str(number))
+        backlog += queued(sync)
+        clock.now += 5
+        if number >= 4:
+            run(sync, backlog.pop(0))
+        clock.now += 5
+    assert ran
+
+
+@pytest.mark.parametrize("pause", [10, 31])
+@pytest.mark.parametrize("order", [1, -1])
+def test_call_that_could_not_write_its_ticket_gets_a_result_and_replaces_no_later_call(sync, ran, clock, monkeypatch, pause, order):
+    def fail(*_):
+        raise errors.Unavailable("no leader")
+
+    sync.delay(7, "earlier")
+    run_next(sync)
+    with monkeypatch.context() as patch:
+        patch.setattr(debounce, "_confirm", fail)
+        old = sync.delay(7, "old")
+    clock.now += pause
+    new = sync.delay(7, "new")
+    for message in queued(sync)[::order]:
+        run(sync, message)
+    assert (ran[-1], new.result) == ("new", "new")
+    assert old.result in ("old", "new")
+
+
+def test_earlier_callers_get_the_result_although_the_last_one_ignores_it(sync):
+    first = sync.delay(7, "first")
+    sync.apply_async((7, "last"), ignore_result=True)
+    for message in queued(sync):
+        run(sync, message)
+    assert first.result == "last"
+
+
 def test_slow_runs_do_not_pile_up(sync, ran, clock):
     with lock_of(sync, 7):
         ids = []
@@ -162,13 +205,13 @@ def test_window_that_is_overtaken_fails_if_the_newer_run_has_no_result(sync, clo
     assert isinstance(older.result, SingletonConflict)
 
 
-@pytest.mark.parametrize("is_overtaken", [False, True])
-def test_retry_moves_no_window_and_never_follows_a_newer_run(app, ran, is_overtaken):
+@pytest.mark.parametrize(("is_overtaken", "options"), [(False, {}), (True, {}), (True, {"headers": {"own": 1}})])
+def test_retry_moves_no_window_and_never_follows_a_newer_run(app, ran, is_overtaken, options):
     @singleton_task(app, name="sync", shared=False, bind=True, unique_on=(), debounce=30)
     def sync(self, text):
         ran.append(text)
         if text == "old" and not self.request.retries:
-            raise self.retry(countdown=0)
+            raise self.retry(countdown=0, **options)
         return text
 
     old = sync.delay("old")

@@ -42,6 +42,8 @@ def test_headers_stay_as_released() -> None:
         "TENANT_HEADER": "coord_tenant",
         "WINDOW_HEADER": "coord_window",
         "DEADLINE_HEADER": "coord_waits_until",
+        "FOLLOWS_HEADER": "coord_follows",
+        "LINE_HEADER": "coord_line",
         "ENTRY_HEADER": "coord_entry",
         "DUE_HEADER": "coord_due",
         "COMPRESSION_HEADER": "compression",

@@ -13,8 +13,9 @@ from coord_celery import Limit, LimitedTask, SingletonConflict, SingletonTask, l
 from coord_celery.bootsteps import CoordStep
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import dispatch, parked, run, run_next, take
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 from tests.coord_celery.waiting import until
+from tests.tiers import slow
 
 pytestmark = pytest.mark.xdist_group("celery")
 
@@ -190,7 +191,7 @@ def test_limit_is_held_during_the_body_although_the_own_lock_is_released_at_the_
     assert result.get(timeout=30) == result.id
 
 
-def test_task_moves_to_the_limit_that_is_full_and_lets_the_next_one_go_on(make, client, ran):
+def test_task_that_waits_for_one_limit_does_not_block_the_other(make, client, ran):
     wide = Limit("wide", limit=2)
     both, one = make(limited_task, "both", limits=[wide, REPOSITORY]), make(limited_task, "one", limits=[REPOSITORY])
     with client.semaphore("/wide", 2, permits=2):
@@ -200,8 +201,8 @@ def test_task_moves_to_the_limit_that_is_full_and_lets_the_next_one_go_on(make, 
             run_next(both)
             run_next(one)
         resume(both)
-        assert result.info["key"] == "/wide"
         resume(one)
+        assert result.info["key"] == "/wide"
     resume(both)
     assert ran == ["one shop", "both shop"]
     assert not parked(both.app)
@@ -254,6 +255,58 @@ def test_step_of_a_chain_is_not_skipped_because_of_the_step_before(app, make, ra
     run_next(app.tasks["pull"])
     resume(push)
     assert ran == ["pull shop", "push shop"]
+
+
+@pytest.mark.parametrize(("how", "state"), [("fail", states.FAILURE), ("skip", states.SUCCESS)])
+def test_subtask_of_a_running_holder_is_a_conflict(app, make, ran, how, state):
+    inner = make(limited_task, "subtask", limits=[REPOSITORY], on_full=how)
+
+    @limited_task(app, name="outer", shared=False, limits=[REPOSITORY])
+    def outer(repo):
+        result = inner.delay(repo)
+        run_next(inner)
+        return result.state
+
+    result = outer.delay("shop")
+    run_next(outer)
+    assert (result.result, ran) == (state, [])
+
+
+def test_task_that_joins_another_gives_up_its_turn(make, client, ran):
+    pull = make(singleton_task, "pull", limits=[REPOSITORY], scope="running", on_conflict="join")
+    push = make(limited_task, "push", limits=[REPOSITORY])
+    with client.lock(REPOSITORY.path("shop")):
+        for task in (pull, push):
+            task.delay("shop")
+            run_next(task)
+    with lock_of(pull, "shop"):
+        resume(pull)
+        assert client.parking(parking_path(pull.app)).info().uncommitted
+        resume(push)
+    assert ran == ["push shop"]
+
+
+def test_tasks_of_one_key_keep_their_order_while_they_wait_for_a_limit(app, make, client, ran):
+    book = make(singleton_task, "book", limits=[Limit("crm", limit=3)], scope="running", unique_on=("repo",))
+    with client.semaphore("/crm", 3, permits=3):
+        for text in "abc":
+            book.delay("shop", text)
+            run_next(book)
+        resume(book)
+    for _ in "abc":
+        assert client.parking(parking_path(app)).info().uncommitted == 1
+        resume(book)
+    assert ran == [f"book shop {text}" for text in "abc"]
+
+
+def test_task_that_calls_itself_for_another_key_takes_that_lock(app, client):
+    app.conf.coord_eager = True
+
+    @singleton_task(app, name="pull", shared=False, unique_on=(), limits=[REPOSITORY])
+    def pull(repo):
+        return pull("b") if repo == "a" else client.lock(REPOSITORY.path(repo)).holder()
+
+    assert pull("a") is not None
 
 
 def test_wait_timeout_counts_for_all_waits_together(make, client, monkeypatch):
@@ -338,8 +391,9 @@ def test_task_that_calls_another_with_its_limit_is_warned_of(app, make, caplog):
 class Floor:
     """Tasks with random limits.  A seed decides which message a worker gets next, and which run ends."""
 
-    def __init__(self, app, rng):
-        self.app, self.rng = app, rng
+    def __init__(self, app, rng, options=None):
+        """`options`: of all tasks, instead of random ones."""
+        self.app, self.rng, self.options, self.deliveries = app, rng, options, 0
         self.limits = [Limit(f"l{n}", limit=rng.choice((1, 1, 2, 3)), key=rng.choice((None, "{team}"))) for n in range(3)]
         self.tasks = [self.declare(f"t{number}") for number in range(3)]
         #: By call: the paths that it needs, with their limits.  For calls that run: the event that ends them, and their thread.
@@ -353,13 +407,15 @@ class Floor:
             self.changed.release()
             ending.wait(120)
 
-        decorator, options = self.rng.choice(((limited_task, {}), (singleton_task, {}), (singleton_task, {"scope": "queued"})))
-        limits = self.rng.sample(self.limits, self.rng.randint(1, 3))
-        return decorator(self.app, name=name, shared=False, limits=limits, **options)(body)
+        kinds = [{}, {"scope": "both"}, {"scope": "queued"}, {"scope": "running", "key": "{team}"}, {"limit": 2, "key": "{team}"}]
+        options = self.options or {"limits": self.rng.sample(self.limits, self.rng.randint(1, 3)), **self.rng.choice(kinds)}
+        return (singleton_task if "scope" in options else limited_task)(self.app, name=name, shared=False, **options)(body)
 
-    def call(self):
-        task, team, call = self.rng.choice(self.tasks), self.rng.choice("aab"), len(self.needs)
+    def call(self, task=None, team=None):
+        task, team, call = task or self.rng.choice(self.tasks), team or self.rng.choice("aab"), len(self.needs)
         self.needs[call] = {each.path(each.key and team): each.limit for each in task.coord_options.limits}
+        if task.coord_options.key:
+            self.needs[call][task.name, team] = getattr(task.coord_options, "limit", 1)
         task.delay(team, call)
 
     def deliver(self):
@@ -369,6 +425,7 @@ class Floor:
                 self.changed.release()
 
         message = self.messages.pop(self.rng.randrange(len(self.messages)))
+        self.deliveries += 1
         threading.Thread(target=work, daemon=True).start()
         assert self.changed.acquire(timeout=60)
 
@@ -380,8 +437,8 @@ class Floor:
         del self.running[call]
         self.ended.append(call)
 
-    def step(self, calls):
-        """Take one step, and return False if there is none."""
+    def step(self, calls, *, is_slow=False):
+        """Take one step, and return False if there is none.  `is_slow`: runs end only when workers have nothing else to do."""
         lot = self.app.coord_link.client().parking(parking_path(self.app))
         while (status := lot.info(0)) and status.uncommitted:
             dispatch(self.app)
@@ -389,7 +446,7 @@ class Floor:
             self.messages.append(take(self.tasks[0]))
         self.check()
         steps = [self.call] * (len(self.needs) < calls) * 2 + [self.deliver] * bool(self.messages) * 3
-        steps += [self.end] * bool(self.running)
+        steps += [self.end] * bool(self.running and not (is_slow and self.messages))
         return bool(steps) and not self.rng.choice(steps)()
 
     def check(self):
@@ -399,10 +456,28 @@ class Floor:
             assert any(taken[path] == limit for path, limit in self.needs[call].items()), f"call {call} waits for nothing"
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 60))])
+@pytest.mark.parametrize("seed", [*range(3), *(slow(seed) for seed in range(3, 60))])
 def test_no_limit_is_exceeded_no_task_waits_in_vain_and_each_runs_once(app, seed):
     floor = Floor(app, random.Random(seed))
     while floor.step(calls=12):
         pass
     assert sorted(floor.ended) == list(range(12))
     assert not parked(app)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"limits": [Limit("all", limit=3), Limit("team", limit=2, key="{team}")]}, marks=pytest.mark.more),
+        slow({"limits": [Limit("all", limit=3)], "limit": 2, "key": "{team}"}),
+        slow({"limits": [Limit("all", limit=2)], "scope": "running", "key": "{team}"}),
+    ],
+)
+def test_backlogs_do_not_move_from_one_limit_to_the_other_again_and_again(app, options):
+    floor = Floor(app, random.Random(0), options)
+    for team in "a" * 20 + "b" * 20 + "c" * 20:
+        floor.call(floor.tasks[0], team)
+    while floor.step(calls=60, is_slow=True):
+        pass
+    assert len(floor.ended) == 60
+    assert floor.deliveries <= 4 * 60

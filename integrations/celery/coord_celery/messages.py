@@ -53,6 +53,9 @@ GIVEN_ID_HEADER = "coord_given_id"
 #: Of a debounced task: "<ticket> <path of its windows>" (`publishing/windows.py`).  A retry keeps it.
 WINDOW_HEADER = "coord_window"
 
+#: Of a task with shared limits: the id of the task that has published it after the end of its body, such as the step before it.
+FOLLOWS_HEADER = "coord_follows"
+
 # Headers of a task that was parked, or that a worker has sent back to the broker.
 
 #: How often workers have sent the task back to the broker because it could not run yet.
@@ -69,6 +72,9 @@ PARKED_HEADER = "coord_called"
 
 #: Of a task that waits for the result of another one (on_conflict="join"): the id of that task.
 JOINED_HEADER = "coord_joined"
+
+#: Of a task that waits for a shared limit: the key of the line in which it keeps its turn meanwhile (`running/shared_limits.py`).
+LINE_HEADER = "coord_line"
 
 #: Of a task with `wait_timeout`: when that is over, in seconds of the wall clock.
 DEADLINE_HEADER = "coord_waits_until"
@@ -106,7 +112,7 @@ TICKET = "coord_ticket"
 _OF_ONE_MESSAGE = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(DEADLINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
+        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
     }
 )
 
@@ -231,6 +237,12 @@ class ParkedHeader:
             return None
         number, how, key = text.split(" ", 2)
         return cls(number, key, how == "expired")
+
+
+def turn_keys(headers: Any) -> set[str]:
+    """Return the keys under which a message that was parked may have a turn."""
+    parked_header, line = ParkedHeader.from_headers(headers), (headers or {}).get(LINE_HEADER)
+    return set() if parked_header is None else {parked_header.key, line if isinstance(line, str) else parked_header.key}
 
 
 def new_number() -> str:

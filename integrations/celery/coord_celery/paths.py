@@ -16,7 +16,7 @@
 import functools
 import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from urllib.parse import unquote
 
 from coord_core import Client
@@ -78,6 +78,11 @@ def shared_path(name: str, key: str | None) -> str:
 def shared_rate_path(name: str, key: str | None) -> str:
     """Return the path of the rate limiter of a limit with a name."""
     return f"{_task_prefix(SHARED_ROOT, name.removeprefix('/'))}{_segment(key or '', KEY_BYTES_MAX)}/rate"
+
+
+def line_key(paths: Sequence[str]) -> str:
+    """Return the key under which the tasks wait that have just these limits, the narrowest first (`running/shared_limits.py`)."""
+    return f"{paths[0]} {hashlib.sha256(repr(list(paths)).encode()).hexdigest()[:12]}"
 
 
 def windows_path(task_name: str, key: str) -> str:

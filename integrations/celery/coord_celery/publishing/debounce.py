@@ -63,6 +63,9 @@ def publish(task: "SingletonTask", key: str, headers: dict[str, Any], send: Call
     for attempt in range(_ATTEMPTS):
         try:
             path, ticket, found = _join(task, key)
+            is_subscribed = (
+                task.ignore_result or not replies.are_forwarded(task) or replies.subscribe(task, found.windows[-1].task_id)
+            )
         except _UNANSWERED as error:
             if isinstance(error, errors.SessionExpired) and not attempt:
                 continue  # the process was asleep for long, and opens a new session
@@ -71,14 +74,18 @@ def publish(task: "SingletonTask", key: str, headers: dict[str, Any], send: Call
             if task.singleton.on_unavailable[0] == "send":
                 return send(task_id=uuid(), headers=headers)
             raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
-        window, now = found.windows[-1], time.time()
+        window, number, now = found.windows[-1], new_number(), time.time()
+        if not is_subscribed:
+            return send(task_id=uuid(), headers=headers, countdown=delay_s(task.app, task.singleton.debounce))
         left_s = _deadline(task, window) - now
         # After the deadline, the window only waits for an older one.  If its messages were due at once, each would be parked.
         countdown = min(task.singleton.debounce, left_s) if left_s > 0 else task.singleton.debounce
-        own = {NUMBER_HEADER: new_number(), GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
-        result = send(task_id=window.task_id, headers=headers | own, countdown=delay_s(task.app, countdown))
+        own = {NUMBER_HEADER: number, GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
+        # Earlier callers want the result, even if this one does not.
+        when = {"countdown": delay_s(task.app, countdown), "ignore_result": task.ignore_result}
+        result = send(task_id=window.task_id, headers=headers | own, **when)
         try:
-            if _confirm(task, path, found, replace(window, ticket=ticket, due=now + countdown)):
+            if _confirm(task, path, found, replace(window, ticket=ticket, number=number, due=now + countdown)):
                 break
         except errors.SessionExpired:
             continue
@@ -110,8 +117,6 @@ def _join(task: "SingletonTask", key: str) -> tuple[str, int, Windows]:
             found = replace(found, project=link.settings.project.text, windows=(*older, Window(uuid(), now)))
             ticket = windows.write(link, path, version, found)
         if ticket is not None:
-            if replies.are_forwarded(task) and not task.ignore_result:
-                replies.subscribe(task, found.windows[-1].task_id)
             return path, ticket, found
 
 
@@ -142,7 +147,8 @@ def _confirm(task: "SingletonTask", path: str, found: Windows, sent: Window) -> 
         if own is None or own.ticket >= sent.ticket:
             return present
         until = max(present.until, sent.due + task.singleton.queued_ttl)
-        return replace(present.changed(replace(own, ticket=sent.ticket, due=sent.due)), until=until)
+        return replace(present.changed(replace(own, ticket=sent.ticket, number=sent.number, due=sent.due)), until=until)
 
     present = windows.update(task.coord_link, path, change, known=(sent.ticket, found))
-    return present.find(sent.task_id) is not None or (present.started_id == sent.task_id and present.started >= sent.ticket)
+    has_started = present.started_id == sent.task_id and (present.started > sent.ticket or present.started_number == sent.number)
+    return has_started or present.find(sent.task_id) is not None

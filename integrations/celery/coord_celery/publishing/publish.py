@@ -43,7 +43,7 @@ from coord_celery.publishing.unsent import is_unsent, report_unsent
 from coord_celery.revoked import is_revoked, is_terminated
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
-from coord_celery.running.shared_limits import warn_of_nesting
+from coord_celery.running.shared_limits import headers_from_caller
 from coord_celery.tasks.call_key import key_of_message, name_tenant
 from coord_celery.wrapping import method_of_class
 from coord_core import Client, errors
@@ -101,7 +101,7 @@ class Sender:
         if task is None or not hasattr(task, "coord_options"):
             return send(**options)
         if task.coord_options.limits:
-            warn_of_nesting(self._app.current_worker_task, task)
+            options["headers"] = {**(options.get("headers") or {}), **headers_from_caller(self._app.current_worker_task, task)}
         if reserves is False or not hasattr(task, "singleton"):
             return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
         return publish(task, args, kwargs, options, functools.partial(send, **options))

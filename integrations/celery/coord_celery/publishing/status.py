@@ -6,12 +6,13 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 from coord_celery.errors import CoordUnavailable
-from coord_celery.paths import is_spare, project_path, singleton_paths, task_ids_of
+from coord_celery.paths import is_spare, line_key, project_path, singleton_paths, task_ids_of
 from coord_celery.project import Project
 from coord_celery.publishing.debounce import find_windows
 from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.tasks.call_key import as_received, key_of_message, name_tenant
+from coord_celery.tasks.limit import gates_of
 from coord_celery.waiting.parking import parking_path
 from coord_core import Client, errors
 from coord_core.protocol.parking import PIECES_NAMED_MAX
@@ -44,7 +45,9 @@ class StatusQuery:
         self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
         self._lock, self._reservation = singleton_paths(task.name, self._key)
         received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
-        self._limits = [limit.path(task.coord_limit_key(limit, *received)) for limit in task.singleton.limits if limit.limit]
+        paths = [gate.path for gate in gates_of((each, task.coord_limit_key(each, *received)) for each in task.singleton.limits)]
+        #: The keys under which it can wait for its limits.
+        self._limits = [line_key(paths), *paths[1:]] if len(paths) > 1 else paths
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""

@@ -35,8 +35,14 @@ class Window(msgspec.Struct, frozen=True, omit_defaults=True):
     due: float = 0
     #: The ticket of its last call.  0: no message is known to be sent.
     ticket: int = 0
+    #: The number of that call's message.  Another message can have the same ticket, if no call has written in between.
+    number: str = ""
     #: A worker has sealed it, because its messages are replaced behind a backlog.
     is_sealed: bool = False
+
+    def replaces(self, ticket: int, number: str | None) -> bool:
+        """Whether the last call of this window is a later one than that of a message."""
+        return ticket < self.ticket or (ticket == self.ticket and number != self.number)
 
 
 class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,11 +105,11 @@ def update(link: AppLink, path: str, change: Callable[[Windows], Windows], known
         known = None
 
 
-def close(link: AppLink, header: WindowHeader, task_id: str) -> None:
+def close(link: AppLink, header: WindowHeader, task_id: str, number: str | None) -> None:
     """Remove the window of a message that will not run, unless a later call has replaced that message."""
 
     def change(windows: Windows) -> Windows:
         own = windows.find(task_id)
-        return windows.without(task_id) if own is not None and own.ticket <= header.ticket else windows
+        return windows.without(task_id) if own is not None and not own.replaces(header.ticket, number) else windows
 
     update(link, header.path, change)

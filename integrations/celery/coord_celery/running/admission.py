@@ -42,8 +42,13 @@ def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | Non
         alternative = replacing.check(run) or conflict_policy.check_turn(run)
         if alternative is not None:
             return alternative
+        if run.gates and run.parked_header is not None and (alternative := take_limits(run, callers)) is not None:
+            return alternative
         holder = _take_lock(run, callers)
-        return _check_holder(run, callers) if holder is None else conflict_policy.apply_policy(run, holder)
+        if holder is None:
+            return _check_holder(run, callers)
+        run.release_lock()
+        return conflict_policy.apply_policy(run, holder)
     except CoordUnavailable:
         raise  # `requeue` has decided that the task fails
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
@@ -79,8 +84,11 @@ def _shares_lock(caller: RunState, run: RunState) -> bool:
 def _check_holder(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
     """Make the checks that need the lock."""
     conflict_policy.check_first(run)
-    if run.limits and (alternative := take_limits(run, callers)) is not None:
+    if run.gates and not run.shared and (alternative := take_limits(run, callers)) is not None:
         return alternative
+    if run.gates:
+        # The cluster counts a grant for the task that was called first.  If that is another one, it may never ask for this limit.
+        conflict_policy.give_up_turns(run)
     apply_rate_limit(run)
     if (alternative := replacing.check_at_start(run) or debouncing.check_at_start(run)) is not None:
         return alternative

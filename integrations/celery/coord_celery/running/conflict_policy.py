@@ -35,10 +35,12 @@ from coord_celery.messages import (
     ATTEMPT_HEADER,
     DEADLINE_HEADER,
     JOINED_HEADER,
+    LINE_HEADER,
     TaskMessage,
     headers_of_copies,
     is_second_number,
     publish_again,
+    turn_keys,
 )
 from coord_celery.paths import is_spare, reservation_path, task_ids_of
 from coord_celery.project import Project
@@ -79,6 +81,16 @@ class Holder:
     other_project: Project | None = None
     #: All tasks of this project that have the lock or a permit.
     all_task_ids: tuple[str, ...] = ()
+
+
+class Place(NamedTuple):
+    """Where a task is parked."""
+
+    key: str
+    #: The lock or semaphore that it waits for.
+    path: str
+    #: The key under which it keeps its turn meanwhile.
+    line: str | None = None
 
 
 class _Stay(NamedTuple):
@@ -238,7 +250,7 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     limit = None if never_skipped else _waiting_max(run, holder) if is_conflict else _following_max(run, holder)
     stay = _stay(run) if is_conflict and not (is_copy or holder.other_project) else _Stay()
     try:
-        ahead = _park(run, run.lock_path, limit, stay)
+        ahead = _park(run, Place(run.lock_path, run.lock_path), limit, stay)
         if options.merges_waiting and holder.other_project is None:
             park_spare(run.task, run.task.coord_link.client(), run.lock_path, ahead)
     except errors.CoordError as error:
@@ -249,38 +261,38 @@ def _wait(run: RunState, holder: Holder, *, is_conflict: bool = True) -> Alterna
     return skip(run, why)
 
 
-def wait_for_limit(run: RunState, path: str, holder_task_id: str | None, *, is_conflict: bool) -> AlternativeResult:
-    """Park the task at a limit that it shares.  Returns if `max_waiting` tasks wait already, so that this one is skipped."""
+def wait_for_limit(run: RunState, place: Place, path: str, holder_task_id: str | None, *, is_conflict: bool) -> AlternativeResult:
+    """Park the task, because the limit at `path` is full.  Returns if `max_waiting` tasks wait already, so that it is skipped."""
     store_waiting(run, holder_task_id, path)
     never_skipped = run.request.retries or run.parked_header or not is_conflict
     limit = None if never_skipped else run.options.waiting_at_limit_max
     # Without `wait_timeout` it stays, even if a newer call may replace it.  It would lose its place among the other tasks.
     stay = _stay(run) if is_conflict and run.options.wait_timeout is not None else _Stay()
     try:
-        _park(run, path, limit, stay)
+        _park(run, place, limit, stay)
     except errors.CoordError as error:
         _not_parked(run, error)
     return skip(run, f"{limit} tasks already wait for {path}")
 
 
-def give_up_turn(run: RunState) -> None:
-    """Let the next task go on where this one has waited."""
-    if run.parked_header is not None:
-        unpark(run.task, run.task.coord_link.client(), run.parked_header.key)
+def give_up_turns(run: RunState, *kept: str | None) -> None:
+    """Let the next tasks go on where this one has waited, except under the keys `kept`."""
+    for key in turn_keys(run.headers).difference(kept):
+        unpark(run.task, run.task.coord_link.client(), key)
 
 
-def _park(run: RunState, path: str, limit: int | None, stay: _Stay) -> str:
+def _park(run: RunState, place: Place, limit: int | None, stay: _Stay) -> str:
     """Park the task and end its delivery, unless `limit` tasks wait that will run.  Then return the id of the first one's piece."""
     client, idle = run.task.coord_link.client(), 0
-    if run.parked_header is not None and run.parked_header.key != path:
-        give_up_turn(run)  # first: otherwise two copies that change places could remove each other
+    give_up_turns(run, place.key, place.line)  # first: otherwise two copies that change places could remove each other
+    headers = {**(stay.headers or {}), **({LINE_HEADER: place.line} if place.line else {})}
     for _ in range(_PARK_ATTEMPTS):
         waiting_max = WAITING_MAX if limit is None else min(WAITING_MAX, limit + idle)
-        if park(run.task, client, path, timeout=stay.timeout, max_waiting=waiting_max, headers=stay.headers) is not None:
-            _end_delivery(run, run.key if path == run.lock_path else path)
+        if park(run.task, client, place.path, timeout=stay.timeout, max_waiting=waiting_max, key=place.key, headers=headers):
+            _end_delivery(run, run.key if place.path == run.lock_path else place.path)
         if limit is None:
             break
-        waiting = waiting_ids(run.task, client, path, _CHECKED_MAX)
+        waiting = waiting_ids(run.task, client, place.key, _CHECKED_MAX)
         will_run = [each for each in waiting if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
         known, idle = idle, len(waiting) - len(will_run)
         if will_run and (len(will_run) >= limit or (len(waiting) == _CHECKED_MAX and idle == known)):
@@ -327,6 +339,7 @@ def _join(run: RunState, holder_task_id: str) -> NoReturn:
     task = run.task
     store_waiting(run, holder_task_id)
     try:
+        give_up_turns(run)
         park_joined(task, task.coord_link.client(), run.lock_path, holder_task_id, timeout=run.options.wait_timeout)
     except errors.CoordError as error:
         _not_parked(run, error)

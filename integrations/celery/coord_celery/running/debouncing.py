@@ -7,6 +7,7 @@ result of that window's run.
 """
 
 import logging
+import math
 import time
 from typing import NoReturn
 
@@ -18,11 +19,12 @@ from msgspec.structs import replace
 from coord_celery.errors import SingletonConflict
 from coord_celery.messages import WindowHeader, number_of
 from coord_celery.publishing import windows
-from coord_celery.publishing.windows import Windows
+from coord_celery.publishing.windows import Window, Windows
 from coord_celery.running.conflict_policy import result_of
 from coord_celery.running.copies import is_redelivered
 from coord_celery.running.results import is_readable, stored_state
 from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.waiting.parking import WAITING
 
 logger = logging.getLogger("coord.celery")
 
@@ -38,8 +40,7 @@ def check(run: RunState) -> None:
         return
     own = found.find(run.task_id)
     # Behind a backlog, each message may be replaced before a worker gets it.  The last one is due by now, so let that one run.
-    is_late = own is not None and own.due <= time.time() and not own.is_sealed
-    if own is not None and is_late and link.client().lock(header.lock_path).holder() is None:
+    if own is not None and not own.is_sealed and _is_late(run, own) and link.client().lock(header.lock_path).holder() is None:
         windows.write(link, header.path, version, found.changed(replace(own, is_sealed=True)))
     _drop(run)
 
@@ -65,22 +66,28 @@ def check_at_start(run: RunState) -> AlternativeResult | None:
     return None
 
 
+def _is_late(run: RunState, window: Window) -> bool:
+    return min(window.due, window.since + (getattr(run.options, "max_wait", None) or math.inf)) <= time.time()
+
+
 def _is_replaced(run: RunState, header: WindowHeader, found: Windows) -> bool:
     """Whether another message with this task id gives the result."""
     own = found.find(run.task_id)
     if own is not None:
-        return header.ticket < own.ticket
-    if found.started_id == run.task_id and header.ticket == found.started:  # calls at the same moment have the same ticket
+        return own.replaces(header.ticket, number_of(run.request))
+    if found.started_id == run.task_id and header.ticket == found.started:
         return not run.request.retries and found.started_number != number_of(run.request)
     if found.started_id == run.task_id and header.ticket < found.started:
         return True
     if run.request.retries:
         return False
+    state = stored_state(run.task, run.task_id)
     if is_redelivered(run.request) or not found.started:
         # It may have been running when its worker was killed, or the cluster has forgotten the key: better twice than not at all.
-        return stored_state(run.task, run.task_id) in (*states.READY_STATES, states.RETRY)
-    # Its call has found the window closed.  It has sent another message, unless the cluster did not answer.
-    return header.ticket < found.started or any(window.ticket > header.ticket for window in found.pending)
+        return state in (*states.READY_STATES, states.RETRY)
+    # Its window has run, or its call could not write its ticket.  If no message has given this id a result, this one has to.
+    has_successor = header.ticket < found.started or any(window.ticket > header.ticket for window in found.pending)
+    return has_successor and (found.started_id == run.task_id or run.task.ignore_result or state not in (states.PENDING, WAITING))
 
 
 def _take_over(run: RunState, task_id: str) -> AlternativeResult:

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.link import ProcessConnection
-from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, WindowHeader, is_second_number, number_of
+from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, WindowHeader, is_second_number, number_of, turn_keys
 from coord_celery.paths import parked_id, reservation_path
 from coord_celery.publishing import replies, windows
 from coord_celery.publishing.reservation import abandon, now_or_later, withdraw, withdraw_number
 from coord_celery.running.copies import can_have_copies, is_delivered_again, message_lock_path, record_run, remembered_s
 from coord_celery.running.run_lock import RunLock
 from coord_celery.tasks.call_key import PassedOn, arguments_for_key, as_received, key_of_call
+from coord_celery.tasks.limit import Gate, Limit, gates_of
 from coord_celery.waiting.parking import unpark
 from coord_celery.worker import arrival_order
 from coord_celery.worker.shared_state import LeaseFence
@@ -24,7 +25,6 @@ from coord_core import Grant, errors
 from coord_core.protocol.locks import LockBroken
 
 if TYPE_CHECKING:
-    from coord_celery.tasks.limit import Limit
     from coord_celery.tasks.options import Call, GuardOptions
     from coord_celery.tasks.task import GuardedTask
 
@@ -60,7 +60,9 @@ class RunState:
     #: How many runs the key can have at a time.  None: it has a lock, or no limit.
     limit: int | None = None
     #: The limits that the task shares with others, each with its key for this call.
-    limits: "list[tuple[Limit, str | None]]" = field(default_factory=list)
+    limits: list[tuple[Limit, str | None]] = field(default_factory=list)
+    #: Their locks and semaphores, the narrowest first.  The task's own permits are among them.
+    gates: list[Gate] = field(default_factory=list)
     #: Of a debounced task: its window, until that is closed or passed on with the message.
     window: WindowHeader | None = None
     #: The reservation of the key, until it is deleted or passed on with the message.
@@ -131,9 +133,13 @@ class RunState:
             self.key = key_of_call(self.task, *call) if self.is_call else self.task.key_of_run(*call)
             self.limit = self.options.limit_of(self.call)
             self.limits = [(limit, self._key_of(limit)) for limit in self.options.limits]
+            self.gates = gates_of(self.limits)
+            if self.limits and self.limit is not None:
+                self.gates = sorted([*self.gates, Gate(self.limit, self.options.gate_path(self.task.name, self.key), False)])
+                self.limit = None
             self._is_identified = True
 
-    def _key_of(self, limit: "Limit") -> str | None:
+    def _key_of(self, limit: Limit) -> str | None:
         """Use the arguments of the message, or else those that the `__call__` of a subclass has made of them."""
         passed_on = PassedOn(self.call[0]), self.call[1]
         sent = passed_on if self.request.called_directly else (self.request.args, self.request.kwargs)
@@ -208,6 +214,8 @@ class RunState:
 
     def add_fence(self, connection: ProcessConnection, fence: LeaseFence | None = None) -> None:
         """Have this run stopped when the lease ends.  `fence`: how; by default as `on_lost` says."""
+        if self.fence:
+            return
         fence = _FENCES[self.options.on_lost] if fence is None else fence
         self.connection, self.fence = connection, fence
         enforce = connection.add_fence(fence, self.key)
@@ -240,7 +248,7 @@ class RunState:
         """Give up the reservation, or the window, of a message that does not run."""
         reservation, window, self.reservation, self.window = self.reservation, self.window, None, None
         if window is not None:
-            now_or_later(window.path, partial(windows.close, self.task.coord_link, window, self.task_id))
+            now_or_later(window.path, partial(windows.close, self.task.coord_link, window, self.task_id, number_of(self.request)))
         if reservation is not None:
             abandon(self.task.coord_link, reservation, self.number or number_of(self.request))
 
@@ -332,7 +340,8 @@ class RunState:
             if number is not None:
                 record_run(self.task, client, number)
             if may_wait and not self.is_call:
-                unpark(self.task, client, self.lock_path if parked_header is None else parked_header.key)
+                for key in [self.lock_path] if parked_header is None else turn_keys(self.headers):
+                    unpark(self.task, client, key)
             if self.number == self.task_id:  # if a beat has published a copy, that has reserved the key again
                 withdraw_number(self.task.coord_link, reservation_path(self.task.name, self.key), self.task_id)
         except errors.CoordError as error:

@@ -141,7 +141,8 @@ def call(task: "GuardedTask", args: Any, kwargs: Any, inner: Callable[["GuardedT
         raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
     if (is_body and current(task) is not None) or not _takes_lock_directly(task):
         return inner(task)
-    if run is not None and run.lock is not None and run.key == key_of_call(task, PassedOn(args), kwargs):
+    has_more_keys = any(limit.key for limit in task.coord_options.limits)
+    if run is not None and run.lock is not None and not has_more_keys and run.key == key_of_call(task, PassedOn(args), kwargs):
         return inner(task)  # it would wait for itself
     run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
     try:

@@ -1,11 +1,14 @@
 """Takes the locks and permits that a task shares with other tasks (`tasks/limit.py`): all of them, or none.
 
-A run takes the lock of its own key first, so duplicates and copies of its message are dealt with before it gets here.  Then it
-takes its limits, the narrowest first.  If one is full, it releases everything and is parked at that one.  So a task that waits
-holds nothing, and no order of `limits` can cause a deadlock.
+If one is full, the task releases everything and is parked.  So a task that waits holds nothing, and no order of `limits` can cause
+a deadlock.  Tasks that are parked at a limit go first, but one whose turn has come does not give way at narrower ones again.
 
-Tasks that are parked at a limit go first.  But a task whose turn has come at one limit does not give way at narrower ones again:
-it has passed them before.
+A new message takes the lock of its own key first, so that duplicates and copies are dealt with, and then the narrowest limit.
+
+A task with several limits waits in a *line* first: at its narrowest limit, with the tasks that have just the same limits.  If its
+turn comes and a wider limit is full, it waits there, and keeps its turn in the line.  So the rest of the line stays where it is,
+instead of moving from one limit to the other and back.  A grant would end that turn, so a task that has waited takes the widest
+limit first.  If the tasks of a key run in order, their own lock is the line.
 
 Direct and eager calls cannot be parked.  They wait for one limit after the other, and all of them use the same order.
 """
@@ -17,7 +20,10 @@ from collections.abc import Sequence
 from celery import Task
 
 from coord_celery.errors import SingletonConflict
+from coord_celery.messages import FOLLOWS_HEADER, LINE_HEADER
+from coord_celery.paths import line_key
 from coord_celery.running import conflict_policy
+from coord_celery.running.conflict_policy import Place
 from coord_celery.running.ending import has_ended
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
 from coord_celery.running.run_state import AlternativeResult, RunState
@@ -31,55 +37,70 @@ def take_limits(run: RunState, callers: Sequence[RunState]) -> AlternativeResult
 
     `callers`: the runs in this thread.  A call from one of them uses what that one holds, because it cannot wait for its end.
     """
-    wanted = sorted((limit.limit, limit.path(key)) for limit, key in run.limits if limit.limit is not None)
-    paths, connection = [path for _, path in wanted], run.task.coord_link.connection()
-    turn = paths.index(run.parked_header.key) if run.parked_header and run.parked_header.key in paths else -1
+    connection, line = run.task.coord_link.connection(), _line(run)
+    keys = [line.key if line and line.path == gate.path else gate.path for gate in run.gates]
+    turn = keys.index(run.parked_header.key) if run.parked_header and run.parked_header.key in keys else -1
     waits = run.options.when_limit_is_full == "wait"
-    if wanted and not run.fence:
-        run.add_fence(connection)
-    for place, (limit, path) in enumerate(wanted):
-        if run.is_call and (held := next((each.shared[path] for each in callers if path in each.shared), None)):
+    run.add_fence(connection)
+    for place, gate in sorted(enumerate(run.gates), reverse=run.parked_header is not None):
+        if run.is_call and (held := next((each.shared[gate.path] for each in callers if gate.path in each.shared), None)):
             run.borrowed.append(held)
             continue
-        make = key_lock if limit == 1 else functools.partial(key_permit, limit=limit)
-        lock = make(connection.client(), path, run.task_id, after_parked=waits and not run.is_call and place > turn)
-        run.shared[path] = lock
+        make = key_lock if gate.is_lock else functools.partial(key_permit, limit=gate.limit)
+        lock = make(connection.client(), gate.path, run.task_id, after_parked=waits and not run.is_call and place > turn)
+        run.shared[gate.path] = lock
         try:
             if lock.take(run.options.wait_timeout if waits and run.is_call else 0) is None:
-                return _when_full(run, path, lock)
+                return _when_full(run, gate.path, lock, line)
         except errors.WrongType as error:
             # Its limit was changed from 1 or to 1, and tasks with the former one still hold it.
-            logger.warning("Task %s[%s] cannot take %s, and tries again: %s", run.task.name, run.task_id, path, error)
+            logger.warning("Task %s[%s] cannot take %s, and tries again: %s", run.task.name, run.task_id, gate.path, error)
             run.release_lock()
-            conflict_policy.requeue(run, SingletonConflict(path, None, str(error)))
+            conflict_policy.requeue(run, SingletonConflict(gate.path, None, str(error)))
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the limits were not granted in time")
-    # The cluster counts each grant for the task that was called first.  If that is another one, it may never ask for this limit.
-    conflict_policy.give_up_turn(run)
     return None
 
 
-def _when_full(run: RunState, path: str, lock: RunLock) -> AlternativeResult:
+def _line(run: RunState) -> Place | None:
+    if run.options.keeps_order:
+        return Place(run.lock_path, run.lock_path)
+    paths = [gate.path for gate in run.gates]
+    return Place(line_key(paths), paths[0]) if len(paths) > 1 else None
+
+
+def _when_full(run: RunState, path: str, lock: RunLock, line: Place | None) -> AlternativeResult:
     """Release everything, and wait, skip or fail."""
     run.release_lock()
     holders, how = [owner.label for owner in lock.holders()], run.options.when_limit_is_full
     holder = holders[0] if holders else None
     # Its former attempt and the step before it are no conflict, nor is a task whose caller has its result already.
-    is_conflict = how == "wait" or not ({run.task_id, run.request.parent_id} & set(holders) or has_ended(run, holder))
-    if not run.is_call and (how == "wait" or not is_conflict):
-        return conflict_policy.wait_for_limit(run, path, holder, is_conflict=is_conflict)
-    if how == "skip":
-        return conflict_policy.skip(run, f"the limit {path} is reached")
-    raise SingletonConflict(path, holder, "the limit is reached")
+    is_conflict = how == "wait" or not ({run.task_id, run.headers.get(FOLLOWS_HEADER)} & set(holders) or has_ended(run, holder))
+    if run.is_call or (is_conflict and how != "wait"):
+        if how == "skip":
+            return conflict_policy.skip(run, f"the limit {path} is reached")
+        raise SingletonConflict(path, holder, "the limit is reached")
+    place = Place(path, path)
+    if line is not None:
+        has_turn = run.parked_header is not None and line.key in (run.parked_header.key, run.headers.get(LINE_HEADER))
+        place = Place(path, path, line.key) if has_turn and path != line.path else line
+    return conflict_policy.wait_for_limit(run, place, path, holder, is_conflict=is_conflict)
 
 
-def warn_of_nesting(caller: Task | None, task: Task) -> None:
-    """Log it once if the body of a task publishes another one that needs one of its limits."""
+def headers_from_caller(caller: Task | None, task: Task) -> dict[str, str]:
+    """Return the headers for a task with limits that another one publishes.
+
+    Logs it once if the caller's body does so, and has one of these limits.
+    """
     run: RunState | None = getattr(caller, "own_run", None)
-    if run is not None and run.shared and not (run.has_returned or run.is_ending) and run.task.name != task.name:
-        held = {limit.root for limit in run.options.limits if limit.limit is not None}
-        for root in held.intersection(limit.root for limit in task.coord_options.limits):
-            _warn(run.task.name, task.name, root)
+    if run is None or not run.shared:
+        return {}
+    if run.has_returned or run.is_ending:
+        return {FOLLOWS_HEADER: run.task_id}
+    held = {limit.root for limit in run.options.limits if limit.limit is not None and run.task.name != task.name}
+    for root in held.intersection(limit.root for limit in task.coord_options.limits):
+        _warn(run.task.name, task.name, root)
+    return {}
 
 
 @functools.lru_cache(maxsize=1024)

@@ -6,7 +6,7 @@ Rule: a name has one set of numbers in an app.  The cluster uses those of the la
 from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
-from typing import Any, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
 from celery import Celery
@@ -78,6 +78,19 @@ class Limit:
     def root(self) -> str:
         """The name as a path."""
         return shared_path(self.name, None)
+
+
+class Gate(NamedTuple):
+    """A lock or semaphore that a call needs.  The narrowest one is the smallest."""
+
+    limit: int
+    path: str
+    is_lock: bool
+
+
+def gates_of(limits: Iterable[tuple[Limit, str | None]]) -> list[Gate]:
+    """Return the locks and semaphores of limits with their keys, the narrowest first."""
+    return sorted(Gate(each.limit, each.path(key), each.limit == 1) for each, key in limits if each.limit is not None)
 
 
 def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> None:

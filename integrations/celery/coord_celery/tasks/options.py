@@ -325,7 +325,8 @@ class LimitedOptions(GuardOptions):
 
     @property
     def locks(self) -> bool:
-        return self.limit is not None
+        """With `limits`, its own permits count as one of them."""
+        return self.limit is not None and not self.limits
 
     @property
     def starts_a_second(self) -> float:

@@ -21,7 +21,7 @@ from typing import Any
 from celery import Celery, Task
 
 from coord_celery.link import AppLink
-from coord_celery.messages import TENANT_HEADER, queue_of
+from coord_celery.messages import TENANT_HEADER, WINDOW_HEADER, queue_of
 from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
@@ -284,8 +284,9 @@ class GuardedTask(Task):  # type: ignore[misc]
     ) -> Any:
         """Return the call of a retry, for the queue of its task: with quorum queues, Celery would send it to the default queue."""
         request = self.request if request is None else request
-        if "headers" in options and (tenant := (request.headers or {}).get(TENANT_HEADER)):  # they replace those of the run
-            options["headers"] = {**(options["headers"] or {}), TENANT_HEADER: tenant}
+        kept = {name: value for name, value in (request.headers or {}).items() if name in (TENANT_HEADER, WINDOW_HEADER)}
+        if "headers" in options and kept:  # they replace those of the run
+            options["headers"] = {**(options["headers"] or {}), **kept}
         return super().signature_from_request(request, args, kwargs, queue or queue_of(self.app, request.delivery_info), **options)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:

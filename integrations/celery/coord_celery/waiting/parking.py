@@ -39,7 +39,7 @@ from coord_celery.messages import (
     new_number,
     number_of,
 )
-from coord_celery.paths import app_path, is_lock_of, parked_id, spare_id
+from coord_celery.paths import app_path, parked_id, spare_id
 from coord_celery.running.copies import held_long_s, is_redelivered
 from coord_celery.signing import Keyring
 from coord_core import Client, ParkingLot, errors
@@ -86,18 +86,29 @@ def location_of(app: Celery, key: str, id: str) -> Location:
 
 
 def park(
-    task: Task, client: Client, lock: str, *, timeout: float | None, max_waiting: int, headers: dict[str, Any] | None = None
+    task: Task,
+    client: Client,
+    lock: str,
+    *,
+    timeout: float | None,
+    max_waiting: int,
+    key: str = "",
+    headers: dict[str, Any] | None = None,
 ) -> "Parked | None":
     """Park the running task's message, with more `headers`, until `lock` is free.  Return None if `max_waiting` tasks already wait.
+
+    `key`: under which it waits; by default the path of the lock.
 
     Raises `CoordError`, such as `LimitExceeded` if the message is too large.
     """
     id, message = _message_of(task)
     message.headers.update(headers or {})
-    # At a shared limit, a task in a slow queue must not hold up the tasks of all other queues.
-    grace_s = TURN_S if task.coord_options.keeps_order and is_lock_of(task.name, lock) else GRACE_MS_DEFAULT / 1000
-    stored, timeout = _stored(task, message, lock, id), _until_expiry(task, timeout)
-    return _parking_lot(task, client).park(lock, id, stored, lock=lock, timeout=timeout, max_waiting=max_waiting, grace=grace_s)
+    # With shared limits, a task in a slow queue must not hold up the tasks of all other queues.
+    grace_s = TURN_S if task.coord_options.keeps_order and not task.coord_options.limits else GRACE_MS_DEFAULT / 1000
+    stored, timeout = _stored(task, message, key or lock, id), _until_expiry(task, timeout)
+    return _parking_lot(task, client).park(
+        key or lock, id, stored, lock=lock, timeout=timeout, max_waiting=max_waiting, grace=grace_s
+    )
 
 
 def park_joined(task: Task, client: Client, lock: str, holder_task_id: str, *, timeout: float | None) -> None:

@@ -12,7 +12,7 @@ from celery.app.task import Context
 from celery.utils.imports import symbol_by_name
 
 from coord_celery.cleanup import cleanup
-from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, may_share_id, number_of, own_headers
+from coord_celery.messages import Reservation, WindowHeader, may_share_id, number_of, own_headers, turn_keys
 from coord_celery.publishing import replies, windows
 from coord_celery.publishing.reservation import abandon_reservation
 from coord_celery.running.results import stored_state
@@ -26,7 +26,7 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
     headers = (seen if isinstance(seen, dict) else {}) | own_headers(facts)
     names = ("id", "retries", "replaced_task_nesting", "reply_to")
     request = Context({name: facts[name] for name in names if name in facts}, headers=headers)
-    reservation, parked_header = Reservation.from_headers(headers), ParkedHeader.from_headers(headers)
+    reservation, turns = Reservation.from_headers(headers), turn_keys(headers)
     window = WindowHeader.from_headers(headers)
     task = app.tasks.get(facts.get("task"))
     is_forwarded = error is not None and task is not None and replies.are_forwarded(task)
@@ -36,13 +36,13 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
         if reservation is not None:
             abandon_reservation(app.coord_link.client(), reservation, number_of(request))
         if window is not None:
-            windows.close(app.coord_link, window, request.id)
-        if parked_header is not None:
-            app.coord_link.client().parking(parking_path(app)).unpark(parked_header.key, piece_id(request))
+            windows.close(app.coord_link, window, request.id, number_of(request))
+        for key in turns:
+            app.coord_link.client().parking(parking_path(app)).unpark(key, piece_id(request))
         if is_forwarded:
             replies.forward(task, request.id, state, error, request.reply_to)
 
-    if isinstance(request.id, str) and (reservation or window or parked_header or is_forwarded):
+    if isinstance(request.id, str) and (reservation or window or turns or is_forwarded):
         cleanup.put(f"the reservation and the turn of task {request.id}", act)
 
 
