@@ -38,7 +38,6 @@ def _overtaken(history: History) -> Iterator[str]:
         return
     starts = {run.call: position(run.lines, "body") for run in history.deliveries if run.retries == 0 and first(run.lines, "body")}
     calls = [scenario.calls[number] for number in sorted(starts, key=starts.get)]
-    is_shared = task.shares == "instead"  # tasks that arrive together race for a shared lock
     for earlier, later in itertools.combinations(calls, 2):
         if scenario.key_of(earlier.number) != scenario.key_of(later.number):
             continue
@@ -47,7 +46,7 @@ def _overtaken(history: History) -> Iterator[str]:
             is_older = position(of_later, "returned") < position(of_earlier, "made")
             if is_older and earlier.how == later.how == "apply_async":
                 yield f"order: call {later.number} has run after the newer call {earlier.number}, which replaces it"
-        elif (task.scope, task.on_conflict) == ("running", "wait") and not (earlier.countdown or later.countdown or is_shared):
+        elif task.scope == "running" and task.on_conflict == "wait" and not (earlier.countdown or later.countdown):
             one, other = first(of_earlier, "received"), first(of_later, "received")
             if one and other and one.pid == other.pid and other.position < one.position:
                 yield f"order: call {earlier.number} has overtaken call {later.number}, which its worker has received first"

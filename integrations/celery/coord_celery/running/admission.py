@@ -37,8 +37,7 @@ def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | Non
     try:
         debouncing.check(run)
         _identify(run)
-        if run.limit in (None, 1):
-            arrival_order.wait_for_earlier(run.request, run.lock_path)
+        _wait_for_earlier(run)
         alternative = replacing.check(run) or conflict_policy.check_turn(run)
         if alternative is not None:
             return alternative
@@ -64,6 +63,13 @@ def _identify(run: RunState) -> None:
         # If the arguments do not fit the task, it fails as a plain task does.  No lock belongs to such a call.
         run.calls_hooks = not run.task.coord_class.has_functions
         raise
+
+
+def _wait_for_earlier(run: RunState) -> None:
+    """Let the messages go first that have reached this worker earlier, and need the same lock.  Permits have no such order."""
+    limit, path = run.gates[0][:2] if run.gates and not run.options.locks else (run.limit, run.lock_path)
+    if limit in (None, 1):
+        arrival_order.wait_for_earlier(run.request, path)
 
 
 def _take_lock(run: RunState, callers: Sequence[RunState]) -> conflict_policy.Holder | None:

@@ -49,10 +49,8 @@ def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
     return (marked is not None and marked.value.decode(errors="replace") in holders) or has_ended(run, holders[0])
 
 
-def has_ended(run: RunState, task_id: str | None) -> bool:
+def has_ended(run: RunState, task_id: str) -> bool:
     """Whether a task in the way of `run` has its result, or is being terminated."""
-    if not task_id:
-        return False
     return stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
 
 

@@ -50,7 +50,7 @@ def take_limits(run: RunState, callers: Sequence[RunState]) -> AlternativeResult
         lock = make(connection.client(), gate.path, run.task_id, after_parked=waits and not run.is_call and place > turn)
         run.shared[gate.path] = lock
         try:
-            if lock.take(run.options.wait_timeout if waits and run.is_call else 0) is None:
+            if not _take(run, lock, waits=waits):
                 return _when_full(run, gate.path, lock, line)
         except errors.WrongType as error:
             # Its limit was changed from 1 or to 1, and tasks with the former one still hold it.
@@ -62,8 +62,25 @@ def take_limits(run: RunState, callers: Sequence[RunState]) -> AlternativeResult
     return None
 
 
+def _take(run: RunState, lock: RunLock, *, waits: bool) -> bool:
+    """Only a direct or eager call waits here."""
+    if not (run.is_call and waits) and lock.take(0) is not None:
+        return True
+    may_wait = run.is_call and (waits or not _is_conflict(run, _holders(lock)))
+    return may_wait and lock.take(run.options.wait_timeout) is not None
+
+
+def _holders(lock: RunLock) -> list[str]:
+    return [owner.label for owner in lock.holders()]
+
+
+def _is_conflict(run: RunState, holders: list[str]) -> bool:
+    """The task's former attempt and the step before it are no conflict, nor is a task whose caller has its result already."""
+    return bool(holders) and not ({run.task_id, run.headers.get(FOLLOWS_HEADER)} & set(holders) or has_ended(run, holders[0]))
+
+
 def _line(run: RunState) -> Place | None:
-    if run.options.keeps_order:
+    if run.options.keeps_order and run.options.locks:
         return Place(run.lock_path, run.lock_path)
     paths = [gate.path for gate in run.gates]
     return Place(line_key(paths), paths[0]) if len(paths) > 1 else None
@@ -72,10 +89,9 @@ def _line(run: RunState) -> Place | None:
 def _when_full(run: RunState, path: str, lock: RunLock, line: Place | None) -> AlternativeResult:
     """Release everything, and wait, skip or fail."""
     run.release_lock()
-    holders, how = [owner.label for owner in lock.holders()], run.options.when_limit_is_full
+    holders, how = _holders(lock), run.options.when_limit_is_full
     holder = holders[0] if holders else None
-    # Its former attempt and the step before it are no conflict, nor is a task whose caller has its result already.
-    is_conflict = how == "wait" or not ({run.task_id, run.headers.get(FOLLOWS_HEADER)} & set(holders) or has_ended(run, holder))
+    is_conflict = how == "wait" or _is_conflict(run, holders)
     if run.is_call or (is_conflict and how != "wait"):
         if how == "skip":
             return conflict_policy.skip(run, f"the limit {path} is reached")

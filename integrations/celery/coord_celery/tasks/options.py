@@ -115,7 +115,7 @@ class GuardOptions:
     @property
     def keeps_order(self) -> bool:
         """Whether the tasks of one key run in the order in which they have reached a worker."""
-        return self.locks and self.conflict == "wait"
+        return (self.locks or bool(self.limits)) and self.conflict == "wait"
 
     def limit_of(self, call: Call) -> int | None:
         """Return how many runs the key of this call can have at a time; None if it has no permits."""
