@@ -49,7 +49,7 @@ INSIDE = {
     "AsyncDistributedTopic": {"consumer_group", "driver", "fetch", "full_path", "locate"},
     "AsyncWatch": {"end"},
     "AsyncParkingLot": {"driver", "fetch", "full_path", "stand_by"},
-    "Client": {"acquire", "end", "run", "send"},
+    "Client": {"acquire", "end", "gather", "run", "send"},
     "Consumer": {"end", "has_plain_listener", "listening", "take", "take_back"},
 }
 #: Where Python has two names for one thing.

@@ -13,10 +13,11 @@ from celery import Celery
 from coord_celery.cleanup import CleanupThread
 from coord_celery.running import conflict_policy
 
-from coord_core import DistributedLock, DistributedValue, ParkingLot
+from coord_core import Client, DistributedLock, DistributedValue, ParkingLot
 
 #: What ends a step.
 REQUESTS = (
+    (Client, "gather"),
     (DistributedValue, "get", "set", "compare_and_set", "delete"),
     (DistributedLock, "acquire", "release", "holder", "closure"),
     (ParkingLot, "park", "unpark"),

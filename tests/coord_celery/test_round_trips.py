@@ -5,23 +5,27 @@ The task runs in the test's process, from the message that its publish has left 
 
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 from coord_celery import singleton_task
 from coord_celery.messages import UNREPORTED_END
+from coord_celery.publishing.many import BATCH_CALLS
 from coord_celery.running.run_lock import KeyLock
 from coord_celery.waiting.parking import decode_message, parking_path
 
 import coord_core
 from coord_core.client.runtime.driver import Driver
-from tests.coord_celery.queued import run, run_next, take
+from tests.coord_celery.queued import lock_of, run, run_next, take
 from tests.coord_celery.waiting import until
 
 pytestmark = pytest.mark.xdist_group("celery")
 
 
 @pytest.fixture
-def task(app):
+def task(app, monkeypatch):
+    monkeypatch.setattr("coord_celery.publishing.read_first._taken", {})
+
     @singleton_task(app, name="task", ignore_result=True, shared=False)  # or every later app of this process has it
     def task():
         """A task without work."""
@@ -57,6 +61,49 @@ def test_singleton_costs_one_round_trip_to_publish_one_to_begin_and_one_to_end(t
     assert said == ["ValueSet"]
     run_next(task)
     assert said == ["ValueSet", "AcquireFor", "LockRelease"]
+
+
+@pytest.fixture
+def trips(said, monkeypatch):
+    """Return a function that returns what the app has said since its last call, in a list for each round trip."""
+    ends, flush = [0], Driver.flush
+
+    def note(driver):
+        if len(said) > ends[-1] and driver._futures:
+            ends.append(len(said))
+        flush(driver)
+
+    def trips():
+        found = [said[start:end] for start, end in pairwise(ends)]
+        del ends[:-1]
+        return found
+
+    monkeypatch.setattr(Driver, "flush", note)
+    return trips
+
+
+@pytest.mark.parametrize("state", ["queued", "running"])
+def test_further_duplicates_cost_one_round_trip_and_write_nothing(task, trips, state):
+    holder = task.delay().id if state == "queued" else lock_of(task, label="running").acquire() and "running"
+    task.delay()
+    trips()
+    assert [task.delay().id for _ in range(2)] == [holder] * 2
+    assert trips() == [["ValueGet", "ValueGet", "LockInfo"]] * 2
+
+
+def test_only_the_first_new_call_after_a_duplicate_reads(task, trips):
+    task.delay()
+    task.delay()
+    for expected in ([["ValueGet", "ValueGet", "LockInfo"], ["ValueSet"]], [["ValueSet"]]):
+        run_next(task)
+        trips()
+        task.delay()
+        assert trips() == expected
+
+
+def test_many_new_calls_cost_one_round_trip_for_each_batch(declare, trips):
+    declare().delay_many((account,) for account in range(BATCH_CALLS + 2))
+    assert trips() == [["ValueSet"] * BATCH_CALLS, ["ValueSet"] * 2]
 
 
 def test_release_waits_for_its_answer_only_if_the_end_of_the_task_is_reported(task, monkeypatch):

@@ -7,7 +7,7 @@ those of resources have the base class `Blocking`.
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
 
@@ -153,6 +153,17 @@ class Bridge:
         forks.check(self._born)
         result: _T = self._engine.thread().call(call, undo, finish=finish, wait=wait)
         return result
+
+    def gather(self, calls: Callable[[AsyncClient], Iterable[Coroutine[Any, Any, Any]]]) -> list[Any]:
+        """Send the calls that `calls` makes of the async client together, and return the result or error of each (for the plugins).
+
+        They share a round trip, and writes share a commit.  They are no transaction.
+        """
+
+        async def together() -> list[Any]:
+            return await asyncio.gather(*calls(self._inner), return_exceptions=True)
+
+        return self.run(together)
 
     def end(self, call: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run `call`, which ends something (for the resources). Does nothing if the client is closed, because that has ended it."""

@@ -24,7 +24,7 @@ from celery.worker.control import Panel
 
 from coord_celery.cleanup import cleanup
 from coord_celery.wrapping import method_of_class
-from coord_core import Client, errors
+from coord_core import Client, Versioned, errors
 
 logger = logging.getLogger("coord.celery")
 
@@ -65,9 +65,23 @@ def record(client: Client, task_ids: Iterable[str], *, terminate: bool) -> None:
                 break
 
 
+def record_path(task_id: str) -> str:
+    """Return the path of the value that says whether the task is revoked."""
+    return _path(_digest(task_id))
+
+
+def will_not_serve(present: Versioned | None, task_id: str, *, has_started: bool) -> bool:
+    """Like `is_terminated` for a task that has started, and `is_revoked` for another.  `present`: the value at `record_path`."""
+    marks = _marks_in(present, task_id)
+    return _TERMINATED in marks if has_started else bool(marks)
+
+
 def _marks(client: Client, task_id: str) -> set[bytes]:
+    return _marks_in(client.value(record_path(task_id)).get(), task_id)
+
+
+def _marks_in(present: Versioned | None, task_id: str) -> set[bytes]:
     digest = _digest(task_id)
-    present = client.value(_path(digest)).get()
     return set() if present is None else {entry[_DIGEST_BYTES:] for entry in _entries(present.value) if entry.startswith(digest)}
 
 

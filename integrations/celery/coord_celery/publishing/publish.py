@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -35,11 +36,11 @@ from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import CONDITION_HEADER, JOINED_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
-from coord_celery.publishing import replies
+from coord_celery.publishing import read_first, replies
 from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
 from coord_celery.publishing.sent_again import send_again
 from coord_celery.publishing.unsent import is_unsent, report_unsent
-from coord_celery.revoked import is_revoked, is_terminated
+from coord_celery.revoked import record_path, will_not_serve
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
 from coord_celery.tasks.call_key import key_of_message, name_tenant
@@ -56,6 +57,9 @@ _own_duplicates: set[str] = set()
 
 #: An option that `GuardedTask` adds to its calls, for `Sender`: whether to look for duplicates.
 RESERVES_OPTION = "coord_reserves"
+
+#: An option that `many.py` adds to a call: `publish` returns the `PreparedCall`, and does not send it.
+PREPARE_OPTION = "coord_prepares"
 
 #: True until `GuardedTask.apply_async` returns to its caller.
 is_in_apply_async = ContextVar("is_in_apply_async", default=False)
@@ -81,6 +85,25 @@ _ask_again_s: "WeakKeyDictionary[Celery, float]" = WeakKeyDictionary()
 _OF_THREAD = ("celery.backends.rpc", "django_celery_results.")
 
 
+@dataclass(slots=True)
+class PreparedCall:
+    """A call of a singleton task whose key is known.  Nothing is reserved or sent yet."""
+
+    task: "SingletonTask"
+    key: str
+    wanted: QueuedTask
+    headers: dict[str, Any]
+    options: dict[str, Any]
+    send: Callable[..., Any]
+    #: Set if `many.py` has tried to reserve the key, unless it was taken.
+    shared: KeyReserved | Exception | None = None
+
+    @property
+    def can_serve(self) -> bool:
+        """Whether it does not expire before its ETA."""
+        return not 0 < self.wanted.expires <= self.wanted.due
+
+
 class Sender:
     """Takes the place of `app.send_task`, which all calls of a task reach last.
 
@@ -94,27 +117,34 @@ class Sender:
 
     def __call__(self, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
         send = functools.partial(self._patched or method_of_class(self._app, "send_task"), name, args, kwargs, *more)
-        reserves = options.pop(RESERVES_OPTION, None)
+        reserves, prepares = options.pop(RESERVES_OPTION, None), options.pop(PREPARE_OPTION, False)
         task = options.get("task_type") or (None if reserves is None else self._app.tasks.get(name))
         if task is None or not hasattr(task, "coord_options"):
             return send(**options)
         if reserves is False or not hasattr(task, "singleton"):
             return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
-        return publish(task, args, kwargs, options, functools.partial(send, **options))
+        call = publish(task, args, kwargs, options, functools.partial(send, **options))
+        return complete(call) if isinstance(call, PreparedCall) and not prepares else call
 
 
 def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
-    """Publish a call with `send`.  For a duplicate, return or raise what `on_duplicate` says."""
+    """Publish a call with `send`.  If it has to reserve its key first, return a `PreparedCall` for `complete` instead."""
     headers = fresh_headers(options.get("task_id"), options)
     task_id, link = options.get("task_id") or uuid(), task.coord_link
     if not options.get("retries"):  # a retry has the tenant of its run
         name_tenant(task, headers)
-    if not _asks_first(task, link, options):
+    if not asks_first(task, link, options):
         return send(task_id=task_id, headers=headers)
     key = key_of_message(task, args, kwargs, headers, options.get("serializer") or task.serializer)
-    connection = link.connection()
-    wanted = _queued_task(task, connection.settings.project, task_id, headers[NUMBER_HEADER], options)
-    found = None if 0 < wanted.expires <= wanted.due else _reserve(task, connection, key, wanted, options)
+    wanted = _queued_task(task, link.settings.project, task_id, headers[NUMBER_HEADER], options)
+    return PreparedCall(task, key, wanted, headers, options, send)
+
+
+def complete(call: PreparedCall) -> Any:
+    """Reserve the key, and send the call.  For a duplicate, return or raise what `on_duplicate` says."""
+    task, key, wanted, headers, options, send = call.task, call.key, call.wanted, call.headers, call.options, call.send
+    task_id, link = wanted.task_id, task.coord_link
+    found = _reserve(task, link.connection(), key, wanted, options, call.shared) if call.can_serve else None
     if isinstance(found, KeyTaken):
         send_again(task, found, headers, send)
         if _has_caller_with_own_id(task, options):
@@ -146,7 +176,7 @@ def _has_caller_with_own_id(task: "SingletonTask", options: dict[str, Any]) -> b
     return bool(wants_result and not is_in_apply_async.get() and is_readable(task.backend))
 
 
-def _asks_first(task: "SingletonTask", link: AppLink, options: dict[str, Any]) -> bool:
+def asks_first(task: "SingletonTask", link: AppLink, options: dict[str, Any]) -> bool:
     if not task.singleton.reserves:
         return False
     if link.must_not_block and threading.current_thread() is threading.main_thread():
@@ -183,12 +213,15 @@ def _reserve(
     key: str,
     wanted: QueuedTask,
     options: dict[str, Any],
+    shared: KeyReserved | Exception | None = None,
     *,
     is_repeated: bool = False,
 ) -> KeyReserved | KeyTaken | None:
     """Reserve the key, unless a task is queued or running.  Return None to publish without a reservation."""
     try:
-        found = _reserve_or_find(task, connection.client(), key, wanted, options)
+        if isinstance(shared, Exception):
+            raise shared
+        found = _reserve_or_find(task, connection.client(), key, wanted, options, shared)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         if isinstance(error, errors.SessionExpired) and not is_repeated:
             # Not applied: the process was asleep for long, and opens a new session.
@@ -207,7 +240,7 @@ def _reserve(
 
 
 def _reserve_or_find(
-    task: "SingletonTask", client: Client, key: str, wanted: QueuedTask, options: dict[str, Any]
+    task: "SingletonTask", client: Client, key: str, wanted: QueuedTask, options: dict[str, Any], shared: KeyReserved | None
 ) -> KeyReserved | KeyTaken:
     """Reserve the key, or return a task that will serve the call.
 
@@ -223,22 +256,32 @@ def _reserve_or_find(
     if (run := task.own_run) is not None and run.has_returned and run.lock_path == lock:  # one of its hooks makes the call
         ending.mark(run)
         despite.add(run.task_id)
-    while isinstance(found := reserve(client, path, wanted, lock=running, despite=despite), KeyTaken):
+    if shared is not None:
+        read_first.forget(path)
+        return shared
+    reads = read_first.reads_for(client, path, running)
+    while isinstance(found := reserve(client, path, wanted, lock=running, despite=despite, reads=reads), KeyTaken):
         if found.queued is None and (found.task_id == ended or _has_ended(task, found.task_id)):
             ended = found.task_id
             if time.monotonic() >= deadline_s:
                 despite.add(ended)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        elif is_unsent(found.task_id) or (is_terminated if found.queued is None else is_revoked)(client, found.task_id):
+        elif is_unsent(found.task_id) or _is_stopped(found, reads):
             despite.add(found.task_id)
         elif not needs_reply or found.task_id == subscribed:
+            read_first.remember(path, found.task_id)
             break
         elif replies.subscribe(task, found.task_id):
             subscribed = found.task_id  # the next round checks that it has not ended meanwhile
         else:
             despite.add(found.task_id)
+        reads = read_first.Reads(client)  # the next round must see what has happened since
     return found
+
+
+def _is_stopped(found: KeyTaken, reads: read_first.Reads) -> bool:
+    return will_not_serve(reads.value(record_path(found.task_id)), found.task_id, has_started=found.queued is None)
 
 
 def _has_ended(task: "SingletonTask", task_id: str) -> bool:

@@ -11,12 +11,14 @@ import json
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from typing import Any
 
 from coord_celery.cleanup import cleanup
 from coord_celery.link import AppLink
 from coord_celery.messages import Condition, Reservation, is_second_number
 from coord_celery.paths import project_path
 from coord_celery.project import Project
+from coord_celery.publishing.read_first import Reads
 from coord_core import Client, errors
 
 _QUEUED = "QUEUED"
@@ -144,7 +146,13 @@ class KeyTaken:
 
 
 def reserve(
-    client: Client, path: str, wanted: QueuedTask, *, lock: str | None = None, despite: Collection[str] = ()
+    client: Client,
+    path: str,
+    wanted: QueuedTask,
+    *,
+    lock: str | None = None,
+    despite: Collection[str] = (),
+    reads: Reads | None = None,
 ) -> KeyReserved | KeyTaken:
     """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
 
@@ -153,14 +161,16 @@ def reserve(
 
     Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.  Nor do
     the tasks whose ids are in `despite`.
+
+    If `reads` has read the reservation already, nothing is written before that is looked at.
     """
-    expected, replaced = 0, None
+    expected, replaced, reads = 0, None, reads or Reads(client)
     while True:
-        value, written = client.value(path), wanted if replaced is None else wanted.instead(replaced)
-        version = value.compare_and_set(expected, written.encode(), ttl=max(0.001, written.ttl()), unless_held=lock)
-        if version is not None:
-            return KeyReserved(Reservation(path, version), replaced)
-        present, replaced = value.get(), None
+        if not reads.has(path):
+            written = wanted if replaced is None else wanted.instead(replaced)
+            if (version := write(client.value(path), expected, written, lock)) is not None:
+                return KeyReserved(Reservation(path, version), replaced)
+        present, replaced = reads.value(path), None
         queued = None if present is None else QueuedTask.decode(present.value)
         if queued is not None and wanted.project.is_other(queued.project):
             path, expected = project_path(path, wanted.project.name), 0
@@ -171,12 +181,17 @@ def reserve(
                 replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
             elif not queued.has_ended() and queued.task_id not in despite:
                 return KeyTaken(queued.task_id, Reservation(path, expected), queued)
-        running = None if lock is None else client.lock(lock).holder()
+        running = None if lock is None else reads.holder(lock)
         if running is not None:
             counts = running.owner.label not in (wanted.task_id, *despite)
             if counts and not wanted.project.is_other(Project.of_owner(running.owner)):
                 return KeyTaken(running.owner.label)
             lock = None  # for example, the running task publishes its own retry
+
+
+def write(value: Any, expected: int, queued: QueuedTask, lock: str | None) -> Any:
+    """Write a reservation unless `lock` is held.  Returns what `compare_and_set` of `value` does, which may be async."""
+    return value.compare_and_set(expected, queued.encode(), ttl=max(0.001, queued.ttl()), unless_held=lock)
 
 
 def confirm(link: AppLink, reservation: Reservation, wanted: QueuedTask) -> None:
@@ -199,7 +214,7 @@ def restore(link: AppLink, reserved: KeyReserved) -> None:
 
 def _rewrite(link: AppLink, reservation: Reservation, queued: QueuedTask, ttl: float) -> None:
     value = queued.encode()
-    _now_or_later(
+    now_or_later(
         reservation.path, lambda: link.client().value(reservation.path).compare_and_set(reservation.version, value, ttl=ttl)
     )
 
@@ -210,7 +225,7 @@ def withdraw(link: AppLink, reservation: Reservation) -> bool:
     If the cluster does not answer, or a soft time limit or Ctrl-C interrupts the call, it is deleted in the background.  Otherwise
     it would block the key until its TTL ends.
     """
-    return _now_or_later(reservation.path, lambda: _delete(link, reservation))
+    return now_or_later(reservation.path, lambda: _delete(link, reservation))
 
 
 def withdraw_number(link: AppLink, path: str, number: str) -> None:
@@ -222,10 +237,10 @@ def withdraw_number(link: AppLink, path: str, number: str) -> None:
             if value.delete(expected=present.version):
                 return
 
-    _now_or_later(path, act)
+    now_or_later(path, act)
 
 
-def _now_or_later(path: str, act: Callable[[], object]) -> bool:
+def now_or_later(path: str, act: Callable[[], object]) -> bool:
     try:
         act()
     except errors.RequestError:
@@ -240,7 +255,7 @@ def _now_or_later(path: str, act: Callable[[], object]) -> bool:
 
 def abandon(link: AppLink, reservation: Reservation, number: str | None) -> None:
     """Like `withdraw`, for a message that will not run: see `abandon_reservation`."""
-    _now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
+    now_or_later(reservation.path, lambda: abandon_reservation(link.client(), reservation, number))
 
 
 def abandon_reservation(client: Client, reservation: Reservation, number: str | None) -> None:

@@ -14,13 +14,14 @@ The body gets a `self` of its own for each run, so that `self.coord` is that run
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from celery import Celery, Task
 
 from coord_celery.link import AppLink
 from coord_celery.messages import TENANT_HEADER, queue_of
+from coord_celery.publishing.many import publish_many
 from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
 from coord_celery.running import ending, runner
 from coord_celery.running.run_lock import KeyLock
@@ -261,6 +262,20 @@ class GuardedTask(Task):  # type: ignore[misc]
             return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
         finally:
             is_in_apply_async.reset(token)
+
+    def delay_many(self, calls: Iterable[Any]) -> list[Any]:
+        """Publish many calls in their order, and return a result for each.  Their reservations share commits.
+
+            results = sync_user.delay_many((user.id,) for user in users)
+            results = sync_user.delay_many([sync_user.s(7, full=True).set(countdown=60)])
+
+        A call is a tuple of positional arguments, or a signature of this task.  Each has the outcome that `apply_async` would give
+        it.  With `on_duplicate="raise"`, the result of a duplicate is its `DuplicateTask`, which is not raised.
+
+        Any other error stops the publishing, and is raised.  Its attribute `coord_results` has the results of the calls before the
+        one that has failed.  The later ones were not sent, and keep no key reserved.
+        """
+        return publish_many(self, calls, GuardedTask)
 
     def publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
         """Publish as Celery does, without looking for duplicates."""

@@ -1,6 +1,6 @@
 """What type checkers know of `@singleton_task` and `@limited_task`: the task has the arguments and the result of its function."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, overload
 
 from typing_extensions import TypeVar
@@ -18,6 +18,7 @@ class DeclaredTask(Any, Generic[_P, _R]):  # type: ignore[misc]
     def coord(self) -> Coord: ...
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R: ...
     def delay(self, *args: _P.args, **kwargs: _P.kwargs) -> Any: ...
+    def delay_many(self, calls: Iterable[Any]) -> list[Any]: ...
 
 class Decorator(Generic[Bind]):
     @overload

@@ -1,0 +1,168 @@
+"""Publishes many calls of a task (`delay_many`), so that their reservations share commits.
+
+The calls of a batch take the steps of a single call (`publish.py`), but each step is made for all of them:
+
+    prepare     Celery checks the arguments, and the key is calculated
+    reserve     the first call of each key tries to reserve it, all in one round trip
+    complete    one after the other is sent.  A call without a reservation goes on as a single call does
+
+If a call fails, the reservations of the later ones are deleted.  If the process is killed, up to `BATCH_CALLS` keys are reserved
+without a message, until a later call sends their tasks (`sent_again.py`).
+
+Other code may wrap `apply_async`, and would get a `PreparedCall` in place of a result.  Then each call is published by itself.
+"""
+
+import contextlib
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from celery import Task
+from celery.canvas import Signature
+
+from coord_celery.cleanup import cleanup
+from coord_celery.errors import CoordUnavailable, DuplicateTask
+from coord_celery.link import AppLink
+from coord_celery.messages import Reservation
+from coord_celery.paths import reservation_path, singleton_paths
+from coord_celery.publishing import read_first
+from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, Sender, asks_first, complete, is_in_apply_async
+from coord_celery.publishing.reservation import KeyReserved, QueuedTask, now_or_later, write
+from coord_celery.publishing.unsent import report_unsent
+from coord_core import errors
+
+if TYPE_CHECKING:
+    from coord_celery.tasks.task import GuardedTask
+
+#: How many keys are reserved before their messages are sent.
+BATCH_CALLS = 100
+
+#: Positional arguments, keyword arguments and options.
+_Call = tuple[Any, Any, dict[str, Any]]
+
+
+def publish_many(task: "GuardedTask", calls: Iterable[Any], base: type) -> list[Any]:
+    """See `GuardedTask.delay_many`.  `base`: that class."""
+    results: list[Any] = []
+    try:
+        checked = [_checked(task, call) for call in calls]
+        shares_commits = hasattr(task, "singleton") and not (task.app.conf.task_always_eager or _is_wrapped(task, base))
+        for start in range(0, len(checked), BATCH_CALLS):
+            _publish_batch(task, checked[start : start + BATCH_CALLS], results, shares_commits=shares_commits)
+    except BaseException as error:
+        vars(error)["coord_results"] = results
+        error.add_note(f"delay_many has stopped after {len(results)} calls of {task.name}; coord_results has their results")
+        raise
+    return results
+
+
+def _checked(task: "GuardedTask", call: Any) -> _Call:
+    if isinstance(call, tuple | list):
+        return call, {}, {}
+    if isinstance(call, Signature) and call.task == task.name:
+        return call.args, call.kwargs, call.options
+    what = f"a signature of {call.task}" if isinstance(call, Signature) else type(call).__name__
+    raise TypeError(f"each call must be a tuple of arguments, such as (7,), or a signature of {task.name}, not {what}")
+
+
+def _is_wrapped(task: "GuardedTask", base: type) -> bool:
+    """Whether other code than ours and Celery's sees what `Sender` returns: a subclass, a mock or a tracing tool."""
+    methods = [vars(owner)["apply_async"] for owner in (task, *type(task).__mro__) if "apply_async" in vars(owner)]
+    modules = [None if hasattr(method, "__wrapped__") else getattr(method, "__module__", None) for method in methods]
+    return modules != [base.__module__, Task.__module__] or type(task.app.send_task) is not Sender
+
+
+def _publish_batch(task: Any, calls: list[_Call], results: list[Any], *, shares_commits: bool) -> None:
+    prepared: list[PreparedCall] = []
+    for args, kwargs, options in calls:
+        if shares_commits and asks_first(task, task.coord_link, options):
+            options = {**options, PREPARE_OPTION: True}
+        else:
+            _complete_all(prepared, results)
+        try:
+            outcome = task.apply_async(args, kwargs, **options)
+        except DuplicateTask as duplicate:
+            outcome = duplicate
+        except Exception:
+            _complete_all(prepared, results)  # as a loop would have done
+            raise
+        if isinstance(outcome, PreparedCall):
+            prepared.append(outcome)
+        else:
+            _complete_all(prepared, results)
+            results.append(outcome)
+    _complete_all(prepared, results)
+
+
+def _complete_all(prepared: list[PreparedCall], results: list[Any]) -> None:
+    """Reserve the keys of the calls and send them.  Empties `prepared`, and adds to `results`."""
+    if not prepared:
+        return
+    token, first = is_in_apply_async.set(True), len(results)
+    try:
+        _reserve_all(prepared)
+        for call in prepared:
+            try:
+                results.append(complete(call))
+            except DuplicateTask as duplicate:
+                results.append(duplicate)
+    except BaseException as error:
+        _give_up(prepared[len(results) - first :], error)
+        raise
+    finally:
+        is_in_apply_async.reset(token)
+        prepared.clear()
+
+
+def _reserve_all(prepared: list[PreparedCall]) -> None:
+    """Try to reserve each key for its first call, and set `shared`."""
+    task = prepared[0].task
+    firsts: dict[str, tuple[PreparedCall, str | None]] = {}
+    for call in prepared:
+        lock, path = singleton_paths(task.name, call.key)
+        if call.can_serve:
+            firsts.setdefault(path, (call, None if task.singleton.is_free_while_running else lock))
+    try:
+        client = task.coord_link.client()
+    except errors.CoordError:
+        return  # each call tries it again, and `on_unavailable` decides
+    for call, _ in firsts.values():
+        call.shared = errors.OutcomeUnknown("the publisher was interrupted")
+    answers = client.gather(lambda each: [write(each.value(path), 0, call.wanted, lock) for path, (call, lock) in firsts.items()])
+    for (path, (call, _)), answer in zip(firsts.items(), answers, strict=True):
+        call.shared = KeyReserved(Reservation(path, answer)) if isinstance(answer, int) else answer
+        if answer is None:
+            read_first.remember(path)
+
+
+def _give_up(unsent: list[PreparedCall], error: BaseException) -> None:
+    """Delete the reservations that were, or may have been, written for calls that are not sent."""
+    calls = [call for call in unsent if call.shared is not None and not isinstance(call.shared, errors.RetryableError)]
+    if not calls:
+        return
+    task = calls[0].task
+    numbers = {reservation_path(task.name, call.key): call.wanted.number for call in calls}
+    for call in calls:
+        if not call.options.get("task_id"):  # a caller may send it again under an id of its own
+            report_unsent(task, call.wanted.task_id, error)
+    name = f"of {len(numbers)} calls of {task.name}"
+    if isinstance(error, CoordUnavailable):  # the caller has waited long enough
+        cleanup.put(f"reservations {name}", lambda: _delete(task.coord_link, numbers))
+    else:
+        now_or_later(name, lambda: _delete(task.coord_link, numbers))
+
+
+def _delete(link: AppLink, numbers: dict[str, str]) -> None:
+    """Delete the reservations at these paths that belong to the messages with these numbers."""
+    client = link.client()
+    with contextlib.suppress(errors.RequestError):
+        client.value(next(iter(numbers))).delete(expected=0)  # changes nothing, and comes after the writes that are on their way
+    values = client.gather(lambda each: [each.value(path).get() for path in numbers])
+    versions = {}
+    for (path, number), present in zip(numbers.items(), values, strict=True):
+        if isinstance(present, errors.RequestError) or present is None:
+            continue
+        if isinstance(present, BaseException):
+            raise present
+        if (queued := QueuedTask.decode(present.value)) is not None and queued.number == number:
+            versions[path] = present.version
+    read_first.without_errors(client.gather(lambda each: [each.value(path).delete(version) for path, version in versions.items()]))

@@ -1,0 +1,92 @@
+"""A call whose key was taken the last time reads before it writes.  What the process remembers never decides about the call."""
+
+import time
+
+import pytest
+from celery import states
+from coord_celery import CoordUnavailable
+from coord_celery.publishing import read_first
+from coord_celery.revoked import record
+
+from coord_core import AsyncDistributedValue, errors
+from tests.coord_celery.queued import lock_of, run_next
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+
+@pytest.fixture(autouse=True)
+def _nothing_remembered(monkeypatch):
+    monkeypatch.setattr(read_first, "_taken", {})
+
+
+def queued_and_remembered(task, **options):
+    first = task.apply_async((7,), **options)
+    assert task.delay(7).id == first.id
+    return first
+
+
+def test_call_is_sent_if_the_remembered_task_has_run(declare):
+    sync = declare()
+    queued_and_remembered(sync)
+    run_next(sync)
+    assert sync.delay(7).id == run_next(sync)
+    assert not read_first._taken
+
+
+def test_call_is_sent_if_the_remembered_task_is_revoked(app, declare):
+    sync = declare()
+    first = queued_and_remembered(sync)
+    record(app.coord_link.client(), [first.id], terminate=False)
+    assert sync.delay(7).id != first.id
+
+
+def test_call_is_sent_if_the_remembered_task_has_expired(declare, monkeypatch):
+    sync = declare()
+    first, now = queued_and_remembered(sync, expires=600), time.time
+    monkeypatch.setattr("coord_celery.publishing.reservation.QueuedTask.has_ended", lambda queued: 0 < queued.expires < now() + 601)
+    assert sync.delay(7).id != first.id
+
+
+@pytest.mark.parametrize("end", ["terminated", "result"])
+def test_call_is_sent_if_the_remembered_task_still_has_its_lock_but_has_ended(app, declare, monkeypatch, end):
+    monkeypatch.setattr("coord_celery.publishing.publish.RELEASE_S", 0)
+    sync = declare()
+    lock_of(sync, 7, label="first").acquire()
+    record(app.coord_link.client(), ["first"], terminate=False)  # this does not stop a task that runs
+    assert [sync.delay(7).id for _ in range(2)] == ["first"] * 2
+    if end == "terminated":
+        record(app.coord_link.client(), ["first"], terminate=True)
+    else:
+        sync.backend.store_result("first", None, states.SUCCESS)
+    assert sync.delay(7).id != "first"
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_another_task_than_the_remembered_one_is_judged_by_its_own_record(app, declare, is_revoked):
+    sync = declare()
+    queued_and_remembered(sync)
+    remembered = dict(read_first._taken)
+    run_next(sync)
+    second = sync.delay(7)
+    read_first._taken.update(remembered)  # as if another process had made that call
+    record(app.coord_link.client(), [second.id] * is_revoked, terminate=False)
+    assert (sync.delay(7).id == second.id) != is_revoked
+
+
+def test_call_fails_if_the_reads_are_not_answered(declare, monkeypatch):
+    async def fail(_):
+        raise errors.Unavailable("no leader")
+
+    sync = declare()
+    queued_and_remembered(sync)
+    monkeypatch.setattr(AsyncDistributedValue, "get", fail)
+    with pytest.raises(CoordUnavailable, match="no leader"):
+        sync.delay(7)
+
+
+def test_process_remembers_a_bounded_number_of_keys(declare, monkeypatch):
+    monkeypatch.setattr(read_first, "KEYS_MAX", 3)
+    sync = declare()
+    for account in range(8):
+        assert sync.delay(account).id == sync.delay(account).id
+        assert 0 < len(read_first._taken) <= 3
