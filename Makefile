@@ -36,7 +36,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # A test that hangs and cannot be ended costs its process.  The run ends when that has happened three times.
 PARALLEL := -n 4 --dist loadgroup --max-worker-restart 2
 
-.PHONY: help setup demo airflow-demo test test-more test-engines fmt check sim mutants bench bench-peers docs build blocking \
+.PHONY: help setup demo airflow-demo test test-more test-engines fmt check sim mutants bench bench-celery bench-peers docs build blocking \
         deps deps-more lint types airflow-types compiled-tests quick-tests quick-airflow-tests \
         longer-tests longer-airflow-tests programs-on-engines
 
@@ -144,6 +144,10 @@ mutants: setup ## put known bugs back in and check that the tests find them: BUG
 bench: setup ## measure speed and processor time; four minutes
 	$(BIN)/python -m bench
 	$(BIN)/python -m bench.peers --systems coord
+
+bench-celery: setup ## compare the speed of Celery tasks with celery-singleton; three minutes, needs redis-server
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint bench/duplicates/requirements.txt celery-singleton
+	$(BIN)/python -m bench.celery_cost
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes
 	$(BIN)/python -m bench.peers

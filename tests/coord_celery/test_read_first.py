@@ -8,7 +8,8 @@ from coord_celery import CoordUnavailable
 from coord_celery.publishing import read_first
 from coord_celery.revoked import record
 
-from coord_core import AsyncDistributedValue, errors
+from coord_core import errors
+from coord_core.client.runtime.driver import Driver
 from tests.coord_celery.queued import lock_of, run_next
 
 pytestmark = pytest.mark.xdist_group("celery")
@@ -33,6 +34,14 @@ def test_call_is_sent_if_the_remembered_task_has_run(declare):
     assert not read_first._taken
 
 
+def test_call_is_a_duplicate_if_the_remembered_task_has_started(declare):
+    duplicates = []
+    sync = declare(before_start=lambda task, *_: duplicates.extend(task.delay(7).id for _ in range(2)))
+    first = queued_and_remembered(sync)
+    run_next(sync)
+    assert duplicates == [first.id] * 2
+
+
 def test_call_is_sent_if_the_remembered_task_is_revoked(app, declare):
     sync = declare()
     first = queued_and_remembered(sync)
@@ -51,14 +60,14 @@ def test_call_is_sent_if_the_remembered_task_has_expired(declare, monkeypatch):
 def test_call_is_sent_if_the_remembered_task_still_has_its_lock_but_has_ended(app, declare, monkeypatch, end):
     monkeypatch.setattr("coord_celery.publishing.publish.RELEASE_S", 0)
     sync = declare()
-    lock_of(sync, 7, label="first").acquire()
-    record(app.coord_link.client(), ["first"], terminate=False)  # this does not stop a task that runs
-    assert [sync.delay(7).id for _ in range(2)] == ["first"] * 2
+    lock_of(sync, 7, label="remembered").acquire()
+    record(app.coord_link.client(), ["remembered"], terminate=False)  # this does not stop a task that runs
+    assert [sync.delay(7).id for _ in range(2)] == ["remembered"] * 2
     if end == "terminated":
-        record(app.coord_link.client(), ["first"], terminate=True)
+        record(app.coord_link.client(), ["remembered"], terminate=True)
     else:
-        sync.backend.store_result("first", None, states.SUCCESS)
-    assert sync.delay(7).id != "first"
+        sync.backend.store_result("remembered", None, states.SUCCESS)
+    assert sync.delay(7).id != "remembered"
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
@@ -74,12 +83,12 @@ def test_another_task_than_the_remembered_one_is_judged_by_its_own_record(app, d
 
 
 def test_call_fails_if_the_reads_are_not_answered(declare, monkeypatch):
-    async def fail(_):
+    def fail(*_):
         raise errors.Unavailable("no leader")
 
     sync = declare()
     queued_and_remembered(sync)
-    monkeypatch.setattr(AsyncDistributedValue, "get", fail)
+    monkeypatch.setattr(Driver, "ask", fail)
     with pytest.raises(CoordUnavailable, match="no leader"):
         sync.delay(7)
 

@@ -8,6 +8,8 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
+from celery.app.trace import build_tracer
+from celery.exceptions import Ignore
 from coord_celery import singleton_task
 from coord_celery.messages import UNREPORTED_END
 from coord_celery.publishing.many import BATCH_CALLS
@@ -16,7 +18,7 @@ from coord_celery.waiting.parking import decode_message, parking_path
 
 import coord_core
 from coord_core.client.runtime.driver import Driver
-from tests.coord_celery.queued import lock_of, run, run_next, take
+from tests.coord_celery.queued import lock_of, request_of, run, run_next, take
 from tests.coord_celery.waiting import until
 
 pytestmark = pytest.mark.xdist_group("celery")
@@ -88,13 +90,13 @@ def test_further_duplicates_cost_one_round_trip_and_write_nothing(task, trips, s
     task.delay()
     trips()
     assert [task.delay().id for _ in range(2)] == [holder] * 2
-    assert trips() == [["ValueGet", "ValueGet", "LockInfo"]] * 2
+    assert trips() == [["ValueGet", "ValueGet", *["LockInfo"] * (state == "running")]] * 2
 
 
 def test_only_the_first_new_call_after_a_duplicate_reads(task, trips):
     task.delay()
     task.delay()
-    for expected in ([["ValueGet", "ValueGet", "LockInfo"], ["ValueSet"]], [["ValueSet"]]):
+    for expected in ([["ValueGet", "ValueGet"], ["ValueSet"]], [["ValueSet"]]):
         run_next(task)
         trips()
         task.delay()
@@ -118,6 +120,23 @@ def test_release_waits_for_its_answer_only_if_the_end_of_the_task_is_reported(ta
         message.headers[UNREPORTED_END] = unreported  # the worker's main process sets this
         run(task, message)
     assert waited == [True, False]
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_pool_process_sends_no_traceback_for_a_task_that_waits(app, waits):
+    """It takes longer to copy than all the rest.  The task's own `Ignore` keeps its traceback, as in a plain task."""
+
+    @singleton_task(app, name="ignoring", shared=False)
+    def task():
+        raise Ignore
+
+    task.delay()
+    if waits:
+        lock_of(task).acquire()
+    request = request_of(task, take(task))
+    task.__trace__ = build_tracer(task.name, task, app=app)
+    failure = task.__trace__(request["id"], (), {}, request).retval
+    assert (failure.type, failure.tb is None, "conflict_policy" in failure.traceback) == (Ignore, waits, False)
 
 
 def test_task_that_has_waited_only_removes_its_spare_when_its_turn_comes(task, said, client):

@@ -7,7 +7,7 @@ those of resources have the base class `Blocking`.
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import TracebackType
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
 
@@ -154,7 +154,7 @@ class Bridge:
         result: _T = self._engine.thread().call(call, undo, finish=finish, wait=wait)
         return result
 
-    def gather(self, calls: Callable[[AsyncClient], Iterable[Coroutine[Any, Any, Any]]]) -> list[Any]:
+    def gather(self, calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
         """Send the calls that `calls` makes of the async client together, and return the result or error of each (for the plugins).
 
         They share a round trip, and writes share a commit.  They are no transaction.

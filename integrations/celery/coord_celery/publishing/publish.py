@@ -270,7 +270,7 @@ def _reserve_or_find(
         elif is_unsent(found.task_id) or _is_stopped(found, reads):
             despite.add(found.task_id)
         elif not needs_reply or found.task_id == subscribed:
-            read_first.remember(path, found.task_id)
+            read_first.remember(path, found.task_id, is_queued=found.queued is not None)
             break
         elif replies.subscribe(task, found.task_id):
             subscribed = found.task_id  # the next round checks that it has not ended meanwhile

@@ -2,16 +2,20 @@
 
 A new call writes its reservation at once: a read before that would make it slower.  For a duplicate, that write fails and still
 costs a commit.  So a process remembers the keys for which its last call was a duplicate, and the task that was in the way.  The
-next call reads the reservation, the lock and the record of revoked tasks in one round trip.
+next call reads the reservation, the record of revoked tasks, and the lock of a running task in one round trip.
 
 Rule: what is remembered only chooses the reads.  A call is judged by what the cluster has answered during this call.
 """
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from coord_celery.revoked import record_path
 from coord_core import Client, Versioned
-from coord_core.protocol.locks import LockParty
+from coord_core.protocol.locks import LockInfo, LockParty, LockState
+from coord_core.protocol.unions import Query
+from coord_core.protocol.values import ValueGet, ValueState
 
 #: How many keys a process remembers.  Then it forgets all, and the next duplicate of each costs a commit.
 KEYS_MAX = 4_096
@@ -30,21 +34,26 @@ class Reads:
         return path in self._answers
 
     def value(self, path: str) -> Versioned | None:
-        return self._answers.pop(path) if self.has(path) else self._client.value(path).get()
+        state: ValueState | None = self._answers.pop(path, None)
+        if state is None:
+            return self._client.value(path).get()
+        return Versioned(state.version, state.value) if state.version else None
 
     def holder(self, path: str) -> LockParty | None:
-        return self._answers.pop(path) if self.has(path) else self._client.lock(path).holder()
+        state: LockState | None = self._answers.pop(path, None)
+        return self._client.lock(path).holder() if state is None else state.holder
 
 
-#: By the path of the reservation: the id of the task that had the key; "" if it is not known.
-_taken: dict[str, str] = {}
+#: By the path of the reservation: the id of the task that had the key ("" if it is not known), and whether it was queued.
+_taken: dict[str, tuple[str, bool]] = {}
 
 
-def remember(reservation: str, task_id: str = "") -> None:
+def remember(reservation: str, task_id: str = "", *, is_queued: bool = False) -> None:
     """Note that a key is taken."""
     if len(_taken) >= KEYS_MAX:
         _taken.clear()
-    _taken[reservation] = task_id or _taken.get(reservation, "")
+    if task_id or reservation not in _taken:
+        _taken[reservation] = task_id, is_queued
 
 
 def forget(reservation: str) -> None:
@@ -53,12 +62,18 @@ def forget(reservation: str) -> None:
 
 def reads_for(client: Client, reservation: str, lock: str | None) -> Reads:
     """Return the reads of a call.  If its key was taken, forget that, and read all that shows whether it still is."""
-    task_id = _taken.pop(reservation, None)
-    if task_id is None:
+    last = _taken.pop(reservation, None)
+    if last is None:
         return Reads(client)
-    values, locks = [reservation, record_path(task_id)] if task_id else [reservation], [lock] if lock else []
-    answers = client.gather(lambda each: [each.value(path).get() for path in values] + [each.lock(path).holder() for path in locks])
-    return Reads(client, dict(zip(values + locks, without_errors(answers), strict=True)))
+    task_id, was_queued = last
+    queries: dict[str, Callable[[str], Query]] = {reservation: ValueGet}
+    if task_id:
+        queries[record_path(task_id)] = ValueGet
+    if lock is not None and not was_queued:
+        queries[lock] = partial(LockInfo, waiters_max=0)
+    # Not with handles: each of their calls would be a task of the event loop, which makes a duplicate a tenth slower.
+    answers = client.gather(lambda each: [each.driver().ask(query(each.full_path(path))) for path, query in queries.items()])
+    return Reads(client, dict(zip(queries, without_errors(answers), strict=True)))
 
 
 def without_errors(answers: list[Any]) -> list[Any]:

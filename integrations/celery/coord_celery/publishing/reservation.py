@@ -7,6 +7,7 @@ The message has the version of its reservation in a header.  So the process that
 reservation, and never a later one, in one call.
 """
 
+import functools
 import json
 import time
 from collections.abc import Callable, Collection
@@ -108,6 +109,7 @@ class QueuedTask:
         return Condition(self.until + CLOCKS_S / 2)
 
     @classmethod
+    @functools.lru_cache(maxsize=64)  # each duplicate reads the same value
     def decode(cls, value: bytes) -> "QueuedTask | None":
         """Return what the value says; None if it is damaged, or was cleared: then it reserves nothing."""
         try:
@@ -166,7 +168,7 @@ def reserve(
     """
     expected, replaced, reads = 0, None, reads or Reads(client)
     while True:
-        if not reads.has(path):
+        if not (is_early := reads.has(path)):
             written = wanted if replaced is None else wanted.instead(replaced)
             if (version := write(client.value(path), expected, written, lock)) is not None:
                 return KeyReserved(Reservation(path, version), replaced)
@@ -181,6 +183,8 @@ def reserve(
                 replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
             elif not queued.has_ended() and queued.task_id not in despite:
                 return KeyTaken(queued.task_id, Reservation(path, expected), queued)
+        if is_early and lock is not None and not reads.has(lock):
+            continue  # the write finds out whether the lock is held
         running = None if lock is None else reads.holder(lock)
         if running is not None:
             counts = running.owner.label not in (wanted.task_id, *despite)

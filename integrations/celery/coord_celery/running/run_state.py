@@ -311,6 +311,8 @@ class RunStack(threading.local):
         self.names: set[str] = set()
         #: Set while a worker's tracer runs: what to do when it has returned.
         self.late_ends: ExitStack | None = None
+        #: Whether the plugin has raised `Ignore` for the message that the tracer handles.
+        self.is_ignored = False
 
     def push(self, run: RunState) -> None:
         self.stack.append(run)

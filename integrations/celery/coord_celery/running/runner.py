@@ -27,8 +27,9 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
+from billiard.einfo import ExceptionInfo
 from celery import _state, states
-from celery.exceptions import Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.errors import LockLost
 from coord_celery.messages import DELIVERY
@@ -99,11 +100,15 @@ def _may_be_helper_thread(task: "GuardedTask") -> bool:
 def trace(tracer: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Call Celery's tracer, which handles one message in a worker, and then end the run if `end` has left that to this function."""
     _runs.late_ends = late_ends = contextlib.ExitStack()
+    _runs.is_ignored = False
     try:
         with late_ends:
-            return tracer(*args, **kwargs)
+            outcome = tracer(*args, **kwargs)
     finally:
         _runs.late_ends = None
+    if _runs.is_ignored and isinstance(outcome[0], ExceptionInfo) and outcome[0].type is Ignore:
+        outcome[0].tb = None  # see `_start`
+    return outcome
 
 
 def before_start(task: "GuardedTask", hook: Callable[[], object]) -> None:
@@ -272,6 +277,9 @@ def _start(run: RunState) -> None:
     run.is_new = False
     try:
         alternative = admission.admit(run, _runs.stack)
+    except Ignore as error:
+        # Nobody reads its traceback.  Celery would copy each frame twice and send it to the main process, which takes milliseconds.
+        alternative, _runs.is_ignored = AlternativeResult(error=error.with_traceback(None)), True
     except Exception as error:  # noqa: BLE001 - it is raised in place of the body
         alternative = AlternativeResult(error=error)
     if alternative is not None:
