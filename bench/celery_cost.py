@@ -8,6 +8,7 @@ It needs celery-singleton: `make bench-celery` installs it.
 """
 
 import argparse
+import importlib.util
 import json
 import os
 import statistics
@@ -23,7 +24,7 @@ from typing import Any
 
 import redis
 from celery import Celery
-from celery_singleton import Singleton
+from celery.utils.imports import symbol_by_name
 from coord_celery import init_app, limited_task, singleton_task
 
 from bench.cluster import Cluster
@@ -42,7 +43,7 @@ NEW, DUPLICATE, MANY, RUN, ONE_KEY = ROWS = (
     "duplicate calls",
     "1,000 new calls at once",
     "tasks run",
-    "tasks of one key",
+    "tasks that wait for one key",
 )
 _PROCESSES = 8
 _MANY = 1_000
@@ -57,15 +58,17 @@ def count_run(number: int) -> None:
     store.incr("done")
 
 
+# Without servers, this module only starts them, or shows its help.
+_THEIRS = symbol_by_name("celery_singleton:Singleton") if _SERVERS else None
 TASKS = {
-    "plain": app.task(name="plain")(count_run),
-    "celery-singleton": app.task(name="theirs", base=Singleton)(count_run),
-    "coord": singleton_task(app, name="ours")(count_run),
+    "plain": app.task(name="plain", shared=False)(count_run),
+    "celery-singleton": app.task(name="theirs", shared=False, base=_THEIRS)(count_run),
+    "coord": singleton_task(app, name="ours", shared=False)(count_run),
 }
-one_at_a_time = limited_task(app, name="one_at_a_time", limit=1)(count_run)
+one_at_a_time = limited_task(app, name="one_at_a_time", shared=False, limit=1)(count_run)
 
 
-@app.task(name="busy")
+@app.task(name="busy", shared=False)
 def busy() -> None:
     count_run(0)
     while not store.blpop(["gate"], timeout=1):
@@ -206,9 +209,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.celery_cost", description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="sizes of the cluster (default: 1 3)")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--count", type=int, default=400, help="tasks of each kind a round (default: %(default)s)")
+    parser.add_argument("--count", type=int, default=200, help="tasks of each kind a round (default: %(default)s)")
     parser.add_argument("--processor", action="store_true", help="also show the processor time of each process")
     options = parser.parse_args()
+    if importlib.util.find_spec("celery_singleton") is None:
+        parser.error("celery-singleton is not installed: run `make bench-celery`")
     if _SERVERS:
         measure(options)
         return
