@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from celery import states
 from kombu.utils.uuid import uuid
 from msgspec.structs import replace
 
@@ -23,9 +22,9 @@ from coord_celery.messages import ENTRY_HEADER, GIVEN_ID_HEADER, NUMBER_HEADER, 
 from coord_celery.paths import project_path, windows_path
 from coord_celery.project import Project
 from coord_celery.publishing import replies, windows
+from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.windows import WINDOWS_MAX, Window, Windows
 from coord_celery.revoked import is_revoked
-from coord_celery.running.results import stored_state
 from coord_core import errors
 
 if TYPE_CHECKING:
@@ -131,7 +130,7 @@ def _takes_calls(task: "SingletonTask", found: Windows) -> bool:
     if is_sealed and len(found.pending) < WINDOWS_MAX:
         return False
     # A worker that does not debounce the task, as during a deploy, runs a window without closing it.
-    has_run = window.due <= now and not task.ignore_result and stored_state(task, window.task_id) in states.READY_STATES
+    has_run = window.due <= now and has_ended(task, window.task_id)
     return not (has_run or is_revoked(task.coord_link.client(), window.task_id))
 
 

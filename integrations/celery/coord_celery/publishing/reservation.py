@@ -7,16 +7,19 @@ The message has the version of its reservation in a header.  So the process that
 reservation, and never a later one, in one call.
 """
 
+import functools
 import json
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from typing import Any
 
 from coord_celery.cleanup import cleanup
 from coord_celery.link import AppLink
 from coord_celery.messages import Condition, Reservation, is_second_number
 from coord_celery.paths import project_path
 from coord_celery.project import Project
+from coord_celery.publishing.read_first import Reads
 from coord_core import Client, errors
 
 _QUEUED = "QUEUED"
@@ -106,6 +109,7 @@ class QueuedTask:
         return Condition(self.until + CLOCKS_S / 2)
 
     @classmethod
+    @functools.lru_cache(maxsize=64)  # each duplicate reads the same value
     def decode(cls, value: bytes) -> "QueuedTask | None":
         """Return what the value says; None if it is damaged, or was cleared: then it reserves nothing."""
         try:
@@ -144,7 +148,13 @@ class KeyTaken:
 
 
 def reserve(
-    client: Client, path: str, wanted: QueuedTask, *, lock: str | None = None, despite: Collection[str] = ()
+    client: Client,
+    path: str,
+    wanted: QueuedTask,
+    *,
+    lock: str | None = None,
+    despite: Collection[str] = (),
+    reads: Reads | None = None,
 ) -> KeyReserved | KeyTaken:
     """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
 
@@ -153,14 +163,16 @@ def reserve(
 
     Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.  Nor do
     the tasks whose ids are in `despite`.
+
+    If `reads` has read the reservation already, nothing is written before that is looked at.
     """
-    expected, replaced = 0, None
+    expected, replaced, reads = 0, None, reads or Reads(client)
     while True:
-        value, written = client.value(path), wanted if replaced is None else wanted.instead(replaced)
-        version = value.compare_and_set(expected, written.encode(), ttl=max(0.001, written.ttl()), unless_held=lock)
-        if version is not None:
-            return KeyReserved(Reservation(path, version), replaced)
-        present, replaced = value.get(), None
+        if not (is_early := reads.has(path)):
+            written = wanted if replaced is None else wanted.instead(replaced)
+            if (version := write(client.value(path), expected, written, lock)) is not None:
+                return KeyReserved(Reservation(path, version), replaced)
+        present, replaced = reads.value(path), None
         queued = None if present is None else QueuedTask.decode(present.value)
         if queued is not None and wanted.project.is_other(queued.project):
             path, expected = project_path(path, wanted.project.name), 0
@@ -171,12 +183,19 @@ def reserve(
                 replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
             elif not queued.has_ended() and queued.task_id not in despite:
                 return KeyTaken(queued.task_id, Reservation(path, expected), queued)
-        running = None if lock is None else client.lock(lock).holder()
+        if is_early and lock is not None and not reads.has(lock):
+            continue  # the write finds out whether the lock is held
+        running = None if lock is None else reads.holder(lock)
         if running is not None:
             counts = running.owner.label not in (wanted.task_id, *despite)
             if counts and not wanted.project.is_other(Project.of_owner(running.owner)):
                 return KeyTaken(running.owner.label)
             lock = None  # for example, the running task publishes its own retry
+
+
+def write(value: Any, expected: int, queued: QueuedTask, lock: str | None) -> Any:
+    """Write a reservation unless `lock` is held.  Returns what `compare_and_set` of `value` does, which may be async."""
+    return value.compare_and_set(expected, queued.encode(), ttl=max(0.001, queued.ttl()), unless_held=lock)
 
 
 def confirm(link: AppLink, reservation: Reservation, wanted: QueuedTask) -> None:

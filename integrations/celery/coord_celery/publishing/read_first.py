@@ -1,0 +1,84 @@
+"""Lets a call that is probably a duplicate read before it writes.
+
+A new call writes its reservation at once: a read before that would make it slower.  For a duplicate, that write fails and still
+costs a commit.  So a process remembers the keys for which its last call was a duplicate, and the task that was in the way.  The
+next call reads the reservation, the record of revoked tasks, and the lock of a running task in one round trip.
+
+Rule: what is remembered only chooses the reads.  A call is judged by what the cluster has answered during this call.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from coord_celery.revoked import record_path
+from coord_core import Client, Versioned
+from coord_core.protocol.locks import LockInfo, LockParty, LockState
+from coord_core.protocol.unions import Query
+from coord_core.protocol.values import ValueGet, ValueState
+
+#: How many keys a process remembers.  Then it forgets all, and the next duplicate of each costs a commit.
+KEYS_MAX = 4_096
+
+
+class Reads:
+    """Reads values and holders of locks.  An answer that it has got in advance is used once."""
+
+    __slots__ = ("_answers", "_client")
+
+    def __init__(self, client: Client, answers: dict[str, Any] | None = None) -> None:
+        self._client = client
+        self._answers = answers or {}
+
+    def has(self, path: str) -> bool:
+        return path in self._answers
+
+    def value(self, path: str) -> Versioned | None:
+        state: ValueState | None = self._answers.pop(path, None)
+        if state is None:
+            return self._client.value(path).get()
+        return Versioned(state.version, state.value) if state.version else None
+
+    def holder(self, path: str) -> LockParty | None:
+        state: LockState | None = self._answers.pop(path, None)
+        return self._client.lock(path).holder() if state is None else state.holder
+
+
+#: By the path of the reservation: the id of the task that had the key ("" if it is not known), and whether it was queued.
+_taken: dict[str, tuple[str, bool]] = {}
+
+
+def remember(reservation: str, task_id: str = "", *, is_queued: bool = False) -> None:
+    """Note that a key is taken."""
+    if len(_taken) >= KEYS_MAX:
+        _taken.clear()
+    if task_id or reservation not in _taken:
+        _taken[reservation] = task_id, is_queued
+
+
+def forget(reservation: str) -> None:
+    _taken.pop(reservation, None)
+
+
+def reads_for(client: Client, reservation: str, lock: str | None) -> Reads:
+    """Return the reads of a call.  If its key was taken, forget that, and read all that shows whether it still is."""
+    last = _taken.pop(reservation, None)
+    if last is None:
+        return Reads(client)
+    task_id, was_queued = last
+    queries: dict[str, Callable[[str], Query]] = {reservation: ValueGet}
+    if task_id:
+        queries[record_path(task_id)] = ValueGet
+    if lock is not None and not was_queued:
+        queries[lock] = partial(LockInfo, waiters_max=0)
+    # Not with handles: each of their calls would be a task of the event loop, which makes a duplicate a tenth slower.
+    answers = client.gather(lambda each: [each.driver().ask(query(each.full_path(path))) for path, query in queries.items()])
+    return Reads(client, dict(zip(queries, without_errors(answers), strict=True)))
+
+
+def without_errors(answers: list[Any]) -> list[Any]:
+    """Return what `Client.gather` has returned, or raise the first error in it."""
+    for answer in answers:
+        if isinstance(answer, BaseException):
+            raise answer
+    return answers
