@@ -19,7 +19,7 @@ INTERNAL = {
         app beat.* bootsteps cleanup commands.* events.bootsteps events.buffer events.consumers events.dispatcher events.handlers
         events.recorder events.records events.settings link messages paths project publishing.* redis_restart revoked running.*
         safe_redis events.calling
-        setting_names settings signing tasks.* waiting.* worker.* wrapping
+        setting_names settings signing tasks.* waiting.* worker.* workflows workflows.* wrapping
     """,
     "coord_airflow": """
         agreement compat deadlock guard hold_limit holding hooks.connection interception intervals leader_check lease mapping

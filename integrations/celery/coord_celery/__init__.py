@@ -24,6 +24,7 @@ from coord_celery.events.handlers import on_event
 from coord_celery.tasks.decorator import limited_task, singleton_task
 from coord_celery.tasks.options import LimitedOptions, SingletonOptions
 from coord_celery.tasks.task import Coord, LimitedTask, SingletonTask
+from coord_celery.workflows.starter import singleton_workflow
 from coord_core.text import escape_log
 
 __all__ = [
@@ -42,6 +43,7 @@ __all__ = [
     "limited_task",
     "on_event",
     "singleton_task",
+    "singleton_workflow",
 ]
 
 escape_log("coord.celery")

@@ -20,6 +20,8 @@ from coord_celery.safe_redis import SafeRedisStep
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.worker.arrival_order import give_ticket
 from coord_celery.worker.unstarted import abandon
+from coord_celery.workflows import starter, steps
+from coord_celery.workflows.sending import StepSender
 
 logger = logging.getLogger("coord.celery")
 
@@ -42,14 +44,17 @@ def init_app(app: Celery) -> Celery:
         app.steps["worker"].update((CoordStep, CoordThreadsStep, EventsStep, HandlersStep))
         app.steps["consumer"].update((DispatcherStep, RedisRestartStep, SafeRedisStep))
         app.events.dispatcher_cls = "coord_celery.events.dispatcher:Dispatcher"
+        app.send_task = StepSender(app)
         app.send_task = Sender(app)
         record_own_commands(app)
+        starter.register(app)
     _connect_signals()
     return app
 
 
 def _connect_signals() -> None:
     """Connect the signal handlers, once for each process: they ignore tasks that are not ours."""
+    steps.connect_signals()
     signals.task_received.connect(_on_received, weak=False, dispatch_uid="coord_celery.received")
     signals.task_postrun.connect(_on_postrun, weak=False, dispatch_uid="coord_celery.postrun")
     signals.task_revoked.connect(_on_revoked, weak=False, dispatch_uid="coord_celery.revoked")

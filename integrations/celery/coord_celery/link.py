@@ -205,6 +205,11 @@ class PoolChildConnection:
             self._fences.remove(fence)
             self._write_fence()
 
+    def set_deadline(self, deadline_ns: int) -> None:
+        """Let the fence stop this process at this time (`boottime_ns`), even if the worker's session lasts.  0: never."""
+        if self._slot is not None:
+            self._slot.set_deadline(deadline_ns)
+
     def acknowledge(self, delivery: str) -> None:
         send_ack(self._shared_state.path.parent, delivery)
 

@@ -8,6 +8,7 @@
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
+/celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
 """
 
 import functools
@@ -21,6 +22,9 @@ from coord_core import Client
 ROOT = "/celery/singleton"
 LIMITED_ROOT = "/celery/limited"
 APPS = "/celery/apps"
+
+#: The name of the task that starts workflows.  Every app with the plugin has it.
+WORKFLOW_TASK = "coord.workflow"
 
 #: Longer keys and names are cut, and a digest is appended.  A path can have 512 bytes, and the namespace may take half of them.
 KEY_BYTES_MAX = 120

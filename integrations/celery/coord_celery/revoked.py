@@ -23,6 +23,7 @@ from celery.utils.imports import symbol_by_name
 from celery.worker.control import Panel
 
 from coord_celery.cleanup import cleanup
+from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.wrapping import method_of_class
 from coord_core import Client, errors
 
@@ -127,7 +128,8 @@ def _recording(command: Callable[..., Any], *, always_terminates: bool) -> Calla
 
 def _record_for(app: Celery, task_id: Any, *, terminate: bool, waits: bool) -> None:
     """Record one task or a list of them, if the app has singleton or limited tasks.  Never raises an error of the cluster."""
-    if app.conf.task_always_eager or not any(hasattr(task, "coord_options") for task in app.tasks.values()):
+    guarded = (task for name, task in app.tasks.items() if name != WORKFLOW_TASK and hasattr(task, "coord_options"))
+    if app.conf.task_always_eager or not any(guarded):
         return
     task_ids = list(maybe_list(task_id) or ())
 

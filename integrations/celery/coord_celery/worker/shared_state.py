@@ -66,6 +66,8 @@ class _Slot(IntEnum):
     #: 0: nothing was ever acquired.
     ATTACHMENT = 3
     FENCE = 4
+    #: When to stop the child although the lease lasts, because it relies on another session, too (`workflows/holding.py`).  0: never.
+    DEADLINE_NS = 5
     LENGTH = 8
 
 
@@ -235,7 +237,7 @@ class Slot:
 
     def occupy(self, pid: int) -> None:
         """Child: claim the slot.  The pid is written last, because it marks the slot as claimed."""
-        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE):
+        for field in (_Slot.SESSION, _Slot.ATTACHMENT, _Slot.FENCE, _Slot.DEADLINE_NS):
             self._words[field] = 0
         self._words[_Slot.STARTED] = process_started(pid)
         self._words[_Slot.PID] = pid
@@ -250,6 +252,10 @@ class Slot:
         """Child: set the fence before requesting a lock, and NONE when it holds no lock."""
         self._words[_Slot.FENCE] = fence
 
+    def set_deadline(self, deadline_ns: int) -> None:
+        """Child: set when its fence applies at the latest; 0 for no such time."""
+        self._words[_Slot.DEADLINE_NS] = deadline_ns
+
     def free(self) -> None:
         """Main process: free the slot, when the child is dead and its locks are released."""
         self._words[_Slot.FENCE] = 0
@@ -257,4 +263,5 @@ class Slot:
 
     def fence_at_ns(self, lease: WorkerLease) -> int:
         """Return when to stop this child; 0 (at once) if its session is not the current one."""
-        return lease.fence_at_ns if self.session == lease.session else 0
+        at_ns = lease.fence_at_ns if self.session == lease.session else 0
+        return min(at_ns, self._words[_Slot.DEADLINE_NS] or at_ns)

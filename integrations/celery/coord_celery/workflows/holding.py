@@ -1,0 +1,129 @@
+"""Keeps the lock of a run while one of its steps runs, and stops the step before another run can get the lock.
+
+A thread of the step's process renews the lease.  The process does not rely on that thread to be stopped: it writes the end of the
+lease to the worker's shared state, and the main process and the watchdog kill it before then (`worker/watchdog.py`).  They also do
+that if the worker's session ends, because then the step no longer counts as running (`pending.py`).
+"""
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable
+
+from coord_celery.errors import LockLost
+from coord_celery.link import AppLink, PoolChildConnection
+from coord_celery.worker.shared_state import LeaseFence, boottime_ns
+from coord_celery.workflows import pending
+from coord_celery.workflows.lease import RENEWAL_PART, Lease
+from coord_celery.workflows.stamps import WorkflowRun
+from coord_core import Grant, errors
+
+logger = logging.getLogger("coord.celery")
+
+#: A step is stopped when this part of `hold` is left of the lease.
+MARGIN_PART = 0.2
+
+#: The longest pause between two checks that the run has its lock, in seconds.  An operator may break it.
+CHECK_S = 5.0
+
+#: How long a step waits while another process looks whether the run has ended, in seconds.
+_ENTER_S = 10.0
+
+
+class _Current(threading.local):
+    holding: "Holding | None" = None
+
+
+#: The step that runs in this thread.
+current = _Current()
+
+
+class Holding:
+    """One step in this process, or the starter: call `enter` and `protect`, run it, and call `leave` in any case."""
+
+    def __init__(self, link: AppLink, run: WorkflowRun, task_id: str, number: str | None) -> None:
+        """`number`: that of the step (`pending.py`); None if it is not recorded."""
+        self.run, self.task_id, self.number = run, task_id, number
+        self.lease = Lease(link, run)
+        #: The step was retried, parked or sent back to the broker.
+        self.comes_again = False
+        #: A successor could not be recorded.  So the record of this step stays, and the lock is free when its lease ends.
+        self.has_unrecorded = False
+        self._link = link
+        self._entered_ns = 0
+        self._reading: Grant | None = None
+        self._ended = threading.Event()
+        self._changing = threading.Lock()
+        self._keeper: threading.Thread | None = None
+        self._undo = contextlib.ExitStack()
+        self._unfence = contextlib.ExitStack()
+
+    def enter(self) -> None:
+        """Count as a running step, so that no process releases the lock.  Raises the errors of the cluster."""
+        self._undo.callback(setattr, current, "holding", current.holding)
+        current.holding, self._entered_ns = self, boottime_ns()
+        reader = pending.running(self._link.client(), self.run, self.task_id).read()
+        self._reading = reader.acquire(_ENTER_S)
+        if self._reading is None:
+            raise errors.Unavailable(f"another process is still releasing the lock {self.run.path}")
+        self._undo.callback(reader.release)
+
+    def protect(self) -> None:
+        """Make sure that the run has its lock for as long as this process lives.  Raises `LockLost`, and the cluster's errors."""
+        self.lease.check()
+        self.lease.read(self._entered_ns)
+        self.lease.renew()
+        connection, grant = self._link.connection(), self._reading
+        if self._stop_at_ns() <= boottime_ns() or grant is None or not grant.is_held_locally():
+            raise errors.Unavailable("the cluster did not answer in time")
+        set_deadline = connection.set_deadline if isinstance(connection, PoolChildConnection) else lambda _: None
+        set_deadline(self._stop_at_ns())
+        self._unfence.callback(set_deadline, 0)
+        stop = connection.add_fence(LeaseFence.ABORT, self.run.path)
+        self._unfence.callback(connection.remove_fence, LeaseFence.ABORT)
+        # `threading`, so that it is a greenlet in a process that gevent or eventlet has patched.
+        keeper = threading.Thread(target=self._keep, args=(set_deadline, stop), name="coord-workflow", daemon=True)
+        keeper.start()
+        self._keeper = keeper
+
+    def leave(self) -> None:
+        """End the step, and release the lock if it was the last one.  Raises no error of the cluster."""
+        with self._changing:
+            self._ended.set()
+            self._unfence.close()
+        try:
+            with self._undo:
+                if self._keeper is not None:
+                    self._keeper.join()
+                if self.number is not None and not (self.comes_again or self.has_unrecorded):
+                    pending.remove(self._link.client(), self.run, self.number)
+            if self._reading is not None and not self.has_unrecorded:
+                pending.release_if_ended(self._link, self.run)
+        except errors.CoordError as error:
+            logger.warning("the lock %s may be held for %g s after its workflow: %s", self.run.path, self.run.hold_s, error)
+
+    def _stop_at_ns(self) -> int:
+        return self.lease.safe_until_ns - int(MARGIN_PART * self.run.hold_s * 1e9)
+
+    def _keep(self, set_deadline: Callable[[int], None], stop: Callable[[], None] | None) -> None:
+        while not self._ended.wait(min(CHECK_S, RENEWAL_PART * self.run.hold_s)):
+            try:
+                self.lease.check()
+                self.lease.renew()
+            except LockLost as error:
+                self._on_lost(error, stop)
+                return
+            except errors.CoordError as error:
+                logger.warning("the lock %s of task %s is not renewed, trying again: %s", self.run.path, self.task_id, error)
+            with self._changing:
+                if not self._ended.is_set():
+                    set_deadline(self._stop_at_ns())
+
+    def _on_lost(self, error: LockLost, stop: Callable[[], None] | None) -> None:
+        with self._changing:
+            if self._ended.is_set():
+                return
+            what = "is stopped" if stop else "continues, because only the prefork pool can stop it"
+            logger.error("Task %s %s: %s", self.task_id, what, error)
+            if stop is not None:
+                stop()

@@ -1,0 +1,58 @@
+"""Which steps of a run are queued or running.  The process that ends the last one releases the lock.
+
+    /celery/workflows/<run>/steps/<number>   DistributedValue, exists from the publish of a step until it has ended for good
+    /celery/workflows/<run>/running          ReadWriteLock: each running step reads, and the process that releases the lock writes
+
+Celery publishes the successors of a task before the task ends, so there is no moment without a value.  The values only decide how
+soon the lock is released: if one is missing, a later step fails with `LockLost`, and if one is left over, the lease ends.  The
+read-write lock keeps the promise: it also counts the second copy of a message, and a revoked task whose process still lives.
+"""
+
+from coord_celery.cleanup import CleanupThread
+from coord_celery.link import AppLink
+from coord_celery.workflows.lease import ROOT, Lease
+from coord_celery.workflows.stamps import WorkflowRun
+from coord_core import Client, ReadWriteLock
+
+#: How long a step counts as queued after its ETA and `hold`, in seconds.  Then the value of a lost message is deleted.
+QUEUED_S = 86400.0
+
+#: For a worker's main process, whose event loop must not wait.  It has a thread of its own, because its jobs wait for processes.
+background = CleanupThread()
+
+
+def add(client: Client, run: WorkflowRun, number: str, delay_s: float = 0) -> None:
+    """Record a step that is about to be published."""
+    client.value(_steps(run) + number).set(b"", ttl=delay_s + run.hold_s + QUEUED_S)
+
+
+def remove(client: Client, run: WorkflowRun, number: str) -> None:
+    client.value(_steps(run) + number).delete()
+
+
+def running(client: Client, run: WorkflowRun, label: str | None = None) -> ReadWriteLock:
+    return client.read_write_lock(f"{ROOT}/{run.id}/running", label=label)
+
+
+def release_if_ended(link: AppLink, run: WorkflowRun, *, timeout: float = 0) -> None:
+    """Release the lock if no step is queued or running.  `timeout`: how long to wait for running ones, which do the same."""
+    client = link.client()
+    if _has_steps(client, run):
+        return
+    alone = running(client, run).write()
+    if alone.acquire(timeout) is None:
+        return
+    try:
+        if not _has_steps(client, run):
+            Lease(link, run).release()
+    finally:
+        alone.release(wait=False)
+
+
+def _has_steps(client: Client, run: WorkflowRun) -> bool:
+    listing = client.list_locks(_steps(run), limit=1, kinds=("value",))
+    return bool(listing.rows) or listing.next is not None
+
+
+def _steps(run: WorkflowRun) -> str:
+    return f"{ROOT}/{run.id}/steps/"

@@ -1,0 +1,81 @@
+"""Records each step of a workflow before it is published, and makes the lock last until the step is due.
+
+A step is sent even if the cluster does not answer, or the run has lost its lock: the worker that gets it decides.
+"""
+
+import contextlib
+import logging
+import threading
+from datetime import UTC, datetime
+from typing import Any
+
+from celery import Celery
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+
+from coord_celery.errors import LockLost
+from coord_celery.messages import new_number
+from coord_celery.workflows import pending
+from coord_celery.workflows.holding import Holding, current
+from coord_celery.workflows.lease import Lease
+from coord_celery.workflows.stamps import CHORD_UNLOCK, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
+from coord_celery.wrapping import method_of_class
+from coord_core import errors
+
+logger = logging.getLogger("coord.celery")
+
+
+class StepSender:
+    """Takes the place of `app.send_task`, below `Sender`: it sees only calls that are really sent."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._patched = vars(app).get("send_task")
+
+    def __call__(self, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
+        send = self._patched or method_of_class(self._app, "send_task")
+        stamp = stamp_of_call(name, args, kwargs, options)
+        if not stamp:
+            options.pop(RUN_STAMP, None)
+            return send(name, args, kwargs, *more, **options)
+        run, is_retry = WorkflowRun.parse(stamp), STEP_STAMP in options and bool(options.get("retries"))
+        number = options[STEP_STAMP] if is_retry else new_number()
+        parent = current.holding if current.holding is not None and current.holding.run == run else None
+        # A chord whose member is lost would be polled for ever, so that must not keep the lock.
+        self._record(run, number, _delay_s(self._app, options), parent, renews=name != CHORD_UNLOCK)
+        try:
+            result = send(name, args, kwargs, *more, **with_stamps(options, {RUN_STAMP: stamp, STEP_STAMP: number}))
+        except Exception:
+            if parent is not None and not (is_retry or parent.has_unrecorded):
+                with contextlib.suppress(errors.CoordError):
+                    pending.remove(self._app.coord_link.client(), run, number)
+            raise
+        if parent is not None and number == parent.number:
+            parent.comes_again = True
+        return result
+
+    def _record(self, run: WorkflowRun, number: str, delay_s: float, parent: Holding | None, *, renews: bool) -> None:
+        link = self._app.coord_link
+
+        def record() -> None:
+            pending.add(link.client(), run, number, delay_s)
+            if renews:
+                with contextlib.suppress(LockLost):
+                    (Lease(link, run) if parent is None else parent.lease).renew(delay_s)
+
+        if link.must_not_block and threading.current_thread() is threading.main_thread():
+            pending.background.put(f"a step of the workflow {run.path}", record)  # the retry or an errback of a killed task
+        elif parent is None or not parent.has_unrecorded:
+            try:
+                record()
+            except errors.CoordError as error:
+                logger.warning("a step of the workflow %s is sent, but not recorded: %s", run.path, error)
+                if parent is not None:
+                    parent.has_unrecorded = True
+
+
+def _delay_s(app: Celery, options: dict[str, Any]) -> float:
+    """Return in how many seconds a call is due."""
+    if options.get("countdown") or not options.get("eta"):
+        return max(0.0, float(options.get("countdown") or 0))
+    eta: datetime = maybe_make_aware(maybe_iso8601(options["eta"]), app.timezone)
+    return max(0.0, (eta - datetime.now(UTC)).total_seconds())

@@ -1,0 +1,129 @@
+"""Marks the signatures of a canvas as the steps of a run, and reads that from messages.
+
+The marks are Celery's stamps, so retries inherit them, and workers of all releases pass them on.  `Signature.stamp` is not used: it
+misses tasks (the body of a chord without a visitor, `chunks`), and copies the user's own stamps from groups to their members.
+
+Rule: only tasks are marked, never the chain, group or chord around them.  These pass their options on to tasks that follow.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from celery.utils.functional import maybe_list
+
+#: The run that a task belongs to (`WorkflowRun.stamp`).  "": the task follows a workflow, and belongs to none.
+RUN_STAMP = "coord_workflow"
+
+#: A random number that the publisher adds to the message of a step.  Its copies and retries have the same one.
+STEP_STAMP = "coord_step"
+
+#: The members of the signatures that contain others, by `subtask_type`.
+_MEMBERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
+#: The options with signatures that follow.
+_FOLLOWERS = ("link", "link_error", "chord", "chain")
+#: Celery's tasks that have a signature in their argument `task`.  Some of them ignore their own options.
+_MAPS = ("celery.map", "celery.starmap", "celery.chunks")
+#: Celery's task that polls the result backend until the header of a chord has ended.  Its second argument is the chord's body.
+CHORD_UNLOCK = "celery.chord_unlock"
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowRun:
+    """One call of a workflow that has got the lock."""
+
+    #: Random: a call that is delivered twice has two runs.
+    id: str
+    #: The number of the detached session that has the lock, and the fencing token.
+    session: int
+    token: int
+    hold_s: float
+    #: The path of the lock.
+    path: str
+
+    def stamp(self) -> str:
+        return f"{self.id} {self.session} {self.token} {self.hold_s} {self.path}"
+
+    @classmethod
+    def parse(cls, stamp: Any) -> "WorkflowRun":
+        """Raises `ValueError` if the stamp is damaged."""
+        id, session, token, hold_s, path = str(stamp).split(" ", 4)
+        return cls(id, int(session), int(token), float(hold_s), path)
+
+
+def stamp_in(facts: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
+    """Return a stamp of a message; None if it has none.  `facts`: its headers, or the fields of its request."""
+    stamps = facts.get("stamps")
+    return stamps.get(name) if isinstance(stamps, dict) else None
+
+
+def stamp_of_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> str | None:
+    """Return the stamp of the run that a call is a step of; None or "" if there is none."""
+    if RUN_STAMP in options or not (name == CHORD_UNLOCK or name in _MAPS):
+        return options.get(RUN_STAMP)
+    inner = args[1] if name == CHORD_UNLOCK and len(args or ()) > 1 else (kwargs or {}).get("task")
+    return next((stamp for task in tasks_of(inner) if (stamp := task["options"].get(RUN_STAMP))), None)
+
+
+def with_stamps(options: Mapping[str, Any], stamps: Mapping[str, str]) -> dict[str, Any]:
+    """Return the options of a signature or of a call with these stamps added."""
+    names = dict.fromkeys([*(options.get("stamped_headers") or ()), *stamps])
+    return {**options, **stamps, "stamped_headers": list(names)}
+
+
+def mark(signatures: Any, stamp: str) -> None:
+    """Give the stamp of a run to all tasks in and after these signatures that have none yet."""
+    for task in tasks_of(signatures):
+        options = task["options"]
+        if RUN_STAMP not in options:
+            options.update(with_stamps(options, {RUN_STAMP: stamp}) if stamp else {RUN_STAMP: ""})
+
+
+def tasks_of(signatures: Any) -> Iterator[dict[str, Any]]:
+    """Yield the signatures of all tasks in and after a signature, or a list of them."""
+    todo, seen = [signatures], {}
+    while todo:
+        found = todo.pop()
+        if found is None or isinstance(found, str) or id(found) in seen:
+            continue
+        seen[id(found)] = found  # the members of a frozen chord share its body
+        if not isinstance(found, dict):
+            todo.extend(found)
+            continue
+        options, kwargs = found.setdefault("options", {}), found.get("kwargs") or {}
+        todo.extend(options.get(name) for name in _FOLLOWERS)
+        if found.get("subtask_type") in _MEMBERS:
+            todo.extend(kwargs.get(name) for name in _MEMBERS[found["subtask_type"]])
+            continue
+        if found.get("task") in _MAPS:
+            todo.append(kwargs.get("task"))
+        yield found
+
+
+def plain_copy(found: Any) -> Any:
+    """Return a signature, or a list of them, as plain dicts and lists.  Generators are read, and arguments are not copied."""
+    if found is None or isinstance(found, str):
+        return found
+    if not isinstance(found, dict):
+        return [plain_copy(each) for each in found]
+    if found.get("task") == "celery.chunks" and hasattr(found, "group"):
+        return plain_copy(found.group())  # as a task, it would end before its parts, and have no result
+    options, kwargs = dict(found.get("options") or {}), dict(found.get("kwargs") or {})
+    options |= {name: plain_copy(options[name]) for name in _FOLLOWERS if name in options}
+    kwargs |= {name: plain_copy(kwargs.get(name)) for name in _MEMBERS.get(found.get("subtask_type", ""), ())}
+    if found.get("task") in _MAPS:
+        kwargs |= {"task": plain_copy(kwargs["task"]), "it": list(kwargs["it"])}
+    return {**found, "args": list(found.get("args") or ()), "kwargs": kwargs, "options": options}
+
+
+def give_arguments(canvas: dict[str, Any], args: tuple[Any, ...]) -> None:
+    """Put arguments in front of those of the first tasks of a plain canvas, as `canvas.delay(*args)` does."""
+    kind, kwargs = canvas.get("subtask_type"), canvas["kwargs"]
+    if canvas.get("immutable"):
+        return
+    args = (*args, *canvas["args"])
+    canvas["args"] = [] if kind in _MEMBERS else list(args)
+    if kind in _MEMBERS:
+        first = maybe_list(kwargs[_MEMBERS[kind][0]]) or []
+        for member in first[:1] if kind == "chain" else first:
+            give_arguments(member, args)

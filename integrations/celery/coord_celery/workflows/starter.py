@@ -1,0 +1,209 @@
+"""`singleton_workflow`, and the starter: the task that takes the lock or waits for it, and then replaces itself with the canvas.
+
+The starter is a singleton task whose key is its own task id.  So copies of its message are recognised as those of any guarded task,
+and it can be parked.  Its message is acknowledged when the canvas is published: if its process dies before, it comes again, waits
+until the lease of its first run has ended, and starts a second one.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+from celery import Celery, Signature, signature, states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import Ignore
+from celery.result import allow_join_result
+
+from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.messages import new_number
+from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.running import conflict_policy
+from coord_celery.running.results import has_followers, store_waiting
+from coord_celery.running.run_state import RunState
+from coord_celery.tasks.options import SingletonOptions
+from coord_celery.tasks.task import SingletonTask
+from coord_celery.waiting.parking import park, unpark
+from coord_celery.workflows import lease, pending
+from coord_celery.workflows.holding import Holding
+from coord_celery.workflows.stamps import give_arguments, mark, plain_copy, stamp_in, tasks_of
+from coord_celery.workflows.steps import mark_replacements
+from coord_core import errors
+from coord_core.client import arguments
+from coord_core.client.arguments import Seconds
+from coord_core.protocol.commands import SESSION_TTL_MS_MAX
+from coord_core.protocol.parking import WAITING_MAX
+
+logger = logging.getLogger("coord.celery")
+
+ON_CONFLICT = ("wait", "skip")
+
+#: The bounds of `hold`, in seconds.  A step is stopped a fifth of it before the lease ends.
+HOLD_S_MIN, HOLD_S_MAX = 10.0, SESSION_TTL_MS_MAX / 1000
+
+#: How long a call waits for the lock before it is skipped, in seconds.  A run has its result a moment before it releases the lock,
+#: and a call that follows this result is no conflict.
+SKIP_S = 1.0
+
+_NESTED = "a workflow cannot be a step of another one: give its canvas to the outer workflow, or publish it from a task's body"
+
+
+def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait", hold: Seconds = 600) -> Signature:
+    """Return a signature that runs a chain, a group or a chord under one lock, until its last task has ended.
+
+        nightly = singleton_workflow(extract.s() | group(load.s(n) for n in range(9)) | report.s(), "nightly")
+        print(nightly.delay().get())  # the result of report
+
+    `name`: the path of the lock; "nightly" and "/nightly" are the same.
+    `on_conflict`: if the lock is held.  "wait": the call waits without taking up a worker.  "skip": it succeeds with None.
+    `hold`: for how many seconds the workflow keeps its lock while none of its tasks runs or waits for its ETA.  A task that starts
+    later fails with `LockLost`.
+
+    In a task of the workflow, `self.request.coord_token` is the fencing token.
+
+    Raises `TypeError` or `ValueError` for an invalid argument.
+    """
+    if not isinstance(canvas, Signature):
+        raise TypeError(f"the first argument must be a chain, a group, a chord or a signature such as task.s(), not {canvas!r}")
+    path, hold_s, plain = _path_of(name), arguments.seconds(hold), plain_copy(canvas)
+    if on_conflict not in ON_CONFLICT:
+        raise ValueError(f"on_conflict must be one of {', '.join(ON_CONFLICT)}, not {on_conflict!r}")
+    if not HOLD_S_MIN <= hold_s <= HOLD_S_MAX:
+        raise ValueError(f"hold must be a number of seconds from {HOLD_S_MIN:g} to {HOLD_S_MAX:g}, not {hold!r}")
+    _check_canvas(plain)
+    app = canvas.app
+    if not hasattr(app, "coord_link"):
+        raise ValueError("the app of these tasks does not have the plugin: call init_app(app) where you create it")
+    kwargs = {"canvas": plain, "name": path, "on_conflict": on_conflict, "hold": hold_s}
+    return Signature(WORKFLOW_TASK, kwargs=kwargs, app=app)
+
+
+def _path_of(name: Any) -> str:
+    if not isinstance(name, str):
+        raise TypeError(f'name must be the name of the lock, such as "nightly", not {name!r}')
+    try:
+        return arguments.full_path("", name if name.startswith("/") else f"/{name}", "name")
+    except errors.InvalidRequest as error:
+        raise ValueError(error.message) from None
+
+
+def _check_canvas(canvas: dict[str, Any]) -> None:
+    names = {task.get("task") for task in tasks_of(canvas)}
+    if not names:
+        raise ValueError("the workflow has no task")
+    if WORKFLOW_TASK in names:
+        raise ValueError(_NESTED)
+    last = canvas
+    while last.get("subtask_type") in ("chain", "chord"):
+        members = last["kwargs"].get("tasks") or [last["kwargs"].get("body")]
+        if members[-1] is None:
+            raise ValueError("the workflow ends with an empty chain, or with a chord without a body: write chord(header, body)")
+        last = members[-1]
+    if last.get("subtask_type") is None and "task_id" in last["options"]:
+        raise ValueError(
+            "the last task gets the id of the workflow's call: give task_id to apply_async, and do not freeze the canvas"
+        )
+
+
+class Starter(SingletonTask):
+    """The class of the starter.  It does not inherit from the app's task class, whose hooks are meant for the app's own tasks."""
+
+    abstract = True
+    singleton = SingletonOptions(scope="running", unique_on=())
+    acks_late = reject_on_worker_lost = True
+    #: The results of all steps would be stored with its state.
+    trail = False
+
+    def key_of_run(self, args: Any, kwargs: Any) -> str:
+        return str(self.request.id)
+
+
+def register(app: Celery) -> None:
+    """Give the app its starter."""
+    if WORKFLOW_TASK not in app._tasks:
+        app.task(name=WORKFLOW_TASK, base=Starter, bind=True, shared=False)(start_workflow)
+
+
+def start_workflow(self: Starter, *args: Any, canvas: Any, name: str, on_conflict: str = "wait", hold: float = 600) -> Any:
+    """Run a canvas under the lock `name`.  `args` go to its first tasks."""
+    plain, run = plain_copy(canvas), self.own_run
+    give_arguments(plain, args)
+    if run is None or run.is_call:
+        return _run_eagerly(self, signature(plain, app=self.app), name, on_conflict)
+    if stamp_in(vars(run.request)):
+        raise ValueError(_NESTED)
+    if self.app.conf.task_protocol == 1:
+        raise ValueError("workflows need task_protocol = 2: messages of protocol 1 have no stamps")
+    with _holding(run, name, on_conflict, hold) as holding:
+        if holding is None:
+            logger.info("Workflow %s[%s] skipped: its lock is held", name, run.task_id)
+            return None
+        request = run.request
+        mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
+        mark(plain, holding.run.stamp())
+        steps = signature(plain, app=self.app)
+        if isinstance(self.backend, DisabledBackend) and not has_followers(request):
+            steps.apply_async(root_id=request.root_id)  # `replace` turns a group into a chord, which needs a result backend
+            return None
+        if not (self.ignore_result or request.ignore_result):
+            self.update_state(state=states.STARTED)
+        mark_replacements(self)
+        return self.replace(steps)
+
+
+@contextlib.contextmanager
+def _holding(run: RunState, path: str, on_conflict: str, hold_s: float) -> Iterator[Holding | None]:
+    """Take the lock for a new run, whose first step is the starter.  Yield None if the call is skipped; raise if it comes again."""
+    link, holding = run.task.coord_link, None
+    try:
+        try:
+            is_new, waits = run.parked_header is None, on_conflict == "wait"
+            taken = lease.take(link, path, hold_s, run.task_id, after_parked=is_new, timeout=0 if waits else SKIP_S)
+            if taken is None:
+                holder = link.client().lock(path)
+                found = holder.holder() or holder.closure()
+                label = None if found is None else found.owner.label
+                if waits or not is_new or label == run.task_id:  # its own first run may have published nothing
+                    _wait(run, path, label)
+            else:
+                number = new_number()
+                holding = Holding(link, taken, run.task_id, number)
+                holding.enter()
+                holding.protect()
+                pending.add(link.client(), taken, number)
+        except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+            conflict_policy.requeue(run, CoordUnavailable(path, None, str(error)))
+        except errors.CoordError:
+            unpark(run.task, link.client(), path)
+            raise
+        yield holding
+    finally:
+        if holding is not None:
+            holding.leave()
+
+
+def _wait(run: RunState, path: str, holder_task_id: str | None) -> NoReturn:
+    """Park the starter until the lock is free."""
+    run.key = path  # for its state
+    store_waiting(run, holder_task_id)
+    try:
+        parked = park(run.task, run.task.coord_link.client(), path, timeout=None, max_waiting=WAITING_MAX)
+    except errors.LimitExceeded as error:
+        conflict_policy.requeue(run, CoordUnavailable(path, None, f"the workflow cannot wait in the cluster: {error}"))
+    if parked is None:
+        conflict_policy.requeue(run, SingletonConflict(path, None, "no more workflows can wait for this lock"))
+    run.mark_requeued()
+    logger.info("Workflow %s[%s] waits for its lock", path, run.task_id)
+    raise Ignore(f"it waits for the lock {path}")
+
+
+def _run_eagerly(task: Starter, canvas: Signature, path: str, on_conflict: str) -> Any:
+    """Run the canvas in this thread.  Like a singleton task, it takes the lock only with the setting `coord_eager`."""
+    with contextlib.ExitStack() as stack:
+        if task.coord_link.eager:
+            lock = task.coord_link.client().lock(path, label=task.request.id)
+            if lock.acquire(None if on_conflict == "wait" else 0) is None:
+                return None
+            stack.callback(lock.release)
+        stack.enter_context(allow_join_result())
+        return canvas.apply().get()

@@ -1,0 +1,209 @@
+"""What a worker does with the message of a step, whatever the class of its task.
+
+Celery's tracer handles one message: it calls the hooks and the body, stores the result and publishes the successors.  All of that
+is under the lock, because `StepTracer` wraps it.  If the run has lost its lock, or the cluster does not answer, the tracer of a
+stand-in is called instead.  So Celery stores the failure and ends chains and chords as usual, but calls no code of the task.
+
+A worker's main process ends the steps that no tracer ends: revoked, expired and unknown ones, and those whose process was killed.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, NoReturn
+from weakref import WeakValueDictionary
+
+from celery import Celery, Task, current_app, signals, states
+from celery.app.trace import build_tracer
+from celery.exceptions import Ignore, Reject
+
+from coord_celery.errors import CoordUnavailable, LockLost
+from coord_celery.messages import receive
+from coord_celery.running import conflict_policy, runner
+from coord_celery.running.results import stored_state
+from coord_celery.running.run_state import RunState
+from coord_celery.tasks import hooks
+from coord_celery.tasks.options import SingletonOptions
+from coord_celery.tasks.task import GuardedTask
+from coord_celery.worker import arrival_order
+from coord_celery.worker.unstarted import abandon
+from coord_celery.workflows import pending
+from coord_celery.workflows.holding import Holding, current
+from coord_celery.workflows.stamps import CHORD_UNLOCK, STEP_STAMP, WorkflowRun, mark, stamp_in
+from coord_celery.wrapping import method_of_class
+from coord_core import errors
+
+logger = logging.getLogger("coord.celery")
+
+#: The field of a step's request that has the fencing token.
+TOKEN = "coord_token"
+
+#: How long the main process waits until the process of a terminated step has ended, in seconds.
+_DYING_S = 10.0
+
+#: Main process: the requests of steps, by task id.  An entry disappears with its request.
+_requests: "WeakValueDictionary[str, Any]" = WeakValueDictionary()
+
+
+def connect_signals() -> None:
+    """Connect the signal handlers, once for each process, before those of guarded tasks."""
+    for signal, handler in (
+        (signals.worker_process_init, _on_process_init),
+        (signals.task_received, _on_received),
+        (signals.task_postrun, _on_postrun),
+        (signals.task_revoked, _on_revoked),
+        (signals.task_failure, _on_failure),
+        (signals.task_unknown, _on_discarded),
+        (signals.task_rejected, _on_discarded),
+    ):
+        signal.connect(handler, weak=False, dispatch_uid=f"coord_celery.workflows.{signal.name}")
+
+
+class StepTracer(hooks.Tracer):
+    """The attribute `__trace__` of any task.  Celery builds the tracer anew whenever the worker reconnects to the broker."""
+
+    def for_celery(self, task: Any) -> Callable[..., Any] | None:
+        tracer = super().for_celery(task) if isinstance(task, GuardedTask) else self.declared(task)
+        return None if tracer is None else partial(_trace, task, tracer)
+
+
+def install(task: Task) -> None:
+    StepTracer.install(type(task), "__trace__")
+
+
+# --- in the process that runs the task -------------------------------------------------------------------------------------------
+
+
+def _on_process_init(**_: Any) -> None:
+    if hasattr(current_app, "coord_link"):
+        for task in current_app.tasks.values():
+            install(task)
+
+
+def _trace(task: Task, tracer: Callable[..., Any], uuid: str, args: Any, kwargs: Any, request: Any = None) -> Any:
+    stamp = request and stamp_in(request)
+    if not stamp:
+        return tracer(uuid, args, kwargs, request)
+    try:
+        run = WorkflowRun.parse(stamp)
+    except ValueError:
+        error = LockLost(str(stamp), None, "the stamp of its workflow cannot be read")
+        return _stand_in(task, partial(_fail, error, request))(uuid, args, kwargs, request)
+    holding = Holding(task.app.coord_link, run, uuid, stamp_in(request, STEP_STAMP))
+    try:
+        tracer = _admit(task, holding, request) or tracer
+        return tracer(uuid, args, kwargs, request)
+    except Reject as error:
+        holding.comes_again |= bool(error.requeue and task.acks_late)
+        raise
+    except BaseException:
+        holding.comes_again |= bool(task.acks_late)  # the process was told to exit
+        raise
+    finally:
+        holding.leave()
+
+
+def _admit(task: Task, holding: Holding, request: dict[str, Any]) -> Callable[..., Any] | None:
+    """Return None if the step can run; otherwise the tracer to call instead of its own."""
+    try:
+        holding.enter()
+        if task.name != CHORD_UNLOCK:  # It does no work, and must not keep the lock.  Without the lock, the chord's body fails.
+            holding.protect()
+    except LockLost as error:
+        return _stand_in(task, partial(_fail, error, request))
+    except errors.CoordError as error:
+        holding.comes_again = True
+        return _stand_in(task, partial(_requeue, CoordUnavailable(holding.run.path, None, str(error))))
+    request[TOKEN] = holding.run.token
+    mark_replacements(task)
+    return None
+
+
+def mark_replacements(task: Task) -> None:
+    """Make the tasks that replace this one steps of the run in their thread, if there is one."""
+    found = vars(task).get("on_replace")
+    if getattr(found, "func", None) is not _on_replace:
+        task.on_replace = partial(_on_replace, task, found)
+
+
+def _on_replace(task: Task, patched: Callable[[Any], Any] | None, sig: Any) -> Any:
+    request, holding = task.request, current.holding
+    stamp = holding.run.stamp() if holding is not None and holding.task_id == request.id else stamp_in(vars(request))
+    if stamp and not request.is_eager:
+        mark(sig, stamp)
+    return (patched or method_of_class(task, "on_replace"))(sig)
+
+
+def _stand_in(task: Task, body: Callable[[Task], NoReturn]) -> Callable[..., Any]:
+    """Return the tracer of a task with the same name and the same results, but with another body and without hooks."""
+    attributes = {name: getattr(task, name) for name in ("name", "ignore_result", "store_errors_even_if_ignored", "acks_late")}
+    attributes |= {"coord_link": task.app.coord_link, "coord_options": SingletonOptions(), "track_started": False}
+    kind: Any = type("StandIn", (Task,), {**attributes, "run": lambda self, *_, **__: body(self), "_app": task.app})
+    kind.request_stack = task.request_stack  # not `bind`, which would apply `task_annotations`: they can set hooks
+    kind.__bound__, kind._backend = True, task.backend
+    tracer: Callable[..., Any] = build_tracer(task.name, kind(), app=task.app)
+    return tracer
+
+
+def _fail(error: LockLost, facts: dict[str, Any], task: Task) -> NoReturn:
+    abandon(task.app, facts, states.FAILURE, error)
+    if stored_state(task, task.request.id) in states.READY_STATES:
+        raise Ignore(f"task {task.request.id} has ended, and this is a late copy of its message")
+    raise error
+
+
+def _requeue(error: CoordUnavailable, task: Task) -> NoReturn:
+    arrival_order.finish(task.request)
+    conflict_policy.requeue(RunState(task, task.request.id, ((), {})), error)
+
+
+def _on_postrun(task: Any = None, task_id: str = "", state: str | None = None, retval: Any = None, **_: Any) -> None:
+    holding = current.holding
+    if holding is None or holding.task_id != task_id:
+        return
+    run = runner.current(task) if isinstance(task, GuardedTask) else None
+    is_sent_back = run is not None and not run.is_finished
+    is_rejected = state == states.REJECTED and getattr(retval, "requeue", False) and task.acks_late
+    holding.comes_again |= bool(state == states.RETRY or is_sent_back or is_rejected)
+
+
+# --- in the main process ---------------------------------------------------------------------------------------------------------
+
+
+def _on_received(request: Any = None, **_: Any) -> None:
+    if stamp_in(request.request_dict) and hasattr(request.task.app, "coord_link"):
+        install(request.task)  # for pools without processes
+        _requests[request.id] = request
+        if not isinstance(request.task, GuardedTask):
+            receive(request)
+
+
+def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
+    _end(getattr(sender, "app", None), getattr(request, "__dict__", None))
+
+
+def _on_failure(sender: Any = None, task_id: str = "", **_: Any) -> None:
+    """A signal or a time limit has ended the pool process."""
+    if (request := _requests.get(task_id)) is not None and sender.app.coord_link.must_not_block:
+        _end(sender.app, request.request_dict)
+
+
+def _on_discarded(sender: Any = None, message: Any = None, **_: Any) -> None:
+    _end(getattr(sender, "app", None), getattr(message, "headers", None))
+
+
+def _end(app: Celery | None, facts: Mapping[str, Any] | None) -> None:
+    link = getattr(app, "coord_link", None)
+    if link is None or not isinstance(facts, dict) or not stamp_in(facts):
+        return
+    try:
+        run, number = WorkflowRun.parse(stamp_in(facts)), stamp_in(facts, STEP_STAMP)
+    except ValueError:
+        return
+
+    def act() -> None:
+        if isinstance(number, str):
+            pending.remove(link.client(), run, number)
+        pending.release_if_ended(link, run, timeout=_DYING_S)
+
+    pending.background.put(f"the lock of the workflow {run.path}", act)

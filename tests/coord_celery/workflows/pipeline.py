@@ -1,0 +1,33 @@
+"""Plain and guarded steps for the workers of a shop: start them with `-I` and this module."""
+
+import ctypes
+import json
+import os
+import time
+from pathlib import Path
+
+from celery import current_app
+from coord_celery import singleton_task
+
+
+def note(event, task, call):
+    line = {"event": event, "call": call, "token": task.request.get("coord_token"), "task_id": task.request.id}
+    line |= {"pid": os.getpid(), "worker": os.getppid(), "at": time.monotonic_ns()}
+    with open(os.environ["SHOP_LOG"], "a") as log:
+        log.write(json.dumps(line) + "\n")
+
+
+def work(self, call, gate=None, blocks_s=0):
+    """Work until the gate is open.  `blocks_s`: for so long, no other thread of this process runs."""
+    note("start", self, call)
+    ctypes.PyDLL(None).sleep(blocks_s)
+    while gate is not None and not Path(gate).exists():
+        note("alive", self, call)
+        time.sleep(0.05)
+    note("end", self, call)
+    return call
+
+
+current_app.task(name="step", bind=True)(work)
+current_app.task(name="safe_step", bind=True, acks_late=True, reject_on_worker_lost=True)(work)
+singleton_task(name="single_step", bind=True, key="all", scope="running")(work)

@@ -1,0 +1,291 @@
+"""Workflows whose messages are handled in the test's process."""
+
+import json
+from datetime import timedelta
+
+import pytest
+from celery import Celery, chain, chord, group
+from celery.beat import ScheduleEntry, Scheduler
+from coord_celery import LockLost, singleton_workflow
+from coord_celery.testing import without_servers
+from coord_celery.workflows import holding, pending, starter
+from coord_celery.workflows.lease import Lease
+
+from coord_core import errors
+from tests.coord_celery.queued import lock_of, parked
+from tests.coord_celery.waiting import until
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+
+def nightly(canvas, **options):
+    return singleton_workflow(canvas, "nightly", **options)
+
+
+def assert_all_under_one_lock(bench):
+    assert len({(each.token, each.held) for each in bench.ran}) == 1, bench.ran
+    assert bench.ran[0].token == bench.ran[0].held is not None
+    assert not bench.lock.locked()
+
+
+def left_s(bench):
+    session = bench.lock.holder().session
+    return bench.app.coord_link.client().list_sessions(limit=1, after=session - 1).rows[0].detached.held_ms / 1000
+
+
+def break_lock(bench):
+    bench.lock.break_(bench.token(), "a test")
+
+
+def unavailable(*_, **__):
+    raise errors.Unavailable("a test")
+
+
+def test_chain_with_a_chord_runs_under_one_lock_and_gives_its_result(bench):
+    step = bench.step
+    result = nightly(step("a") | group(step("b", "single"), step("c", "limited")) | step("d")).delay(7)
+    bench.work()
+    assert result.get(timeout=30) == [[[[7, "a"], "b"], [[7, "a"], "c"]], "d"]
+    assert_all_under_one_lock(bench)
+    assert not bench.app.coord_link.client().list_locks("/celery/workflows/", kinds=("value",)).rows
+
+
+def test_chord_that_is_polled_runs_under_the_lock(polling, bench):
+    result = nightly(group(bench.step(name) for name in "ab")).delay()
+    bench.handle()
+    assert bench.handle().headers["task"] == "celery.chord_unlock"
+    bench.work()
+    assert result.get(timeout=30) == ["a", "b"]
+    assert_all_under_one_lock(bench)
+
+
+def test_polling_of_a_chord_does_not_keep_the_lock(polling, bench, monkeypatch):
+    """Otherwise a lost member would block the lock for ever."""
+    nightly(chord([bench.step("a"), bench.step("b")], bench.step("c"))).delay()
+    bench.handle()
+    del bench.fetch()[1:]
+    monkeypatch.setattr(Lease, "renew", lambda *_: pytest.fail("renewed"))
+    bench.handle()
+    assert [message.headers["task"] for message in bench.fetch()] == ["celery.chord_unlock"]
+
+
+def test_maps_and_chunks_are_steps(app, bench):
+    @app.task(shared=False)
+    def look(_):
+        return bench.lock.locked()
+
+    @app.task(bind=True, shared=False)
+    def spread(self):
+        return self.replace(group(look.map([1]), look.starmap([(2,)])))
+
+    result = nightly(group(look.chunks([(1,), (2,), (3,)], 2), spread.s())).delay()
+    while bench.fetch():
+        assert bench.handle().headers["task"] == "coord.workflow" or bench.ran == []
+        assert all(message.headers["stamps"]["coord_step"] for message in bench.fetch())
+    assert "false" not in json.dumps(result.get(timeout=30))
+
+
+def test_second_call_waits_in_the_cluster_and_runs_afterwards(bench):
+    workflow = nightly(bench.step("a") | bench.step("b"))
+    first, second = workflow.delay(), workflow.delay()
+    bench.handle(), bench.handle()
+    assert (first.state, second.state, parked(bench.app)) == ("STARTED", "WAITING", 1)
+    assert second.info == {"key": "/nightly", "holder_task_id": first.id}
+    bench.work()
+    assert bench.names() == ["a", "b", "a", "b"]
+    assert bench.ran[1].token < bench.ran[2].token
+    assert (second.get(timeout=30), parked(bench.app)) == (["a", "b"], 0)
+
+
+@pytest.mark.parametrize(("on_conflict", "ran"), [("wait", ["a"]), ("skip", [])])
+def test_plain_client_excludes_the_workflow(bench, monkeypatch, on_conflict, ran):
+    monkeypatch.setattr(starter, "SKIP_S", 0)
+    with bench.lock:
+        result = singleton_workflow(bench.step("a"), "/nightly", on_conflict=on_conflict).delay()
+        bench.work()
+        assert bench.ran == []
+    bench.work()
+    assert (bench.names(), result.get(timeout=30)) == (ran, "a" if ran else None)
+
+
+def test_failed_member_of_a_group_leaves_the_lock_to_its_siblings(bench):
+    result = nightly(chord([bench.step("a", fails=True), bench.step("b")], bench.step("c"))).delay()
+    bench.handle(), bench.handle()
+    assert bench.lock.locked()
+    bench.work()
+    assert (bench.names(), result.state) == (["a", "b"], "FAILURE")
+    assert_all_under_one_lock(bench)
+
+
+def test_errback_is_a_step(bench):
+    nightly(bench.step("a", fails=True).on_error(bench.step("cleanup")) | bench.step("b")).delay()
+    bench.work()
+    assert bench.names() == ["a", "cleanup"]
+    assert_all_under_one_lock(bench)
+
+
+def test_revoked_step_frees_the_lock(bench):
+    nightly(bench.step("a") | bench.step("b")).delay()
+    bench.handle(), bench.handle(revoked=True)
+    bench.wait_free()
+    assert bench.ran == []
+
+
+def test_parked_step_has_not_ended(bench):
+    with lock_of(bench.tasks["single"]):
+        nightly(bench.step("a", "single")).delay()
+        bench.work()
+        assert bench.lock.locked()
+    bench.work()
+    assert_all_under_one_lock(bench)
+
+
+def test_retry_keeps_the_lock_until_it_is_due(bench):
+    nightly(bench.step("a", retries=1, countdown=5000), hold=timedelta(minutes=1)).delay()
+    bench.handle(), bench.handle()
+    assert left_s(bench) > 4000
+    bench.work()
+    assert bench.names() == ["a", "a"]
+    assert_all_under_one_lock(bench)
+
+
+def test_followers_and_tasks_of_a_body_are_no_steps(bench):
+    inner = bench.step("a", publishes=bench.step("aside"), replacement=None) | bench.step("b", replacement=bench.step("c"))
+    (nightly(inner) | bench.step("after")).delay()
+    bench.work()
+    assert {each.name: each.token is not None for each in bench.ran} == {"a": 1, "b": 1, "c": 1, "aside": 0, "after": 0}
+    assert bench.ran[-1].held is None
+
+
+@pytest.mark.parametrize("kind", ["plain", "single"])
+def test_step_without_the_lock_fails_and_calls_no_hook(bench, kind):
+    result = nightly(bench.step("a", kind) | bench.step("b")).delay()
+    bench.handle()
+    break_lock(bench)
+    with bench.lock:
+        bench.work()
+    assert (bench.ran, bench.hooks) == ([], [])
+    with pytest.raises(LockLost, match="/nightly"):
+        result.get(timeout=30)
+
+
+def test_late_copy_of_a_step_keeps_the_result(bench):
+    result = nightly(bench.step("a")).delay()
+    bench.handle()
+    bench.deliver(bench.handle(), redelivered=True)
+    assert (bench.names(), result.get(timeout=30)) == (["a"], "a")
+
+
+def test_lock_is_held_while_a_copy_of_the_last_step_runs(app, bench):
+    held = []
+
+    @app.task(shared=False)
+    def twice():
+        if not held:
+            held.append(None)
+            bench.deliver(message, redelivered=True)
+            held.append(bench.lock.locked())
+
+    nightly(twice.s()).delay()
+    bench.handle()
+    message = bench.fetch()[0]
+    bench.handle()
+    assert (held, bench.lock.locked()) == ([None, True], False)
+
+
+def test_starter_that_comes_again_is_not_skipped_for_its_own_first_run(bench, monkeypatch):
+    monkeypatch.setattr(starter, "SKIP_S", 0)
+    result = nightly(bench.step("a"), on_conflict="skip").delay()
+    message = bench.handle()
+    bench.fetch().clear()  # as if its process had died before it published the step
+    bench.deliver(message, redelivered=True)
+    break_lock(bench)
+    bench.work()
+    assert result.get(timeout=30) == "a"
+
+
+@pytest.mark.parametrize("kind", ["plain", "single"])
+def test_step_goes_back_to_the_broker_if_the_cluster_does_not_answer(bench, monkeypatch, kind):
+    result = nightly(bench.step("a", kind)).delay()
+    bench.handle()
+    with monkeypatch.context() as patch:
+        patch.setattr(Lease, "check", unavailable)
+        bench.handle()
+    assert (bench.ran, bench.hooks, bench.lock.locked()) == ([], [], True)
+    bench.work()
+    assert result.get(timeout=30) == "a"
+    assert_all_under_one_lock(bench)
+
+
+def test_step_that_cannot_be_recorded_keeps_the_lock(bench, monkeypatch):
+    result = nightly(bench.step("a") | bench.step("b")).delay()
+    bench.handle()
+    monkeypatch.setattr(pending, "add", unavailable)
+    bench.work()
+    assert (result.get(timeout=30), bench.lock.locked()) == (["a", "b"], True)
+
+
+def test_running_step_renews_the_lease(app, bench, monkeypatch):
+    monkeypatch.setattr(holding, "CHECK_S", 0.01)
+    monkeypatch.setattr("coord_celery.workflows.lease.RENEWAL_PART", 0.0001)
+
+    @app.task(shared=False)
+    def long():
+        lease = holding.current.holding.lease
+        before = lease.safe_until_ns
+        return until(lambda: lease.safe_until_ns > before, "the lease is renewed")
+
+    result = nightly(long.s()).delay()
+    bench.work()
+    assert result.get(timeout=30)
+    assert (bench.lock.locked(), bench.lock.closure()) == (False, None)
+
+
+def test_group_needs_no_result_backend(app, request):
+    app.backend_cls = "disabled"
+    bench = request.getfixturevalue("bench")
+    nightly(group(bench.step("a"), bench.step("b"))).delay()
+    bench.work()
+    assert bench.names() == ["a", "b"]
+    assert_all_under_one_lock(bench)
+
+
+def test_beat_publishes_a_workflow(app, bench):
+    app.add_periodic_task(60, nightly(chain(bench.step("a"), bench.step("b"))), name="nightly")
+    entry = json.loads(json.dumps(app.conf.beat_schedule["nightly"]))  # as a scheduler with a database stores it
+    Scheduler(app, lazy=True).apply_async(ScheduleEntry(app=app, **entry), advance=False)
+    bench.work()
+    assert bench.names() == ["a", "b"]
+    assert_all_under_one_lock(bench)
+
+
+@pytest.mark.parametrize("takes_lock", [False, True])
+def test_eager_workflow_takes_the_lock_only_with_coord_eager(app, bench, takes_lock):
+    app.conf.update(task_always_eager=True, coord_eager=takes_lock)
+    assert nightly(bench.step("a") | group(bench.step("b"), bench.step("c"))).delay().get() == [["a", "b"], ["a", "c"]]
+    assert {each.held is not None for each in bench.ran} == {takes_lock}
+
+
+def test_workflow_can_be_published_without_servers():
+    app = Celery("alone", set_as_current=False)
+    with without_servers(app):
+        assert nightly(app.signature("unknown")).delay().state == "PENDING"
+
+
+def test_wrong_arguments_fail_at_once(bench):
+    step = bench.step("a")
+    for call, hint in [
+        (lambda: nightly(bench.tasks["plain"]), r"task\.s\(\)"),
+        (lambda: singleton_workflow(step, None), "name of the lock"),
+        (lambda: singleton_workflow(step, "a//b"), "empty part"),
+        (lambda: nightly(step, on_conflict="join"), "wait, skip"),
+        (lambda: nightly(step, hold=1), "from 10 to 86400"),
+        (lambda: nightly(step, hold="long"), "number of seconds"),
+        (lambda: nightly(group([])), "no task"),
+        (lambda: nightly(chord([step])), "without a body"),
+        (lambda: nightly(step | nightly(step)), "another one"),
+        (lambda: nightly(step.clone(task_id="own")), "give task_id to apply_async"),
+        (lambda: nightly(Celery(set_as_current=False).signature("a")), "init_app"),
+    ]:
+        with pytest.raises((TypeError, ValueError), match=hint):
+            call()

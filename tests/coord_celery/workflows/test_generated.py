@@ -1,0 +1,88 @@
+"""Random canvases, whose messages are handled in a random order.  To replay one: `pytest <this file> -k '<seed>-'`.
+
+Promises: no steps of two calls overlap; the lock is free after the last step; no call is lost.
+"""
+
+import itertools
+import random
+
+import pytest
+from celery import chain, chord, group
+from coord_celery import singleton_workflow
+
+from tests.coord_celery.queued import lock_of, parked
+from tests.coord_celery.waiting import until
+from tests.tiers import slow
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+CALLS = 3
+
+
+class Canvases:
+    """Makes canvases, and notes the names of their tasks."""
+
+    def __init__(self, bench, rng, *, has_faults):
+        self.bench, self.rng, self.has_faults, self.names = bench, rng, has_faults, []
+
+    def task(self, call, depth, *, is_sure=True):
+        rng, name = self.rng, f"{call}-{len(self.names)}-{self.rng.getrandbits(32)}"
+        self.names += [name] * is_sure
+        how = {"retries": rng.choice([0, 0, 0, 1]), "fails": self.has_faults and rng.random() < 0.15}
+        if depth and rng.random() < 0.2:
+            how["replacement"] = self.canvas(call, depth - 1)
+        found = self.bench.step(name, rng.choice(["plain", "plain", "single", "limited"]), **how).set(immutable=True)
+        if how["fails"] and rng.random() < 0.5:
+            found.link_error(self.task(call, 0, is_sure=False))
+        return found
+
+    def canvas(self, call, depth):
+        kind = self.rng.choice(["task", "chain", "group", "chord"]) if depth else "task"
+        if kind == "task":
+            return self.task(call, depth)
+        if kind == "chain":
+            return chain(self.task(call, 0), self.canvas(call, depth - 1), self.task(call, depth - 1))
+        members = [self.task(call, depth - 1), chain(self.task(call, 0), self.canvas(call, depth - 1), self.task(call, 0))]
+        return group(members) if kind == "group" else chord(members, self.task(call, depth - 1))
+
+
+def cases():
+    for seed in range(120):
+        values = seed, "polled" if seed % 3 == 2 else "counted"
+        yield values if seed < 3 else pytest.param(*values, marks=pytest.mark.more) if seed < 8 else slow(*values)
+
+
+@pytest.mark.parametrize(("seed", "chords"), list(cases()))
+def test_generated_workflows_keep_the_promises(request, seed, chords):
+    if chords == "polled":
+        request.getfixturevalue("polling")
+    bench, rng = request.getfixturevalue("bench"), random.Random(seed)
+    # Celery polls for ever if a member of a chord is revoked before its last task.
+    has_faults = chords == "counted" and seed % 2 == 1
+    canvases, in_the_way = Canvases(bench, rng, has_faults=has_faults), lock_of(bench.tasks["single"])
+    results = [singleton_workflow(canvases.canvas(call, 2), "nightly").delay() for call in range(CALLS)]
+    started = set()
+
+    def proceed():
+        if in_the_way.grant is not None and (not bench.fetch() or rng.random() < 0.3):
+            in_the_way.release()
+        elif in_the_way.grant is None and bench.fetch() and rng.random() < 0.05:
+            in_the_way.try_acquire()
+        bench.dispatch()
+        if messages := bench.fetch():
+            index = rng.randrange(len(messages))
+            is_starter = messages[index].headers["task"] == "coord.workflow"
+            holder = bench.lock.holder()
+            assert is_starter or holder is not None, "a step is queued, and the lock is free"
+            started.update([holder.owner.label] if holder else [])
+            bench.handle(index, revoked=has_faults and not is_starter and rng.random() < 0.05)
+        return not (bench.fetch() or bench.lock.locked() or parked(bench.app))
+
+    until(proceed, "all calls have ended, and the lock is free", pause=0)
+    assert all(each.token == each.held is not None for each in bench.ran), bench.ran
+    runs = [key for key, _ in itertools.groupby((each.name[0], each.token) for each in bench.ran)]
+    assert len({call for call, _ in runs}) == len({token for _, token in runs}) == len(runs), "two calls overlap"
+    assert started == {result.id for result in results}
+    if not has_faults:
+        assert set(bench.names()) == set(canvases.names)
+        assert [result.state for result in results] == ["SUCCESS"] * CALLS

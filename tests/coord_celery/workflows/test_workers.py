@@ -1,0 +1,157 @@
+"""Workflows on real workers, which are killed."""
+
+import contextlib
+import itertools
+import os
+import signal
+from pathlib import Path
+
+import pytest
+from celery import chord
+from coord_celery import LockLost, singleton_workflow
+
+from tests.cli.running import written
+from tests.coord_celery.waiting import until
+from tests.tiers import slow
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+STEPS = ("-I", "tests.coord_celery.workflows.pipeline")
+
+
+def step(shop, call, name="step", **how):
+    return shop.app.signature(name, (call,), how, immutable=True)
+
+
+def log_of(shop, **wanted):
+    return [line for line in written(Path(shop.environment["SHOP_LOG"])) if wanted.items() <= line.items()]
+
+
+def started(shop, call, number=1):
+    return until(lambda: len(found := log_of(shop, event="start", call=call)) >= number and found, f"{number} of {call} start")
+
+
+def assert_calls_do_not_overlap(shop):
+    tokens = [token for token, _ in itertools.groupby(line["token"] for line in sorted(log_of(shop), key=lambda line: line["at"]))]
+    assert None not in tokens
+    assert tokens == sorted(set(tokens))
+
+
+def wait_free(shop):
+    until(lambda: not shop.client.lock("/nightly").locked(), "the lock is free")
+
+
+@pytest.mark.more
+def test_lock_is_free_after_a_step_is_killed_or_terminated(shop):
+    """With the default `hold`, which is longer than this test waits."""
+    shop.start_worker("-c", "2", *STEPS)
+    never = shop.gate()
+    killed = singleton_workflow(step(shop, "killed", gate=never) | step(shop, "not"), "nightly").delay()
+    pid = started(shop, "killed")[0]["pid"]
+    singleton_workflow(step(shop, "terminated", gate=never), "nightly").delay()
+    os.kill(pid, signal.SIGKILL)
+    task_id = started(shop, "terminated")[0]["task_id"]
+    last = singleton_workflow(chord([step(shop, "last"), step(shop, "last", "single_step")], step(shop, "last")), "nightly").delay()
+    shop.app.control.revoke(task_id, terminate=True)
+    assert last.get(timeout=90) == "last"
+    assert killed.state == "FAILURE"
+    wait_free(shop)
+    assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("broker_url", [slow("redis"), slow("rabbitmq")], indirect=True)
+def test_chords_on_two_workers_with_kills_neither_overlap_nor_get_lost(make_shop):
+    shop = make_shop(ttl="6", margin="1", SHOP_VISIBILITY="8")
+    workers = [shop.start_worker("-c", "3", *STEPS, ready=False) for _ in range(2)]
+    for worker in workers:
+        worker.wait_ready()
+    gates, results = [shop.gate() for _ in range(3)], []
+    for call, gate in enumerate(gates):
+        header = [step(shop, call, "safe_step", gate=gate) for _ in range(2)] + [step(shop, call, "single_step")]
+        results.append(singleton_workflow(chord(header, step(shop, call, "safe_step")), "nightly", hold=60).delay())
+        started(shop, 0)
+        shop.wait_parked(*results[1:])
+
+    def running(call, number):
+        return until(
+            lambda: len(found := {line["pid"]: line for line in log_of(shop, event="alive", call=call)}) >= number and found, ""
+        )
+
+    os.kill(next(iter(running(0, 2))), signal.SIGKILL)
+    running(0, 3)
+    shop.open_gate(gates[0])
+    victim = next(iter(running(1, 2).values()))["worker"]
+    until(lambda: log_of(shop, event="end", call=1), "the step that is acknowledged early has ended")
+    next(worker for worker in workers if worker.pid == victim).kill()
+    shop.open_gate(gates[1]), shop.open_gate(gates[2])
+    assert [result.get(timeout=200) for result in results] == [0, 1, 2]
+    wait_free(shop)
+    assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.parametrize("broker_url", [slow("redis"), slow("rabbitmq")], indirect=True)
+def test_lock_is_free_after_hold_if_a_worker_dies_with_a_step(shop):
+    worker = shop.start_worker("-c", "1", *STEPS)
+    late = step(shop, "lost", gate=shop.gate())
+    first = singleton_workflow(chord([late, step(shop, "late").set(queue=f"late-{worker.name}")], late), "nightly", hold=10).delay()
+    started(shop, "lost")
+    worker.kill()
+    second = singleton_workflow(step(shop, "next"), "nightly").delay()
+    shop.start_worker("-c", "1", *STEPS)
+    assert second.get(timeout=90) == "next"
+    other = shop.start_worker("-c", "1", "-Q", f"late-{worker.name}", *STEPS)
+    until(lambda: LockLost.__name__ in other.log.read_text(), "the late step fails")
+    assert (log_of(shop, call="late"), first.state) == ([], "STARTED")
+    assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.slow
+def test_step_that_runs_longer_than_hold_keeps_the_lock_unless_it_cannot_renew_it(shop):
+    shop.start_worker("-c", "2", *STEPS)
+    gate = shop.gate()
+    canvas = step(shop, "long", gate=gate) | step(shop, "delayed").set(countdown=13) | step(shop, "blocks", blocks_s=80)
+    first = singleton_workflow(canvas, "nightly", hold=10).delay()
+    began = started(shop, "long")[0]["at"]
+    second = singleton_workflow(step(shop, "next"), "nightly").delay()
+    until(lambda: log_of(shop, call="long")[-1]["at"] > began + 13e9, "the step has run for longer than hold")
+    shop.open_gate(gate)
+    pid = started(shop, "blocks")[0]["pid"]
+    assert second.get(timeout=60) == "next"
+    assert not Path(f"/proc/{pid}").exists()
+    assert "SIGKILL" in str(first.get(timeout=60, propagate=False))
+    assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.slow
+def test_step_is_stopped_if_an_operator_breaks_the_lock(shop):
+    shop.start_worker("-c", "1", *STEPS)
+    result = singleton_workflow(step(shop, "long", gate=shop.gate()), "nightly").delay()
+    shop.client.lock("/nightly").break_(started(shop, "long")[0]["token"], "a test")
+    assert "SIGKILL" in str(result.get(timeout=60, propagate=False))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["threads", "solo", "gevent", "spawn"])
+def test_workflows_run_in_other_pools(make_shop, pool):
+    shop = make_shop(SHOP_START_METHOD="spawn" if pool == "spawn" else "fork")
+    shop.start_worker("-c", "2", "-P", "prefork" if pool == "spawn" else pool, *STEPS)
+    canvases = [chord([step(shop, call), step(shop, call, "single_step")], step(shop, call)) for call in range(3)]
+    results = [singleton_workflow(canvas, "nightly").delay() for canvas in canvases]
+    assert [result.get(timeout=90) for result in results] == [0, 1, 2]
+    wait_free(shop)
+    assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_chord_with_a_thousand_members(shop):
+    shop.start_worker("-c", "4", *STEPS)
+    with contextlib.ExitStack() as held:
+        held.enter_context(shop.client.lock("/nightly"))
+        result = singleton_workflow(chord((step(shop, 0) for _ in range(1000)), step(shop, 0)), "nightly").delay()
+        shop.wait_parked(result)
+    assert result.get(timeout=300) == 0
+    wait_free(shop)
+    assert len(log_of(shop, event="end")) == 1001
+    assert_calls_do_not_overlap(shop)
