@@ -1,10 +1,12 @@
 import pytest
+from celery import _state
 
 from tests.coord_celery.workflows.bench import Bench
 
 
 @pytest.fixture
-def bench(app):
+def bench(app, monkeypatch):
+    monkeypatch.setattr(_state._tls, "current_app", app)  # as in a worker: Celery 5.5 publishes some signatures with that app
     return Bench(app)
 
 

@@ -1,6 +1,7 @@
 """Workflows whose messages are handled in the test's process."""
 
 import json
+import re
 from datetime import timedelta
 
 import pytest
@@ -59,6 +60,25 @@ def test_chord_that_is_polled_runs_under_the_lock(polling, bench):
     assert_all_under_one_lock(bench)
 
 
+@pytest.mark.parametrize("after_chord", [False, True])
+def test_workflow_that_ends_with_a_group_gives_its_results(bench, after_chord):
+    step = bench.step
+    last = group(step(name).set(immutable=True) for name in "bc")
+    result = nightly(chord([step("a"), step("a")], last) if after_chord else step("a") | last).delay()
+    bench.work()
+    assert result.get(timeout=30) == ["b", "c"]
+    assert_all_under_one_lock(bench)
+
+
+def test_subclass_of_a_step_keeps_its_tracer(app, bench):
+    nightly(bench.step("a")).delay()
+    bench.work()
+    task = app.register_task(type("Child", (type(bench.tasks["plain"]),), {"name": "child"}))
+    task.delay(name="b")
+    bench.work()
+    assert bench.names() == ["a", "b"]
+
+
 def test_polling_of_a_chord_does_not_keep_the_lock(polling, bench, monkeypatch):
     """Otherwise a lost member would block the lock for ever."""
     nightly(chord([bench.step("a"), bench.step("b")], bench.step("c"))).delay()
@@ -72,17 +92,15 @@ def test_polling_of_a_chord_does_not_keep_the_lock(polling, bench, monkeypatch):
 def test_maps_and_chunks_are_steps(app, bench):
     @app.task(shared=False)
     def look(_):
-        return bench.lock.locked()
+        return bench.token() == app.current_worker_task.request.get("coord_token") is not None
 
     @app.task(bind=True, shared=False)
     def spread(self):
         return self.replace(group(look.map([1]), look.starmap([(2,)])))
 
     result = nightly(group(look.chunks([(1,), (2,), (3,)], 2), spread.s())).delay()
-    while bench.fetch():
-        assert bench.handle().headers["task"] == "coord.workflow" or bench.ran == []
-        assert all(message.headers["stamps"]["coord_step"] for message in bench.fetch())
-    assert "false" not in json.dumps(result.get(timeout=30))
+    bench.work()
+    assert re.findall("true|false", json.dumps(result.get(timeout=30))) == ["true"] * 5
 
 
 def test_second_call_waits_in_the_cluster_and_runs_afterwards(bench):
@@ -150,7 +168,7 @@ def test_retry_keeps_the_lock_until_it_is_due(bench):
 
 
 def test_followers_and_tasks_of_a_body_are_no_steps(bench):
-    inner = bench.step("a", publishes=bench.step("aside"), replacement=None) | bench.step("b", replacement=bench.step("c"))
+    inner = bench.step("a", publishes=bench.step("aside")) | bench.step("b", replacement=bench.step("c"))
     (nightly(inner) | bench.step("after")).delay()
     bench.work()
     assert {each.name: each.token is not None for each in bench.ran} == {"a": 1, "b": 1, "c": 1, "aside": 0, "after": 0}

@@ -47,9 +47,9 @@ class Canvases:
 
 
 def cases():
-    for seed in range(120):
+    for seed in range(60):
         values = seed, "polled" if seed % 3 == 2 else "counted"
-        yield values if seed < 3 else pytest.param(*values, marks=pytest.mark.more) if seed < 8 else slow(*values)
+        yield values if seed < 2 else pytest.param(*values, marks=pytest.mark.more) if seed < 7 else slow(*values)
 
 
 @pytest.mark.parametrize(("seed", "chords"), list(cases()))

@@ -1,16 +1,20 @@
 """Workflows on real workers, which are killed."""
 
-import contextlib
 import itertools
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from celery import chord
+from celery.exceptions import NotRegistered
 from coord_celery import LockLost, singleton_workflow
 
 from tests.cli.running import written
+from tests.cluster.releases import released
+from tests.coord_celery.test_rolling_deploy import environment_of
 from tests.coord_celery.waiting import until
 from tests.tiers import slow
 
@@ -48,7 +52,7 @@ def test_lock_is_free_after_a_step_is_killed_or_terminated(shop):
     never = shop.gate()
     killed = singleton_workflow(step(shop, "killed", gate=never) | step(shop, "not"), "nightly").delay()
     pid = started(shop, "killed")[0]["pid"]
-    singleton_workflow(step(shop, "terminated", gate=never), "nightly").delay()
+    singleton_workflow(step(shop, "terminated", gate=never) | step(shop, "not"), "nightly").delay()
     os.kill(pid, signal.SIGKILL)
     task_id = started(shop, "terminated")[0]["task_id"]
     last = singleton_workflow(chord([step(shop, "last"), step(shop, "last", "single_step")], step(shop, "last")), "nightly").delay()
@@ -147,11 +151,42 @@ def test_workflows_run_in_other_pools(make_shop, pool):
 @pytest.mark.timeout(400)
 def test_chord_with_a_thousand_members(shop):
     shop.start_worker("-c", "4", *STEPS)
-    with contextlib.ExitStack() as held:
-        held.enter_context(shop.client.lock("/nightly"))
+    with shop.client.lock("/nightly"):
         result = singleton_workflow(chord((step(shop, 0) for _ in range(1000)), step(shop, 0)), "nightly").delay()
         shop.wait_parked(result)
     assert result.get(timeout=300) == 0
     wait_free(shop)
     assert len(log_of(shop, event="end")) == 1001
     assert_calls_do_not_overlap(shop)
+
+
+@pytest.mark.slow
+def test_older_worker_fails_a_call_and_does_not_free_the_lock_of_a_step(shop, tmp_path):
+    release, queue = released("88bb08f0", tmp_path / "old", "integrations/celery").path, f"old-{shop.app.conf.task_default_queue}"
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "-q",
+        "-A",
+        "deployed",
+        "worker",
+        "-P",
+        "solo",
+        "-Q",
+        queue,
+        "-I",
+        "workflows.pipeline",
+    ]
+    with subprocess.Popen(command, env=environment_of(shop, release), cwd=shop.directory) as old:
+        try:
+            new = shop.start_worker("-c", "1", *STEPS)
+            with pytest.raises(NotRegistered):
+                singleton_workflow(step(shop, "never"), "nightly").apply_async(queue=queue).get(timeout=90)
+            result = singleton_workflow(step(shop, "old").set(queue=queue) | step(shop, "new"), "nightly").delay()
+            assert result.get(timeout=90) == "new"
+        finally:
+            old.terminate()
+    token = shop.client.lock("/nightly").holder().token
+    assert [(line["call"], line["token"]) for line in log_of(shop, event="end")] == [("old", None), ("new", token)]
+    assert "does not know workflows" in new.log.read_text()

@@ -66,7 +66,7 @@ class _Slot(IntEnum):
     #: 0: nothing was ever acquired.
     ATTACHMENT = 3
     FENCE = 4
-    #: When to stop the child although the lease lasts, because it relies on another session, too (`workflows/holding.py`).  0: never.
+    #: When to stop the child even if the lease lasts: it also relies on a workflow's session (`workflows/holding.py`).  0: never.
     DEADLINE_NS = 5
     LENGTH = 8
 

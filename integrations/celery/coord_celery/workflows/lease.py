@@ -59,7 +59,10 @@ class Lease:
             raise self._lost()
 
     def read(self, asked_ns: int) -> None:
-        """Learn how long the lease lasts.  `asked_ns`: a time before this process's last write, which has set the cluster's clock."""
+        """Learn how long the lease lasts.
+
+        The cluster counts from its last log entry.  So `asked_ns` must be a time before a write of this process.
+        """
         rows = self._link.client().list_sessions(limit=1, after=self._run.session - 1).rows
         left_ms = next((row.detached.held_ms for row in rows if row.session == self._run.session and row.detached), None)
         self._note(asked_ns, (left_ms or 0) / 1000)

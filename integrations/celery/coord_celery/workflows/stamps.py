@@ -116,6 +116,15 @@ def plain_copy(found: Any) -> Any:
     return {**found, "args": list(found.get("args") or ()), "kwargs": kwargs, "options": options}
 
 
+def last_of(canvas: dict[str, Any]) -> dict[str, Any] | None:
+    """Return the task or the group that gives a plain canvas its result; None for an empty chain or a chord without a body."""
+    kind, kwargs = canvas.get("subtask_type"), canvas["kwargs"]
+    if kind not in ("chain", "chord"):
+        return canvas
+    last = kwargs["body"] if kind == "chord" else next(reversed(kwargs["tasks"]), None)
+    return last and last_of(last)
+
+
 def give_arguments(canvas: dict[str, Any], args: tuple[Any, ...]) -> None:
     """Put arguments in front of those of the first tasks of a plain canvas, as `canvas.delay(*args)` does."""
     kind, kwargs = canvas.get("subtask_type"), canvas["kwargs"]

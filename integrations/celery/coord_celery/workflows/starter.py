@@ -26,7 +26,7 @@ from coord_celery.tasks.task import SingletonTask
 from coord_celery.waiting.parking import park, unpark
 from coord_celery.workflows import lease, pending
 from coord_celery.workflows.holding import Holding
-from coord_celery.workflows.stamps import give_arguments, mark, plain_copy, stamp_in, tasks_of
+from coord_celery.workflows.stamps import give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.workflows.steps import mark_replacements
 from coord_core import errors
 from coord_core.client import arguments
@@ -93,12 +93,9 @@ def _check_canvas(canvas: dict[str, Any]) -> None:
         raise ValueError("the workflow has no task")
     if WORKFLOW_TASK in names:
         raise ValueError(_NESTED)
-    last = canvas
-    while last.get("subtask_type") in ("chain", "chord"):
-        members = last["kwargs"].get("tasks") or [last["kwargs"].get("body")]
-        if members[-1] is None:
-            raise ValueError("the workflow ends with an empty chain, or with a chord without a body: write chord(header, body)")
-        last = members[-1]
+    last = last_of(canvas)
+    if last is None:
+        raise ValueError("the workflow ends with an empty chain, or with a chord without a body: write chord(header, body)")
     if last.get("subtask_type") is None and "task_id" in last["options"]:
         raise ValueError(
             "the last task gets the id of the workflow's call: give task_id to apply_async, and do not freeze the canvas"
@@ -147,6 +144,8 @@ def start_workflow(self: Starter, *args: Any, canvas: Any, name: str, on_conflic
             return None
         if not (self.ignore_result or request.ignore_result):
             self.update_state(state=states.STARTED)
+        if (last_of(plain) or {}).get("subtask_type") == "group":
+            steps |= self.app.tasks["celery.accumulate"].s(index=0)  # `replace` does that only for some groups
         mark_replacements(self)
         return self.replace(steps)
 

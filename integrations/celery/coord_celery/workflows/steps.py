@@ -62,6 +62,9 @@ def connect_signals() -> None:
 class StepTracer(hooks.Tracer):
     """The attribute `__trace__` of any task.  Celery builds the tracer anew whenever the worker reconnects to the broker."""
 
+    def __get__(self, task: Any, kind: type) -> Any:
+        return self._of_class(task, kind) if task is None else self.for_celery(task)  # also for a task of a subclass
+
     def for_celery(self, task: Any) -> Callable[..., Any] | None:
         tracer = super().for_celery(task) if isinstance(task, GuardedTask) else self.declared(task)
         return None if tracer is None else partial(_trace, task, tracer)
@@ -174,6 +177,9 @@ def _on_received(request: Any = None, **_: Any) -> None:
     if stamp_in(request.request_dict) and hasattr(request.task.app, "coord_link"):
         install(request.task)  # for pools without processes
         _requests[request.id] = request
+        if stamp_in(request.request_dict, STEP_STAMP) is None:
+            what = "comes from a worker that does not know workflows, and runs their steps without checking the lock: upgrade it"
+            logger.error("Task %s[%s] %s (%s)", request.name, request.id, what, request.request_dict.get("origin"))
         if not isinstance(request.task, GuardedTask):
             receive(request)
 
