@@ -22,6 +22,7 @@ NAMES = {
     "celery.app.base:Celery._decorated": ("attribute", "tasks/task.py"),
     "celery.app.base:Celery._preconf": ("attribute", "settings.py"),
     "celery.app.base:Celery._preconf_set_by_auto": ("attribute", "settings.py"),
+    "celery.app.base:Celery._tasks": ("attribute", "workflows/starter.py"),
     "celery.app.base:Celery._pool": ("attribute", "testing.py"),
     "celery.app.base:Celery._backend_cache": ("attribute", "testing.py"),
     "celery.app.base:Celery._local": ("attribute", "testing.py"),

@@ -290,6 +290,13 @@ def test_workflow_can_be_published_without_servers():
         assert nightly(app.signature("unknown")).delay().state == "PENDING"
 
 
+def test_call_fails_if_its_name_belongs_to_another_kind_of_resource(app, bench):
+    app.coord_link.client().value("/taken").set(b"")
+    result = singleton_workflow(bench.step("a"), "taken").delay()
+    bench.work()
+    assert (bench.ran, result.state) == ([], "FAILURE")
+
+
 def test_wrong_arguments_fail_at_once(bench):
     step = bench.step("a")
     for call, hint in [

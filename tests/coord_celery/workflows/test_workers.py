@@ -190,3 +190,24 @@ def test_older_worker_fails_a_call_and_does_not_free_the_lock_of_a_step(shop, tm
     token = shop.client.lock("/nightly").holder().token
     assert [(line["call"], line["token"]) for line in log_of(shop, event="end")] == [("old", None), ("new", token)]
     assert "does not know workflows" in new.log.read_text()
+
+
+@pytest.mark.slow
+def test_outage_stops_running_steps_and_delays_queued_ones(make_shop, start_dev):
+    nodes = start_dev("--nodes", "1")
+    shop = make_shop(url=nodes.url, ttl="4", margin="1", SHOP_PAUSE="2")
+    worker = shop.start_worker("-c", "1", *STEPS)
+    gate = shop.gate()
+    header = [step(shop, 0, "safe_step", gate=gate), step(shop, 0), step(shop, 0, "single_step")]
+    result = singleton_workflow(chord(header, step(shop, 0)), "nightly").delay()
+    pid = started(shop, 0)[0]["pid"]
+    nodes.signal_nodes(signal.SIGSTOP)
+    try:
+        until(lambda: not Path(f"/proc/{pid}").exists(), "the running step is killed")
+        until(lambda: worker.log.read_text().count("CoordUnavailable") >= 3, "the steps go back to the broker")
+        shop.open_gate(gate)
+    finally:
+        nodes.signal_nodes(signal.SIGCONT)
+    assert result.get(timeout=120) == 0
+    wait_free(shop)
+    assert len(log_of(shop, event="end")) == 4

@@ -1,7 +1,7 @@
 """Marks the signatures of a canvas as the steps of a run, and reads that from messages.
 
 The marks are Celery's stamps, so retries inherit them, and workers of all releases pass them on.  `Signature.stamp` is not used: it
-misses tasks (the body of a chord without a visitor, `chunks`), and copies the user's own stamps from groups to their members.
+misses the parts of `chunks`, and cannot leave out the tasks that follow a workflow.
 
 Rule: only tasks are marked, never the chain, group or chord around them.  These pass their options on to tasks that follow.
 """

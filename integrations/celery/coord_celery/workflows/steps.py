@@ -139,11 +139,11 @@ def _on_replace(task: Task, patched: Callable[[Any], Any] | None, sig: Any) -> A
 
 def _stand_in(task: Task, body: Callable[[Task], NoReturn]) -> Callable[..., Any]:
     """Return the tracer of a task with the same name and the same results, but with another body and without hooks."""
-    attributes = {name: getattr(task, name) for name in ("name", "ignore_result", "store_errors_even_if_ignored", "acks_late")}
+    same = ("name", "app", "backend", "request_stack", "ignore_result", "store_errors_even_if_ignored", "acks_late")
+    attributes = {name: getattr(task, name) for name in same}
     attributes |= {"coord_link": task.app.coord_link, "coord_options": SingletonOptions(), "track_started": False}
-    kind: Any = type("StandIn", (Task,), {**attributes, "run": lambda self, *_, **__: body(self), "_app": task.app})
-    kind.request_stack = task.request_stack  # not `bind`, which would apply `task_annotations`: they can set hooks
-    kind.__bound__, kind._backend = True, task.backend
+    # It is not bound to the app, because that would apply `task_annotations`, which can set hooks.
+    kind = type("StandIn", (Task,), {**attributes, "run": lambda self, *_, **__: body(self)})
     tracer: Callable[..., Any] = build_tracer(task.name, kind(), app=task.app)
     return tracer
 
