@@ -11,6 +11,7 @@
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
+/celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
 """
 
 import functools
@@ -26,6 +27,9 @@ ROOT = "/celery/singleton"
 LIMITED_ROOT = "/celery/limited"
 SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
+
+#: The name of the task that starts workflows.  Every app with the plugin has it.
+WORKFLOW_TASK = "coord.workflow"
 
 #: Longer keys and names are cut, and a digest is appended.  A path can have 512 bytes, and the namespace may take half of them.
 KEY_BYTES_MAX = 120

@@ -1,0 +1,17 @@
+import pytest
+from celery import _state
+
+from tests.coord_celery.workflows.bench import Bench
+
+
+@pytest.fixture
+def bench(app, monkeypatch):
+    monkeypatch.setattr(_state._tls, "current_app", app)  # as in a worker: Celery 5.5 publishes some signatures with that app
+    return Bench(app)
+
+
+@pytest.fixture
+def polling(app, tmp_path):
+    """A result backend whose chords are polled by `celery.chord_unlock`, as those of databases are."""
+    app.conf.result_backend = f"file://{tmp_path}"
+    app.backend_cls = None
