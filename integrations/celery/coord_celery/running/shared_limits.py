@@ -27,6 +27,7 @@ from coord_celery.running.conflict_policy import Place
 from coord_celery.running.ending import has_ended
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
 from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.workflows.stamps import WorkflowRun, stamp_in
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
@@ -89,6 +90,8 @@ def _line(run: RunState) -> Place | None:
 def _when_full(run: RunState, path: str, lock: RunLock, line: Place | None) -> AlternativeResult:
     """Release everything, and wait, skip or fail."""
     run.release_lock()
+    if (stamp := stamp_in(vars(run.request))) and WorkflowRun.parse(stamp).path == path:
+        raise SingletonConflict(path, None, "the task is a step of the workflow that has this lock, and would wait for itself")
     holders, how = _holders(lock), run.options.when_limit_is_full
     holder = holders[0] if holders else None
     is_conflict = how == "wait" or _is_conflict(run, holders)
