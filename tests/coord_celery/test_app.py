@@ -28,7 +28,7 @@ from celery.worker.request import Request
 from coord_celery import SingletonTask, init_app, limited_task, singleton_task
 from coord_celery.link import AppLink, PoolChildConnection, ProducerConnection
 from coord_celery.publishing.reservation import KeyTaken
-from coord_celery.running.conflict_policy import _result_of
+from coord_celery.running.conflict_policy import result_of
 from coord_celery.running.run_state import RunState
 from coord_celery.settings import SETTINGS, Settings
 from coord_celery.tasks.task import GuardedTask
@@ -423,4 +423,4 @@ def test_event_loop_of_a_worker_publishes_without_asking_the_service():
 
 def test_joined_task_runs_by_itself_where_the_app_keeps_no_results():
     app = make_app({"SHOP_RESULTS": "disabled://"})
-    assert _result_of(RunState(app.tasks["tests.coord_celery.shop.joined"], "second", (("k",), {})), "first") is None
+    assert result_of(RunState(app.tasks["tests.coord_celery.shop.joined"], "second", (("k",), {})), "first") is None

@@ -335,7 +335,7 @@ def test_task_that_has_joined_one_that_lost_its_lock_fails_like_it(monkeypatch):
     task = app.tasks["tests.coord_celery.shop.guarded"]
     joined = SimpleNamespace(state=states.FAILURE, result=LockLost("k", None, "the lease is about to end"))
     monkeypatch.setattr(type(task), "AsyncResult", lambda *_: joined)
-    monkeypatch.setattr(conflict_policy, "check_turn", lambda run: conflict_policy._result_of(run, "joined"))
+    monkeypatch.setattr(conflict_policy, "check_turn", lambda run: conflict_policy.result_of(run, "joined"))
     outcome = trace_task(task, "joining", ("k",), {}, {"id": "joining", "delivery_info": {}}, app=app).info
     assert (outcome.state, type(outcome.retval)) == (states.FAILURE, LockLost)
 

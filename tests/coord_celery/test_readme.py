@@ -77,7 +77,9 @@ def test_table_has_every_setting():
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("page", ["README.md", "duplicates.md", "failures.md", "hooks.md", "limits.md", "signing.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "duplicates.md", "failures.md", "hooks.md", "limits.md", "signing.md", "workflows.md"]
+)
 def test_examples_run(page, tmp_path):
     """Examples with a file name are written to files, others run in one program.  All pages use the files of the README."""
     if page == "failures.md" and sqlalchemy.__version__ < "2":

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 from celery import Celery, chain, chord, group
 from celery.beat import ScheduleEntry, Scheduler
-from coord_celery import LockLost, singleton_workflow
+from coord_celery import Limit, LockLost, SingletonConflict, limited_task, singleton_workflow
 from coord_celery.testing import without_servers
 from coord_celery.workflows import holding, pending, starter
 from coord_celery.workflows.lease import Lease
@@ -113,6 +113,32 @@ def test_second_call_waits_in_the_cluster_and_runs_afterwards(bench):
     assert bench.names() == ["a", "b", "a", "b"]
     assert bench.ran[1].token < bench.ran[2].token
     assert (second.get(timeout=30), parked(bench.app)) == (["a", "b"], 0)
+
+
+@pytest.fixture
+def sharing(bench):
+    """A task that has the workflow's lock as a limit."""
+
+    @limited_task(bench.app, limits=[Limit("nightly", limit=1)], shared=False, lazy=False)
+    def sharing():
+        return bench.names()
+
+    return sharing
+
+
+def test_task_with_the_lock_as_its_limit_waits_for_the_whole_workflow(bench, sharing):
+    nightly(bench.step("a") | bench.step("b")).delay()
+    result = sharing.delay()
+    bench.work()
+    assert result.get(timeout=30) == ["a", "b"]
+
+
+def test_step_with_the_lock_as_its_limit_fails_instead_of_waiting_for_itself(bench, sharing):
+    result = nightly(bench.step("a") | sharing.si()).delay()
+    bench.work()
+    with pytest.raises(SingletonConflict, match="would wait for itself"):
+        result.get(timeout=30)
+    assert (bench.lock.locked(), parked(bench.app)) == (False, 0)
 
 
 @pytest.mark.parametrize(("on_conflict", "ran"), [("wait", ["a"]), ("skip", [])])
