@@ -16,7 +16,7 @@ from tests.simulator.simulator import Simulator
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds",
-    [range(1, 6), pytest.param(range(6, 13), marks=pytest.mark.more), pytest.param(range(13, 21), marks=pytest.mark.slow)],
+    [range(1, 6), pytest.param(range(6, 21), marks=pytest.mark.more)],
     ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}",
 )
 def test_nothing_promised_is_broken(seeds: range) -> None:
