@@ -299,6 +299,21 @@ def test_tasks_of_one_key_keep_their_order_while_they_wait_for_a_limit(app, make
     assert ran == [f"book shop {text}" for text in "abc"]
 
 
+@pytest.mark.parametrize("width", [1, 3])
+@pytest.mark.parametrize(
+    ("decorator", "options"), [(singleton_task, {"scope": "running", "unique_on": ()}), (limited_task, {"limit": 1})]
+)
+def test_tasks_of_one_key_keep_their_order_although_their_other_limits_differ(make, client, ran, decorator, options, width):
+    limit = Limit("account", limit=width, key="{repo}")
+    book = make(decorator, "book", limits=[limit], **options)
+    with client.lock(limit.path("a")) if width == 1 else client.semaphore(limit.path("a"), width, permits=width):
+        book.delay("a"), book.delay("b")
+        run_next(book), resume(book), run_next(book)
+        assert ran == []
+    resume(book), resume(book)
+    assert ran == ["book a", "book b"]
+
+
 def test_task_that_calls_itself_for_another_key_takes_that_lock(app, client):
     app.conf.coord_eager = True
 

@@ -67,7 +67,7 @@ def _identify(run: RunState) -> None:
 
 def _wait_for_earlier(run: RunState) -> None:
     """Let the messages go first that have reached this worker earlier, and need the same lock.  Permits have no such order."""
-    limit, path = run.gates[0][:2] if run.gates and not run.options.locks else (run.limit, run.lock_path)
+    limit, _, path = run.gates[0] if run.gates and not run.options.locks else (run.limit, None, run.lock_path)
     if limit in (None, 1):
         arrival_order.wait_for_earlier(run.request, path)
 

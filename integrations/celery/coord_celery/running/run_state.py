@@ -135,7 +135,7 @@ class RunState:
             self.limits = [(limit, self._key_of(limit)) for limit in self.options.limits]
             self.gates = gates_of(self.limits)
             if self.limits and self.limit is not None:
-                self.gates = sorted([*self.gates, Gate(self.limit, self.options.gate_path(self.task.name, self.key), False)])
+                self.gates = sorted([*self.gates, Gate(self.limit, False, self.options.gate_path(self.task.name, self.key))])
                 self.limit = None
             self._is_identified = True
 

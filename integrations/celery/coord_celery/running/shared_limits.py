@@ -8,7 +8,7 @@ A new message takes the lock of its own key first, so that duplicates and copies
 A task with several limits waits in a *line* first: at its narrowest limit, with the tasks that have just the same limits.  If its
 turn comes and a wider limit is full, it waits there, and keeps its turn in the line.  So the rest of the line stays where it is,
 instead of moving from one limit to the other and back.  A grant would end that turn, so a task that has waited takes the widest
-limit first.  If the tasks of a key run in order, their own lock is the line.
+limit first.  If the tasks of a key run in order, their own lock or permit is the line.
 
 Direct and eager calls cannot be parked.  They wait for one limit after the other, and all of them use the same order.
 """
@@ -83,8 +83,10 @@ def _is_conflict(run: RunState, holders: list[str]) -> bool:
 def _line(run: RunState) -> Place | None:
     if run.options.keeps_order and run.options.locks:
         return Place(run.lock_path, run.lock_path)
-    paths = [gate.path for gate in run.gates]
-    return Place(line_key(paths), paths[0]) if len(paths) > 1 else None
+    first, paths = run.gates[0], [gate.path for gate in run.gates]
+    if first.limit == 1 and not first.is_lock:  # the only permit of the task's own key
+        return Place(first.path, first.path)
+    return Place(line_key(paths), first.path) if len(paths) > 1 else None
 
 
 def _when_full(run: RunState, path: str, lock: RunLock, line: Place | None) -> AlternativeResult:

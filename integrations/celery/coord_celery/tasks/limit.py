@@ -81,16 +81,16 @@ class Limit:
 
 
 class Gate(NamedTuple):
-    """A lock or semaphore that a call needs.  The narrowest one is the smallest."""
+    """A lock or semaphore that a call needs.  The narrowest one is the smallest, and a task's own permit before a shared lock."""
 
     limit: int
-    path: str
     is_lock: bool
+    path: str
 
 
 def gates_of(limits: Iterable[tuple[Limit, str | None]]) -> list[Gate]:
     """Return the locks and semaphores of limits with their keys, the narrowest first."""
-    return sorted(Gate(each.limit, each.path(key), each.limit == 1) for each, key in limits if each.limit is not None)
+    return sorted(Gate(each.limit, each.limit == 1, each.path(key)) for each, key in limits if each.limit is not None)
 
 
 def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> None:
