@@ -62,6 +62,7 @@ def resume(task):
         ("crm", {"rate_limit": "5/w"}, '"500/d"'),
         ("crm", {"limit": 2, "burst": 3}, "burst needs a rate_limit"),
         ("crm", {"limit": 2, "key": "{}"}, "not a format string"),
+        ("crm", {"limit": 2, "key": "team"}, 'write key="{team}"'),
         ("team-{team}", {"limit": 2}, 'key="{team}"'),
         ("a//b", {"limit": 2}, "the name must be"),
         (None, {"limit": 2}, "the name must be"),
@@ -93,6 +94,12 @@ def test_one_name_with_other_numbers_is_refused_at_import(other):
     limited_task(app, name="pull", shared=False, limits=[Limit("crm", limit=5)])(nothing)
     with pytest.raises(ValueError, match=r"'/crm' is .* in push, but .*limit=5.* in pull"):
         limited_task(app, name="push", shared=False, limits=[Limit("/crm", **other)])(nothing)
+
+
+@pytest.mark.parametrize(("decorator", "options"), [(singleton_task, {}), (limited_task, {"limit": 1})])
+def test_key_without_braces_that_is_the_name_of_an_argument_is_warned_of(make, decorator, options):
+    with pytest.warns(UserWarning, match='write key="{repo}"'):
+        make(decorator, "pull", key="repo", lazy=False, **options)
 
 
 def test_limits_can_be_an_attribute_of_the_task_class(app):
@@ -270,6 +277,19 @@ def test_subtask_of_a_running_holder_is_a_conflict(app, make, ran, how, state):
     result = outer.delay("shop")
     run_next(outer)
     assert (result.result, ran) == (state, [])
+
+
+@pytest.mark.parametrize("options", [{"limit": 2}, {"limits": [Limit("crm", limit=2)]}])
+@pytest.mark.parametrize("ended", ["first", "second"])
+def test_task_is_not_skipped_because_of_a_holder_whose_result_is_known(app, make, client, options, ended):
+    push = make(limited_task, "push", on_full="skip", **options)
+    path = push.limited.gate_path("push", "*") if "limit" in options else "/crm"
+    with client.semaphore(path, 2, label="first"), client.semaphore(path, 2, label="second"):
+        app.backend.forget("first"), app.backend.forget("second")
+        app.backend.mark_as_done(ended, None)
+        result = push.delay("shop")
+        run_next(push)
+        assert result.state == "WAITING"
 
 
 def test_task_that_joins_another_gives_up_its_turn(make, client, ran):

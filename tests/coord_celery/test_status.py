@@ -42,6 +42,20 @@ def test_call_is_queued_waits_runs_and_is_gone(app, options):
     assert seen(sync, (7, "north")) is None
 
 
+@pytest.mark.parametrize("key", [{"unique_on": ("page",)}, {"key": "page-{page}"}, {"key": lambda page, text: page}, {}])
+def test_arguments_that_do_not_make_the_key_are_an_error(app, key):
+    @singleton_task(app, name="publish", shared=False, **key)
+    def publish(page, text): ...
+
+    result = publish.delay(7, "a")
+    for wrong in ({}, {"pages": 7}, {"text": "a"}):
+        with pytest.raises(TypeError):
+            publish.coord_status(**wrong)
+    assert seen(publish, 7, "a") == ("queued", result.id)
+    if key and not callable(key.get("key")):
+        assert seen(publish, 7) == ("queued", result.id)
+
+
 def test_running_task_comes_before_the_next_one(declare):
     sync = declare(rerun_if_dirty=True)
     with lock_of(sync, 7, label="first"):

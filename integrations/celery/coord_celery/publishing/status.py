@@ -13,6 +13,8 @@ from coord_celery.publishing.reservation import QueuedTask
 from coord_celery.revoked import is_revoked
 from coord_celery.tasks.call_key import as_received, key_of_message, name_tenant
 from coord_celery.tasks.limit import gates_of
+from coord_celery.tasks.options import names_in_key
+from coord_celery.tasks.parameters import Given
 from coord_celery.waiting.parking import parking_path
 from coord_core import Client, errors
 from coord_core.protocol.parking import PIECES_NAMED_MAX
@@ -40,6 +42,8 @@ class StatusQuery:
     """The question about one call.  It is made in the caller's thread, which knows the tenant; any thread can `ask`."""
 
     def __init__(self, task: "SingletonTask", args: Any, kwargs: Any) -> None:
+        if task.typing and not _names_the_key(task, args, kwargs):
+            task.__header__(*args, **kwargs)  # raises `TypeError`, as `delay` would
         headers: dict[str, Any] = {}
         name_tenant(task, headers)
         self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
@@ -93,6 +97,18 @@ class StatusQuery:
     @property
     def _project(self) -> Project:
         return self._task.coord_link.settings.project
+
+
+def _names_the_key(task: "SingletonTask", args: Any, kwargs: Any) -> bool:
+    """Whether these arguments are enough, even if the task has more."""
+    options = task.singleton
+    if callable(options.key) or (options.key is None and options.key_names is None):
+        return False
+    places = task.coord_parameters(is_passed_on=False).places(args, kwargs)
+    try:
+        return all(isinstance(places.find(name), Given) for name in names_in_key(options))
+    except KeyError:
+        return False
 
 
 def _reserved(client: Client, path: str) -> QueuedTask | None:

@@ -22,6 +22,8 @@ logger = logging.getLogger("coord.celery")
 
 #: How long the mark exists, in seconds.  If hooks take longer, the result shows that the body has ended.
 MARK_S = 600.0
+#: Of a semaphore's holders, the first one and so many of the newest ones are looked up: each costs two round trips.
+_NEWEST_MAX = 4
 
 
 def mark_if_followed(run: RunState) -> None:
@@ -46,12 +48,15 @@ def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
     if not (holders and _matters(run)):
         return False
     marked = run.task.coord_link.client().value(_path(run)).get()
-    return (marked is not None and marked.value.decode(errors="replace") in holders) or has_ended(run, holders[0])
+    return (marked is not None and marked.value.decode(errors="replace") in holders) or has_any_ended(run, holders)
 
 
-def has_ended(run: RunState, task_id: str) -> bool:
-    """Whether a task in the way of `run` has its result, or is being terminated."""
-    return stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
+def has_any_ended(run: RunState, holders: Sequence[str]) -> bool:
+    """Whether one of the tasks in the way of `run` has its result, or is being terminated."""
+    return any(
+        stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
+        for task_id in (*holders[:1], *holders[1:][-_NEWEST_MAX:])
+    )
 
 
 def _matters(run: RunState) -> bool:

@@ -24,7 +24,7 @@ from coord_celery.messages import FOLLOWS_HEADER, LINE_HEADER
 from coord_celery.paths import line_key
 from coord_celery.running import conflict_policy
 from coord_celery.running.conflict_policy import Place
-from coord_celery.running.ending import has_ended
+from coord_celery.running.ending import has_any_ended
 from coord_celery.running.run_lock import RunLock, key_lock, key_permit
 from coord_celery.running.run_state import AlternativeResult, RunState
 from coord_celery.workflows.stamps import WorkflowRun, stamp_in
@@ -77,7 +77,7 @@ def _holders(lock: RunLock) -> list[str]:
 
 def _is_conflict(run: RunState, holders: list[str]) -> bool:
     """The task's former attempt and the step before it are no conflict, nor is a task whose caller has its result already."""
-    return bool(holders) and not ({run.task_id, run.headers.get(FOLLOWS_HEADER)} & set(holders) or has_ended(run, holders[0]))
+    return bool(holders) and not ({run.task_id, run.headers.get(FOLLOWS_HEADER)} & set(holders) or has_any_ended(run, holders))
 
 
 def _line(run: RunState) -> Place | None:

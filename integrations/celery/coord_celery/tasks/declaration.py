@@ -66,6 +66,9 @@ def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
             _warn_of_repeats(kind, options.cooldown)
         if parameters is not None:
             _warn_of_rate_limit(kind, options)
+            if isinstance(options.key, str) and options.key in parameters().declared.parameters:
+                what = f"all calls of the task {kind.name} have the one key {options.key!r}"
+                _warn(kind, f'{what}.  For a key for each value of that argument, write key="{{{options.key}}}"')
 
 
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:

@@ -57,6 +57,8 @@ class Limit:
 
     def __post_init__(self) -> None:
         faults = [*_name_faults(self.name), *key_faults(self.key), *limit_faults(self.limit, self.rate_limit, self.burst)]
+        if isinstance(self.key, str) and "{" not in self.key:
+            faults.append(f'key {self.key!r} names no argument: write key="{{{self.key}}}"')
         if faults:
             raise ValueError(f"Limit({self.name!r}): {'; '.join(faults)}")
 
