@@ -20,6 +20,7 @@ from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
+from celery.worker import state as worker_state
 from celery.worker.control import Panel
 
 from coord_celery.cleanup import cleanup
@@ -131,6 +132,7 @@ def record_received_commands() -> None:
 def _recording(command: Callable[..., Any], *, always_terminates: bool) -> Callable[..., Any]:
     @functools.wraps(command)
     def run(state: Any, **arguments: Any) -> Any:
+        _index_requests(maybe_list(arguments.get("task_id")) or ())
         reply = command(state, **arguments)
         terminate = always_terminates or bool(arguments.get("terminate"))
         _record_for(state.app, arguments.get("task_id"), terminate=terminate, waits=False)
@@ -138,6 +140,18 @@ def _recording(command: Callable[..., Any], *, always_terminates: bool) -> Calla
 
     run.records_tasks = True  # type: ignore[attr-defined]
     return run
+
+
+def _index_requests(task_ids: Iterable[str]) -> None:
+    """Make sure that Celery finds the requests with these ids.
+
+    It forgets an id when any request with this id ends.  But the task that replaces another one, such as the last step of a
+    workflow, may have arrived by then, and so may a retry or a task that has waited.
+    """
+    wanted = set(task_ids)
+    for request in [*worker_state.active_requests, *worker_state.reserved_requests]:
+        if request.id in wanted:
+            worker_state.requests.setdefault(request.id, request)
 
 
 def _record_for(app: Celery, task_id: Any, *, terminate: bool, waits: bool) -> None:
