@@ -50,7 +50,6 @@ class Holding:
         #: A successor could not be recorded.  So the record of this step stays, and the lock is free when its lease ends.
         self.has_unrecorded = False
         self._link = link
-        self._entered_ns = 0
         self._reading: Grant | None = None
         self._ended = threading.Event()
         self._changing = threading.Lock()
@@ -61,7 +60,7 @@ class Holding:
     def enter(self) -> None:
         """Count as a running step, so that no process releases the lock.  Raises the errors of the cluster."""
         self._undo.callback(setattr, current, "holding", current.holding)
-        current.holding, self._entered_ns = self, boottime_ns()
+        current.holding = self
         reader = pending.running(self._link.client(), self.run, self.task_id).read()
         self._reading = reader.acquire(_ENTER_S)
         if self._reading is None:
@@ -71,7 +70,7 @@ class Holding:
     def protect(self) -> None:
         """Make sure that the run has its lock for as long as this process lives.  Raises `LockLost`, and the cluster's errors."""
         self.lease.check()
-        self.lease.read(self._entered_ns)
+        self.lease.read()
         self.lease.renew()
         connection, grant = self._link.connection(), self._reading
         if self._stop_at_ns() <= boottime_ns() or grant is None or not grant.is_held_locally():

@@ -58,11 +58,9 @@ class Lease:
         if not self._link.client().lock(self._run.path).is_held(self._run.token):
             raise self._lost()
 
-    def read(self, asked_ns: int) -> None:
-        """Learn how long the lease lasts.
-
-        The cluster counts from its last log entry.  So `asked_ns` must be a time before a write of this process.
-        """
+    def read(self) -> None:
+        """Learn how long the lease lasts."""
+        asked_ns = boottime_ns()
         rows = self._link.client().list_sessions(limit=1, after=self._run.session - 1).rows
         left_ms = next((row.detached.held_ms for row in rows if row.session == self._run.session and row.detached), None)
         self._note(asked_ns, (left_ms or 0) / 1000)
@@ -73,10 +71,11 @@ class Lease:
         wanted_s = min(delay_s + run.hold_s, HOLD_MS_MAX / 1000)
         if self._is_enough(wanted_s):
             return
-        asked_ns = boottime_ns()
         with self._alone():
-            self.read(asked_ns)
+            asked_ns = boottime_ns()
+            self.read()
             if not self._is_enough(wanted_s):
+                wanted_s = max(wanted_s, (self._until_ns - asked_ns) / 1e9)  # another step may be due later
                 with self._session() as client:
                     client.hand_off(wanted_s)
                 self._note(asked_ns, wanted_s)
