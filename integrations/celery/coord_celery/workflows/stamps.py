@@ -71,12 +71,20 @@ def with_stamps(options: Mapping[str, Any], stamps: Mapping[str, str]) -> dict[s
     return {**options, **stamps, "stamped_headers": list(names)}
 
 
-def mark(signatures: Any, stamp: str) -> None:
-    """Give the stamp of a run to all tasks in and after these signatures that have none yet."""
-    for task in tasks_of(signatures):
-        options = task["options"]
-        if RUN_STAMP not in options:
-            options.update(with_stamps(options, {RUN_STAMP: stamp}) if stamp else {RUN_STAMP: ""})
+def mark(signatures: Any, stamp: str) -> list[dict[str, Any]]:
+    """Give the stamp of a run to all tasks in and after these signatures that have none yet.  Return their options."""
+    marked = [task["options"] for task in tasks_of(signatures) if RUN_STAMP not in task["options"]]
+    for options in marked:
+        options.update(with_stamps(options, {RUN_STAMP: stamp}) if stamp else {RUN_STAMP: ""})
+    return marked
+
+
+def unmark(marked: list[dict[str, Any]]) -> None:
+    """Undo `mark`."""
+    for options in marked:
+        options.pop(RUN_STAMP, None)
+        if names := [name for name in options.pop("stamped_headers", ()) if name != RUN_STAMP]:
+            options["stamped_headers"] = names
 
 
 def tasks_of(signatures: Any) -> Iterator[dict[str, Any]]:
@@ -111,9 +119,16 @@ def plain_copy(found: Any) -> Any:
     options, kwargs = dict(found.get("options") or {}), dict(found.get("kwargs") or {})
     options |= {name: plain_copy(options[name]) for name in _FOLLOWERS if name in options}
     kwargs |= {name: plain_copy(kwargs.get(name)) for name in _MEMBERS.get(found.get("subtask_type", ""), ())}
+    if found.get("subtask_type") == "group":  # Celery does that too, but reverses the inner groups of a chord
+        kwargs["tasks"] = [task for member in kwargs["tasks"] for task in _members_of_group(member)]
     if found.get("task") in _MAPS:
         kwargs |= {"task": plain_copy(kwargs["task"]), "it": list(kwargs["it"])}
+        options.setdefault("route_name", kwargs["task"]["task"])  # as the class of the signature does, which a message loses
     return {**found, "args": list(found.get("args") or ()), "kwargs": kwargs, "options": options}
+
+
+def _members_of_group(plain: dict[str, Any]) -> Any:
+    return plain["kwargs"]["tasks"] if plain.get("subtask_type") == "group" else [plain]
 
 
 def last_of(canvas: dict[str, Any]) -> dict[str, Any] | None:
@@ -125,14 +140,16 @@ def last_of(canvas: dict[str, Any]) -> dict[str, Any] | None:
     return last and last_of(last)
 
 
-def give_arguments(canvas: dict[str, Any], args: tuple[Any, ...]) -> None:
-    """Put arguments in front of those of the first tasks of a plain canvas, as `canvas.delay(*args)` does."""
-    kind, kwargs = canvas.get("subtask_type"), canvas["kwargs"]
+def give_arguments(canvas: dict[str, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Add arguments to those of the first tasks of a plain canvas, as `canvas.delay(*args, **kwargs)` does."""
+    kind = canvas.get("subtask_type")
     if canvas.get("immutable"):
         return
     args = (*args, *canvas["args"])
-    canvas["args"] = [] if kind in _MEMBERS else list(args)
-    if kind in _MEMBERS:
-        first = maybe_list(kwargs[_MEMBERS[kind][0]]) or []
-        for member in first[:1] if kind == "chain" else first:
-            give_arguments(member, args)
+    if kind not in _MEMBERS:
+        canvas.update(args=list(args), kwargs=canvas["kwargs"] | kwargs)
+        return
+    canvas["args"] = []
+    first = maybe_list(canvas["kwargs"][_MEMBERS[kind][0]]) or []
+    for member in first[:1] if kind == "chain" else first:
+        give_arguments(member, args, kwargs)

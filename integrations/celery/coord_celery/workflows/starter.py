@@ -10,10 +10,11 @@ import logging
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-from celery import Celery, Signature, signature, states
+from celery import Celery, Signature, chain, chord, signature, states
 from celery.backends.base import DisabledBackend
 from celery.exceptions import Ignore
 from celery.result import allow_join_result
+from celery.utils.functional import maybe_list
 
 from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import new_number
@@ -45,6 +46,9 @@ HOLD_S_MIN, HOLD_S_MAX = 10.0, SESSION_TTL_MS_MAX / 1000
 #: and a call that follows this result is no conflict.
 SKIP_S = 1.0
 
+#: The options that say where a message goes.
+_ROUTE = ("queue", "exchange", "routing_key")
+
 _NESTED = "a workflow cannot be a step of another one: give its canvas to the outer workflow, or publish it from a task's body"
 
 
@@ -74,8 +78,9 @@ def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait
     app = canvas.app
     if not hasattr(app, "coord_link"):
         raise ValueError("the app of these tasks does not have the plugin: call init_app(app) where you create it")
-    kwargs = {"canvas": plain, "name": path, "on_conflict": on_conflict, "hold": hold_s}
-    return Signature(WORKFLOW_TASK, kwargs=kwargs, app=app)
+    workflow = {"canvas": plain, "name": path, "on_conflict": on_conflict, "hold": hold_s}
+    shown = repr({"name": path})  # logs and events must not show what the steps hide with their `argsrepr`
+    return Signature(WORKFLOW_TASK, kwargs={"coord_workflow": workflow}, app=app, kwargsrepr=shown)
 
 
 def _path_of(name: Any) -> str:
@@ -121,10 +126,11 @@ def register(app: Celery) -> None:
         app.task(name=WORKFLOW_TASK, base=Starter, bind=True, shared=False)(start_workflow)
 
 
-def start_workflow(self: Starter, *args: Any, canvas: Any, name: str, on_conflict: str = "wait", hold: float = 600) -> Any:
-    """Run a canvas under the lock `name`.  `args` go to its first tasks."""
-    plain, run = plain_copy(canvas), self.own_run
-    give_arguments(plain, args)
+def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **kwargs: Any) -> Any:
+    """Run a canvas under its lock.  `coord_workflow`: the arguments of `singleton_workflow`.  The others go to the first tasks."""
+    name, on_conflict, hold = (coord_workflow[each] for each in ("name", "on_conflict", "hold"))
+    plain, run = plain_copy(coord_workflow["canvas"]), self.own_run
+    give_arguments(plain, args, kwargs)
     if run is None or run.is_call:
         return _run_eagerly(self, signature(plain, app=self.app), name, on_conflict)
     if stamp_in(vars(run.request)):
@@ -138,16 +144,34 @@ def start_workflow(self: Starter, *args: Any, canvas: Any, name: str, on_conflic
         request = run.request
         mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
         mark(plain, holding.run.stamp())
-        steps = signature(plain, app=self.app)
-        if isinstance(self.backend, DisabledBackend) and not has_followers(request):
-            steps.apply_async(root_id=request.root_id)  # `replace` turns a group into a chord, which needs a result backend
+        return _publish(self, plain)
+
+
+def _publish(starter: Starter, plain: dict[str, Any]) -> Any:
+    """Publish the steps, so that the last one gives the call its result and its followers."""
+    request = starter.request
+    for task in tasks_of(plain) if request.reply_to else ():
+        task["options"].setdefault("reply_to", request.reply_to)  # with `rpc://`, the results would go to this worker
+    steps = signature(plain, app=starter.app)
+    has_result = not (isinstance(starter.backend, DisabledBackend) or starter.ignore_result or request.ignore_result)
+    if has_result:
+        starter.update_state(state=states.STARTED)
+    if (last_of(plain) or {}).get("subtask_type") == "group":
+        if not (has_result or has_followers(request)):
+            steps.apply_async(root_id=request.root_id)  # `replace` turns a group into a chord, which needs stored results
             return None
-        if not (self.ignore_result or request.ignore_result):
-            self.update_state(state=states.STARTED)
-        if (last_of(plain) or {}).get("subtask_type") == "group":
-            steps |= self.app.tasks["celery.accumulate"].s(index=0)  # `replace` does that only for some groups
-        mark_replacements(self)
-        return self.replace(steps)
+        # `replace` does that only for some groups, and in the default queue, which may have no worker.
+        route = {name: value for name, value in starter.signature_from_request().options.items() if name in _ROUTE}
+        steps |= starter.app.tasks["celery.accumulate"].s(index=0).set(**route)
+    if isinstance(steps, chord):
+        steps = chain(steps)  # otherwise `replace` can lose the chord's errbacks, or the chord that the call is a member of
+    # In Celery 5.5, `replace` calls the callbacks of a chain twice.
+    last: Any = last_of(steps)
+    for callback in [*maybe_list(steps.options.pop("link", None) or []), *maybe_list(request.callbacks or [])]:
+        last.link(callback)
+    request.callbacks = None
+    mark_replacements(starter)
+    return starter.replace(steps)
 
 
 @contextlib.contextmanager

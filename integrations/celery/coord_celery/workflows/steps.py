@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from celery import Celery, Task, current_app, signals, states
 from celery.app.trace import build_tracer
-from celery.exceptions import Ignore, Reject
+from celery.exceptions import Ignore, Reject, TimeLimitExceeded
 
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.messages import receive
@@ -29,7 +29,7 @@ from coord_celery.worker import arrival_order
 from coord_celery.worker.unstarted import abandon
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
-from coord_celery.workflows.stamps import CHORD_UNLOCK, STEP_STAMP, WorkflowRun, mark, stamp_in
+from coord_celery.workflows.stamps import CHORD_UNLOCK, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.wrapping import method_of_class
 from coord_core import errors
 
@@ -132,9 +132,13 @@ def mark_replacements(task: Task) -> None:
 def _on_replace(task: Task, patched: Callable[[Any], Any] | None, sig: Any) -> Any:
     request, holding = task.request, current.holding
     stamp = holding.run.stamp() if holding is not None and holding.task_id == request.id else stamp_in(vars(request))
-    if stamp and not request.is_eager:
-        mark(sig, stamp)
-    return (patched or method_of_class(task, "on_replace"))(sig)
+    marked = mark(sig, stamp) if stamp and not request.is_eager else []
+    try:
+        return (patched or method_of_class(task, "on_replace"))(sig)
+    finally:
+        # The program may use a part of it again, such as an errback in a global variable.  Its own hook may publish it later.
+        if patched is None and type(task).on_replace is Task.on_replace:
+            unmark(marked)
 
 
 def _stand_in(task: Task, body: Callable[[Task], NoReturn]) -> Callable[..., Any]:
@@ -188,8 +192,10 @@ def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
     _end(getattr(sender, "app", None), getattr(request, "__dict__", None))
 
 
-def _on_failure(sender: Any = None, task_id: str = "", **_: Any) -> None:
+def _on_failure(sender: Any = None, task_id: str = "", exception: Any = None, **_: Any) -> None:
     """A signal or a time limit has ended the pool process."""
+    if isinstance(exception, TimeLimitExceeded) and sender.acks_late and not getattr(sender, "acks_on_timeout", True):
+        return  # Celery 5.7 reports a failure, and then gives the message back to the broker
     if (request := _requests.get(task_id)) is not None and sender.app.coord_link.must_not_block:
         _end(sender.app, request.request_dict)
 
