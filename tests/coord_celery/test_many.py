@@ -5,9 +5,9 @@ import functools
 import pytest
 from celery import Task, states
 from celery.exceptions import SoftTimeLimitExceeded
-from coord_celery import CoordUnavailable, DuplicateTask, limited_task
+from coord_celery import CoordUnavailable, DuplicateTask, Limit, limited_task
 from coord_celery.paths import listed_paths, reservations_prefix, reserved_call
-from coord_celery.publishing import many
+from coord_celery.publishing import many, reservation
 from coord_celery.revoked import record
 
 from coord_core import AsyncDistributedValue, Client, errors
@@ -200,3 +200,44 @@ def test_on_unavailable_decides_about_a_call_whose_reservation_has_failed(app, d
             sync.delay_many(accounts(1, 2, 3))
         assert ids(raised.value.coord_results) == sent(sync)
     until(lambda: reserved(app) == ([1, 3] if at_publish == "send" else [1]), "the other keys are free")
+
+
+@pytest.mark.parametrize("error", [SoftTimeLimitExceeded, KeyboardInterrupt])
+def test_interrupt_while_a_single_reservation_is_on_its_way_frees_its_key(app, declare, monkeypatch, error):
+    def interrupt(*args):
+        monkeypatch.undo()
+        reservation.write(*args)
+        duplicates.append(sync.delay(1))
+        raise error
+
+    sync, duplicates = declare(), []
+    monkeypatch.setattr(reservation, "write", interrupt)
+    with pytest.raises(error):
+        sync.delay(1)
+    if error is KeyboardInterrupt:  # the process ends, and its background thread with it
+        assert reserved(app) == []
+    until(lambda: reserved(app) == [], "the key is free")
+    assert "was not sent" in str(duplicates[0].get(timeout=30, interval=0.01, propagate=False))
+
+
+def test_debounced_calls_share_a_window_for_each_key(declare):
+    first, other, last = declare(debounce=600).delay_many([(1, "first"), (2, "other"), (1, "last")])
+    assert first.id == last.id != other.id
+
+
+def test_calls_with_shared_limits_are_reserved_and_run(declare, ran):
+    sync = declare(limits=[Limit("team", limit=1, key="{text}")])
+    results = sync.delay_many([(1, "a"), (2, "a"), (1, "a")])
+    assert ([run_next(sync) for _ in range(2)], sent(sync), ran) == (ids(results[:2]), [], ["a", "a"])
+    assert results[2].id == results[0].id
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 600}], ids=["duplicate", "debounced"])
+def test_all_calls_of_one_thread_get_the_result_with_rpc(app, declare, options):
+    """The worker sends it once to each thread."""
+    app.conf.update(result_backend="rpc://", broker_transport_options={"polling_interval": 0.01})
+    sync = declare(**options)
+    results = [*sync.delay_many([(1, "a"), (1, "a")]), sync.delay(1, "a")]
+    for _ in range(3 if options else 1):
+        run_next(sync)
+    assert [result.get(timeout=30) for result in results] == ["a"] * 3

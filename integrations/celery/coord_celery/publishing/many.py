@@ -12,7 +12,6 @@ without a message, until a later call sends their tasks (`sent_again.py`).
 Other code may wrap `apply_async`, and would get a `PreparedCall` in place of a result.  Then each call is published by itself.
 """
 
-import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +25,7 @@ from coord_celery.messages import Reservation
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.publishing import read_first
 from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, Sender, asks_first, complete, is_in_apply_async
-from coord_celery.publishing.reservation import KeyReserved, QueuedTask, now_or_later, write
+from coord_celery.publishing.reservation import KeyReserved, QueuedTask, now_or_later, wait_for_writes, write
 from coord_celery.publishing.unsent import report_unsent
 from coord_core import errors
 
@@ -154,8 +153,7 @@ def _give_up(unsent: list[PreparedCall], error: BaseException) -> None:
 def _delete(link: AppLink, numbers: dict[str, str]) -> None:
     """Delete the reservations at these paths that belong to the messages with these numbers."""
     client = link.client()
-    with contextlib.suppress(errors.RequestError):
-        client.value(next(iter(numbers))).delete(expected=0)  # changes nothing, and comes after the writes that are on their way
+    wait_for_writes(client, next(iter(numbers)))
     values = client.gather(lambda each: [each.value(path).get() for path in numbers])
     versions = {}
     for (path, number), present in zip(numbers.items(), values, strict=True):

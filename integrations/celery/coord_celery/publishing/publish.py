@@ -38,7 +38,17 @@ from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
 from coord_celery.publishing import debounce, read_first, replies
 from coord_celery.publishing.ended import has_ended
-from coord_celery.publishing.reservation import KeyReserved, KeyTaken, QueuedTask, confirm, reserve, restore, withdraw_task_later
+from coord_celery.publishing.reservation import (
+    KeyReserved,
+    KeyTaken,
+    QueuedTask,
+    confirm,
+    now_or_later,
+    reserve,
+    restore,
+    withdraw_task,
+    withdraw_task_later,
+)
 from coord_celery.publishing.sent_again import send_again
 from coord_celery.publishing.unsent import is_unsent, report_unsent
 from coord_celery.revoked import record_path, will_not_serve
@@ -127,10 +137,10 @@ def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, An
     if not options.get("retries"):  # a retry has the tenant of its run
         name_tenant(task, headers)
     if not asks_first(task, link, options) or (task.singleton.debounce and not debounce.is_debounced(task, options)):
-        return send(task_id=task_id, headers=headers)
+        return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)
     key = key_of_message(task, args, kwargs, headers, options.get("serializer") or task.serializer)
     if task.singleton.debounce:
-        return debounce.publish(task, key, headers, send)
+        return replies.shared_result(task, debounce.publish(task, key, headers, send))
     wanted = _queued_task(task, link.settings.project, task_id, headers[NUMBER_HEADER], options)
     return PreparedCall(task, key, wanted, headers, options, send)
 
@@ -146,7 +156,7 @@ def complete(call: PreparedCall) -> Any:
             send(task_id=task_id, headers={**headers, JOINED_HEADER: found.task_id})
         return _answer_duplicate(task, key, task_id, found.task_id)
     if found is None:
-        return send(task_id=task_id, headers=headers)
+        return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)
     headers[RESERVATION_HEADER] = found.reservation.header()
     if wanted.is_replaceable:
         headers[CONDITION_HEADER] = wanted.condition().header()
@@ -159,7 +169,7 @@ def complete(call: PreparedCall) -> Any:
         raise
     if found.replaced is not None and wanted.is_replaceable:
         confirm(link, found.reservation, wanted.after(found.replaced))
-    return result
+    return replies.shared_result(task, result, is_new=True)
 
 
 def _has_caller_with_own_id(task: "SingletonTask", options: dict[str, Any]) -> bool:
@@ -228,6 +238,17 @@ def _reserve(
         if not isinstance(error, errors.RetryableError) and not options.get("task_id"):
             report_unsent(task, wanted.task_id, error)
         raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
+    except errors.CoordError:
+        raise
+    except BaseException as error:  # a soft time limit, or Ctrl-C: the write goes on
+        if not options.get("task_id"):
+            report_unsent(task, wanted.task_id, error)
+        path = reservation_path(task.name, key)
+        if isinstance(error, KeyboardInterrupt | SystemExit):  # the background thread ends with the process
+            now_or_later(path, lambda: withdraw_task(task.coord_link, path, wanted.task_id))
+        else:
+            withdraw_task_later(task.coord_link, path, wanted.task_id)
+        raise
     if isinstance(found, KeyTaken) and wanted.is_retry:
         # A retry is always sent.  If a newer call may replace it, it has lost its place already, and the worker sees that.
         return KeyReserved(Reservation(reservation_path(task.name, key), 0)) if wanted.is_replaceable else None
@@ -287,5 +308,5 @@ def _answer_duplicate(task: "SingletonTask", key: str, task_id: str, holder_task
         what = "calls itself, and nothing was sent, because it is still running: to let it run afterwards, use rerun_if_dirty=True"
         logger.warning("Task %s[%s] %s", task.name, holder_task_id, what)
     if task.singleton.on_duplicate == "return" and holder_task_id:
-        return task.AsyncResult(holder_task_id)
+        return replies.shared_result(task, task.AsyncResult(holder_task_id))
     return EagerResult(task_id, None, states.IGNORED, name=task.name)

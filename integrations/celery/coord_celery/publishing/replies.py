@@ -11,6 +11,7 @@ So either the worker finds the queue, or the caller finds the key free and sends
 
 import logging
 from typing import Any
+from weakref import WeakValueDictionary
 
 from celery import Task
 from celery.app.task import Context
@@ -25,6 +26,9 @@ QUEUES_MAX = 1_000
 
 #: How long the queues are remembered after the last duplicate, in seconds.
 _REMEMBERED_S = 7 * 86400.0
+
+#: The results that callers still have, by the queue of their thread and the task id.
+_results: "WeakValueDictionary[tuple[str, str], Any]" = WeakValueDictionary()
 
 
 def are_forwarded(task: Task) -> bool:
@@ -47,6 +51,19 @@ def subscribe(task: Task, task_id: str) -> bool:
             return False
         if value.compare_and_set(0 if present is None else present.version, b" ".join([*queues, own]), ttl=_REMEMBERED_S):
             return True
+
+
+def shared_result(task: Task, result: Any, *, is_new: bool = False) -> Any:
+    """Return one `AsyncResult` for all calls of this thread that a task serves.  `is_new`: its id may have been used before.
+
+    The thread gets one message.  If one object has read it, another one would wait for ever.
+    """
+    if not are_forwarded(task) or getattr(result, "ignored", True):
+        return result
+    key = task.backend.oid, result.id
+    if is_new:
+        _results[key] = result
+    return _results.setdefault(key, result)
 
 
 def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | None) -> None:

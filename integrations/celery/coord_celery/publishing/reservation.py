@@ -7,6 +7,7 @@ The message has the version of its reservation in a header.  So the process that
 reservation, and never a later one, in one call.
 """
 
+import contextlib
 import functools
 import json
 import time
@@ -278,22 +279,30 @@ def abandon_reservation(client: Client, reservation: Reservation, number: str | 
             return
 
 
+def withdraw_task(link: AppLink, path: str, task_id: str) -> None:
+    """Delete the reservation of `task_id`, if there is one, or give it back to the task that it has replaced."""
+    wait_for_writes(link.client(), path)
+    for each in (path, project_path(path, link.settings.project.name)):
+        present = link.client().value(each).get()
+        queued = None if present is None else QueuedTask.decode(present.value)
+        if present is None or queued is None or queued.task_id != task_id:
+            continue
+        if queued.instead_of and (left := queued.ttl()) > 0:
+            older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], number="")
+            link.client().value(each).compare_and_set(present.version, older.encode(), ttl=left)
+        else:
+            _delete(link, Reservation(each, present.version))
+
+
 def withdraw_task_later(link: AppLink, path: str, task_id: str) -> None:
-    """Delete the reservation of `task_id` in the background, if there is one, or give it back to the task that it has replaced."""
+    """Like `withdraw_task`, in the background."""
+    cleanup.put(f"reservation {path} of task {task_id}", lambda: withdraw_task(link, path, task_id))
 
-    def act() -> None:
-        for each in (path, project_path(path, link.settings.project.name)):
-            present = link.client().value(each).get()
-            queued = None if present is None else QueuedTask.decode(present.value)
-            if present is None or queued is None or queued.task_id != task_id:
-                continue
-            if queued.instead_of and (left := queued.ttl()) > 0:
-                older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], number="")
-                link.client().value(each).compare_and_set(present.version, older.encode(), ttl=left)
-            else:
-                _delete(link, Reservation(each, present.version))
 
-    cleanup.put(f"reservation {path} of task {task_id}", act)
+def wait_for_writes(client: Client, path: str) -> None:
+    """Wait until the cluster has applied the writes of this client that are on their way.  A read could overtake them."""
+    with contextlib.suppress(errors.RequestError):
+        client.value(path).delete(expected=0)  # changes nothing
 
 
 def _delete(link: AppLink, reservation: Reservation) -> None:
