@@ -3,10 +3,13 @@
 import json
 import re
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, chain, chord, group
 from celery.beat import ScheduleEntry, Scheduler
+from celery.exceptions import NotRegistered
+from celery.worker.consumer import Consumer
 from coord_celery import Limit, LockLost, SingletonConflict, limited_task, singleton_workflow
 from coord_celery.testing import without_servers
 from coord_celery.workflows import holding, pending, starter
@@ -168,11 +171,42 @@ def test_errback_is_a_step(bench):
     assert_all_under_one_lock(bench)
 
 
-def test_revoked_step_frees_the_lock(bench):
-    nightly(bench.step("a") | bench.step("b")).delay()
+#: Canvases whose first step is given.
+AROUND = {
+    "last": lambda first, step: first,
+    "chain": lambda first, step: first | step("b") | step("c"),
+    "chain before a chord": lambda first, step: first | group(step("b"), step("c")) | step("d"),
+    "chain before a group": lambda first, step: first | group(step("b"), step("c")),
+}
+
+
+@pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
+def test_revoked_step_frees_the_lock_and_ends_the_call(bench, around):
+    result = nightly(around(bench.step("a"), bench.step)).delay()
     bench.handle(), bench.handle(revoked=True)
     bench.wait_free()
-    assert bench.ran == []
+    assert (bench.ran, result.state) == ([], "REVOKED")
+
+
+@pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
+def test_unknown_step_frees_the_lock_and_ends_the_call(bench, around):
+    result = nightly(around(bench.app.signature("misspelt"), bench.step)).delay()
+    bench.handle()
+    consumer = Mock(app=bench.app)
+    message = bench.fetch().pop()
+    message.reject_log_error = lambda *_: None
+    Consumer.on_unknown_task(consumer, None, message, KeyError("misspelt"))
+    bench.wait_free()
+    assert (bench.ran, result.state, type(result.result)) == ([], "FAILURE", NotRegistered)
+
+
+def test_revoked_copy_of_a_step_that_has_succeeded_does_not_end_the_call(bench):
+    result = nightly(bench.step("a") | bench.step("b")).delay()
+    bench.handle()
+    bench.deliver(bench.handle(), revoked=True)
+    assert result.state == "STARTED"
+    bench.work()
+    assert result.get(timeout=30) == ["a", "b"]
 
 
 def test_parked_step_has_not_ended(bench):
@@ -330,6 +364,7 @@ def test_wrong_arguments_fail_at_once(bench):
         (lambda: singleton_workflow(step, None), "name of the lock"),
         (lambda: singleton_workflow(step, "a//b"), "empty part"),
         (lambda: nightly(step, on_conflict="join"), "wait, skip"),
+        (lambda: singleton_workflow(step, "import-{user}"), "no format string"),
         (lambda: nightly(step, hold=1), "from 10 to 86400"),
         (lambda: nightly(step, hold="long"), "number of seconds"),
         (lambda: nightly(group([])), "no task"),

@@ -66,9 +66,7 @@ def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
             _warn_of_repeats(kind, options.cooldown)
         if parameters is not None:
             _warn_of_rate_limit(kind, options)
-            if isinstance(options.key, str) and options.key in parameters().declared.parameters:
-                what = f"all calls of the task {kind.name} have the one key {options.key!r}"
-                _warn(kind, f'{what}.  For a key for each value of that argument, write key="{{{options.key}}}"')
+            _warn_of_constant_key(kind, options.key, parameters)
 
 
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
@@ -96,6 +94,13 @@ def _check_with_app(kind: Any, options: GuardOptions) -> None:
     register_limits(kind.app, kind.name, options.limits)
     if isinstance(options, SingletonOptions) and options.debounce and kind.expires is not None:
         raise ValueError(f"the task {kind.name} cannot have debounce and expires: one old call would revoke all of its window")
+
+
+def _warn_of_constant_key(kind: Any, key: object, parameters: Callable[[], Parameters]) -> None:
+    """Warn if the key is the name of an argument, without braces."""
+    if isinstance(key, str) and key.isidentifier() and key in parameters().declared.parameters:
+        what = f"all calls of the task {kind.name} have the one key {key!r}"
+        _warn(kind, f'{what}.  For a key for each value of that argument, write key="{{{key}}}"')
 
 
 def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:

@@ -86,6 +86,8 @@ def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait
 def _path_of(name: Any) -> str:
     if not isinstance(name, str):
         raise TypeError(f'name must be the name of the lock, such as "nightly", not {name!r}')
+    if "{" in name:
+        raise ValueError(f'the name {name!r} is no format string: make a workflow for each value, with f"..."')
     try:
         return arguments.full_path("", name if name.startswith("/") else f"/{name}", "name")
     except errors.InvalidRequest as error:

@@ -8,14 +8,15 @@ A worker's main process ends the steps that no tracer ends: revoked, expired and
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from celery import Celery, Task, current_app, signals, states
+from celery.app.task import Context
 from celery.app.trace import build_tracer
-from celery.exceptions import Ignore, Reject, TimeLimitExceeded
+from celery.exceptions import Ignore, NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded
 
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.messages import receive
@@ -53,7 +54,7 @@ def connect_signals() -> None:
         (signals.task_postrun, _on_postrun),
         (signals.task_revoked, _on_revoked),
         (signals.task_failure, _on_failure),
-        (signals.task_unknown, _on_discarded),
+        (signals.task_unknown, _on_unknown),
         (signals.task_rejected, _on_discarded),
     ):
         signal.connect(handler, weak=False, dispatch_uid=f"coord_celery.workflows.{signal.name}")
@@ -189,7 +190,25 @@ def _on_received(request: Any = None, **_: Any) -> None:
 
 
 def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
-    _end(getattr(sender, "app", None), getattr(request, "__dict__", None))
+    app, facts = getattr(sender, "app", None), getattr(request, "__dict__", None)
+    if _is_step(app, facts) and stored_state(sender, request.id) not in (states.SUCCESS, states.FAILURE):  # else a copy
+        _end_chain(sender.backend, request.id, lambda: request.chain, TaskRevokedError("a step was revoked"), states.REVOKED)
+    _end(app, facts)
+
+
+def _on_unknown(sender: Any = None, message: Any = None, name: str = "", id: str = "", **_: Any) -> None:
+    if _is_step(getattr(sender, "app", None), getattr(message, "headers", None)):
+        _end_chain(sender.app.backend, id, lambda: message.decode()[2]["chain"], NotRegistered(name), states.FAILURE)
+    _on_discarded(sender, message)
+
+
+def _end_chain(backend: Any, task_id: str, chain: Callable[[], Any], error: Exception, state: str) -> None:
+    """Give the tasks after a step its error, as Celery does only after a failure: the caller sees only the last one's result."""
+    try:
+        if following := chain():
+            backend.mark_as_failure(task_id, error, request=Context(chain=following), state=state)
+    except Exception as failure:  # noqa: BLE001 - of the serializer or the result backend: the lock must be released all the same
+        logger.warning("the tasks after the step %s get no result: %s", task_id, failure)
 
 
 def _on_failure(sender: Any = None, task_id: str = "", exception: Any = None, **_: Any) -> None:
@@ -204,10 +223,14 @@ def _on_discarded(sender: Any = None, message: Any = None, **_: Any) -> None:
     _end(getattr(sender, "app", None), getattr(message, "headers", None))
 
 
-def _end(app: Celery | None, facts: Mapping[str, Any] | None) -> None:
-    link = getattr(app, "coord_link", None)
-    if link is None or not isinstance(facts, dict) or not stamp_in(facts):
+def _is_step(app: Celery | None, facts: Any) -> bool:
+    return hasattr(app, "coord_link") and isinstance(facts, dict) and bool(stamp_in(facts))
+
+
+def _end(app: Any, facts: Any) -> None:
+    if not _is_step(app, facts):
         return
+    link = app.coord_link
     try:
         run, number = WorkflowRun.parse(stamp_in(facts)), stamp_in(facts, STEP_STAMP)
     except ValueError:
