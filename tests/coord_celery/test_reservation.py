@@ -66,7 +66,7 @@ def queued(task_id, seconds):
 
 def withdraw(values, task_id):
     link = SimpleNamespace(client=lambda: values, settings=SimpleNamespace(project=Project()))
-    withdraw_task_later(link, PATH, task_id)
+    withdraw_task_later(link, PATH, queued(task_id, 10))
 
 
 def test_older_task_keeps_its_place_if_the_answer_about_the_newer_one_was_lost(values):

@@ -167,6 +167,30 @@ def test_call_is_sent_although_an_unconfirmed_reservation_is_not_deleted_yet(app
     assert sync.delay(7).id == run_next(sync)
 
 
+@pytest.mark.parametrize("is_deleted", ["before the retry", "after the retry", "after the end"])
+def test_retry_runs_whenever_the_unconfirmed_reservation_of_its_call_is_deleted(app, monkeypatch, is_deleted):
+    def lose_the_answer(*args, **options):
+        reserve(*args, **options)
+        raise errors.OutcomeUnknown("no answer")
+
+    @singleton_task(app, bind=True, shared=False, on_duplicate="replace", on_unavailable=("send", "retry"))
+    def sync(self):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return "retried"
+
+    jobs = []
+    with monkeypatch.context() as outage:
+        outage.setattr("coord_celery.publishing.publish.reserve", lose_the_answer)
+        outage.setattr("coord_celery.publishing.reservation.cleanup", SimpleNamespace(put=lambda _, act: jobs.append(act)))
+        result = sync.delay()
+    steps = [lambda: run_next(sync)] * 2
+    steps.insert(["before the retry", "after the retry", "after the end"].index(is_deleted), jobs.pop())
+    for step in steps:
+        step()
+    assert result.result == "retried"
+
+
 # --- calls with one task id ------------------------------------------------------------------------------------------------------
 
 

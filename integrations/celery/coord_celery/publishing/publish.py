@@ -33,7 +33,15 @@ from kombu.utils.uuid import uuid
 
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.link import AppLink, ProcessConnection
-from coord_celery.messages import CONDITION_HEADER, JOINED_HEADER, NUMBER_HEADER, RESERVATION_HEADER, Reservation, fresh_headers
+from coord_celery.messages import (
+    CONDITION_HEADER,
+    JOINED_HEADER,
+    NUMBER_HEADER,
+    RESERVATION_HEADER,
+    Reservation,
+    fresh_headers,
+    number_of,
+)
 from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
 from coord_celery.publishing import debounce, read_first, replies
@@ -232,7 +240,7 @@ def _reserve(
             # Not applied: the process was asleep for long, and opens a new session.
             return _reserve(task, task.coord_link.connection(), key, wanted, options, is_repeated=True)
         if not isinstance(error, errors.RetryableError):
-            withdraw_task_later(task.coord_link, reservation_path(task.name, key), wanted.task_id)
+            withdraw_task_later(task.coord_link, reservation_path(task.name, key), wanted)
         if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
             return None
         if not isinstance(error, errors.RetryableError) and not options.get("task_id"):
@@ -245,9 +253,9 @@ def _reserve(
             report_unsent(task, wanted.task_id, error)
         path = reservation_path(task.name, key)
         if isinstance(error, KeyboardInterrupt | SystemExit):  # the background thread ends with the process
-            now_or_later(path, lambda: withdraw_task(task.coord_link, path, wanted.task_id))
+            now_or_later(path, lambda: withdraw_task(task.coord_link, path, wanted))
         else:
-            withdraw_task_later(task.coord_link, path, wanted.task_id)
+            withdraw_task_later(task.coord_link, path, wanted)
         raise
     if isinstance(found, KeyTaken) and wanted.is_retry:
         # A retry is always sent.  If a newer call may replace it, it has lost its place already, and the worker sees that.
@@ -283,7 +291,7 @@ def _reserve_or_find(
                 despite.add(ended)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        elif is_unsent(found.task_id) or _is_stopped(found, reads):
+        elif is_unsent(found.task_id) or _is_stopped(found, reads) or _has_started_here(task, found):
             despite.add(found.task_id)
         elif not needs_reply or found.task_id == subscribed:
             read_first.remember(path, found.task_id, is_queued=found.queued is not None)
@@ -294,6 +302,11 @@ def _reserve_or_find(
             despite.add(found.task_id)
         reads = read_first.Reads(client)  # the next round must see what has happened since
     return found
+
+
+def _has_started_here(task: "SingletonTask", found: KeyTaken) -> bool:
+    """Whether the reservation is that of the running message: it was written, but its publisher got no answer."""
+    return found.queued is not None and (run := task.own_run) is not None and found.queued.number == number_of(run.request)
 
 
 def _is_stopped(found: KeyTaken, reads: read_first.Reads) -> bool:

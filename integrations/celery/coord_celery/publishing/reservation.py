@@ -279,13 +279,16 @@ def abandon_reservation(client: Client, reservation: Reservation, number: str | 
             return
 
 
-def withdraw_task(link: AppLink, path: str, task_id: str) -> None:
-    """Delete the reservation of `task_id`, if there is one, or give it back to the task that it has replaced."""
+def withdraw_task(link: AppLink, path: str, wanted: QueuedTask) -> None:
+    """Delete the reservation of a call, if there is one, or give it back to the task that it has replaced.
+
+    The call may have been sent all the same.  Then its retry has the same task id, and needs its own reservation to run.
+    """
     wait_for_writes(link.client(), path)
     for each in (path, project_path(path, link.settings.project.name)):
         present = link.client().value(each).get()
         queued = None if present is None else QueuedTask.decode(present.value)
-        if present is None or queued is None or queued.task_id != task_id:
+        if present is None or queued is None or not queued.is_of(wanted.task_id, wanted.number):
             continue
         if queued.instead_of and (left := queued.ttl()) > 0:
             older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], number="")
@@ -294,9 +297,9 @@ def withdraw_task(link: AppLink, path: str, task_id: str) -> None:
             _delete(link, Reservation(each, present.version))
 
 
-def withdraw_task_later(link: AppLink, path: str, task_id: str) -> None:
+def withdraw_task_later(link: AppLink, path: str, wanted: QueuedTask) -> None:
     """Like `withdraw_task`, in the background."""
-    cleanup.put(f"reservation {path} of task {task_id}", lambda: withdraw_task(link, path, task_id))
+    cleanup.put(f"reservation {path} of task {wanted.task_id}", lambda: withdraw_task(link, path, wanted))
 
 
 def wait_for_writes(client: Client, path: str) -> None:
