@@ -177,7 +177,36 @@ AROUND = {
     "chain": lambda first, step: first | step("b") | step("c"),
     "chain before a chord": lambda first, step: first | group(step("b"), step("c")) | step("d"),
     "chain before a group": lambda first, step: first | group(step("b"), step("c")),
+    "chain before two chords": lambda first, step: first | fan_in(step, "b") | fan_in(step, "c") | step("d"),
 }
+
+
+def fan_in(step, name):
+    return chord([step(f"{name}1"), step(f"{name}2")], step(name))
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
+def test_failed_step_frees_the_lock_and_ends_the_call(bench, around, ignore_result, is_member):
+    first = bench.step("a", fails=True)
+    if is_member:
+        first = chord([first, bench.step("sibling")], bench.step("body"))
+    elif ignore_result:
+        first = first.set(ignore_result=True) | bench.step("next")
+    result = nightly(around(first, bench.step)).delay()
+    bench.work()
+    bench.wait_free()
+    assert result.state == "FAILURE"
+
+
+@pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
+def test_failed_member_of_a_polled_chord_ends_the_call(polling, bench, around):
+    first = chord([bench.step("a", fails=True), bench.step("sibling")], bench.step("body"))
+    result = nightly(around(first, bench.step)).delay()
+    bench.work()
+    bench.wait_free()
+    assert result.state == "FAILURE"
 
 
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)

@@ -9,6 +9,7 @@ A *run* is one call of a workflow that has got the lock.  Its *steps* are the me
     holding.py    keeps the lock while a step runs, and stops the step before the lock can expire
     sending.py    records each step when it is published
     steps.py      what a worker does with the message of a step
+    failures.py   ends the call if its last task will never run
 
 Rule: the body and the hooks of a step run only while its run has the lock.
 """

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from celery import Celery, Task, current_app, signals, states
-from celery.app.task import Context
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded
 
@@ -28,7 +27,7 @@ from coord_celery.tasks.options import SingletonOptions
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.worker import arrival_order
 from coord_celery.worker.unstarted import abandon
-from coord_celery.workflows import pending
+from coord_celery.workflows import failures, pending
 from coord_celery.workflows.holding import Holding, current
 from coord_celery.workflows.stamps import CHORD_UNLOCK, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.wrapping import method_of_class
@@ -166,7 +165,12 @@ def _requeue(error: CoordUnavailable, task: Task) -> NoReturn:
 
 
 def _on_postrun(task: Any = None, task_id: str = "", state: str | None = None, retval: Any = None, **_: Any) -> None:
-    holding = current.holding
+    request, holding = task.request, current.holding
+    if state in states.READY_STATES and stamp_in(vars(request)):
+        with failures.logged(task_id):
+            if state == states.FAILURE:
+                failures.after_failure(task.backend, request.chain, retval)
+            failures.after_member(task.backend, request.args[1] if task.name == CHORD_UNLOCK else request.chord)
     if holding is None or holding.task_id != task_id:
         return
     run = runner.current(task) if isinstance(task, GuardedTask) else None
@@ -192,23 +196,18 @@ def _on_received(request: Any = None, **_: Any) -> None:
 def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
     app, facts = getattr(sender, "app", None), getattr(request, "__dict__", None)
     if _is_step(app, facts) and stored_state(sender, request.id) not in (states.SUCCESS, states.FAILURE):  # else a copy
-        _end_chain(sender.backend, request.id, lambda: request.chain, TaskRevokedError("a step was revoked"), states.REVOKED)
+        with failures.logged(request.id):
+            error = TaskRevokedError("a step was revoked")
+            failures.after_unstarted(sender.backend, request.id, request.chain, error, states.REVOKED)
+            failures.after_member(sender.backend, request.chord)
     _end(app, facts)
 
 
 def _on_unknown(sender: Any = None, message: Any = None, name: str = "", id: str = "", **_: Any) -> None:
     if _is_step(getattr(sender, "app", None), getattr(message, "headers", None)):
-        _end_chain(sender.app.backend, id, lambda: message.decode()[2]["chain"], NotRegistered(name), states.FAILURE)
+        with failures.logged(id):
+            failures.after_unstarted(sender.app.backend, id, message.decode()[2]["chain"], NotRegistered(name), states.FAILURE)
     _on_discarded(sender, message)
-
-
-def _end_chain(backend: Any, task_id: str, chain: Callable[[], Any], error: Exception, state: str) -> None:
-    """Give the tasks after a step its error, as Celery does only after a failure: the caller sees only the last one's result."""
-    try:
-        if following := chain():
-            backend.mark_as_failure(task_id, error, request=Context(chain=following), state=state)
-    except Exception as failure:  # noqa: BLE001 - of the serializer or the result backend: the lock must be released all the same
-        logger.warning("the tasks after the step %s get no result: %s", task_id, failure)
 
 
 def _on_failure(sender: Any = None, task_id: str = "", exception: Any = None, **_: Any) -> None:
@@ -216,6 +215,9 @@ def _on_failure(sender: Any = None, task_id: str = "", exception: Any = None, **
     if isinstance(exception, TimeLimitExceeded) and sender.acks_late and not getattr(sender, "acks_on_timeout", True):
         return  # Celery 5.7 reports a failure, and then gives the message back to the broker
     if (request := _requests.get(task_id)) is not None and sender.app.coord_link.must_not_block:
+        with failures.logged(task_id):
+            failures.after_failure(sender.backend, request.request_dict.get("chain"), exception)
+            failures.after_member(sender.backend, request.chord)
         _end(sender.app, request.request_dict)
 
 

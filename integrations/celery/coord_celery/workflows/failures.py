@@ -1,0 +1,55 @@
+"""Ends the call of a workflow whose last task will never run.
+
+The call has the result of the last task.  The caller of a plain chain also looks at the results of the tasks before it, but the
+caller of a workflow does not know them.  Celery passes a step's error on to the last task, except:
+
+- if the step is revoked, unknown, or ignores its result;
+- in Celery 5.5, into the body of a later chord, and from a chord's member further than to a body that is one task.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+from celery import states
+from celery.app.task import Context
+
+from coord_celery.running.results import is_readable
+from coord_celery.workflows.stamps import last_of
+
+logger = logging.getLogger("coord.celery")
+
+
+@contextlib.contextmanager
+def logged(task_id: str) -> Iterator[None]:
+    """Log an error of the serializer or the result backend, and go on: the lock must be released all the same."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001
+        logger.warning("the tasks after the step %s get no result: %s", task_id, error)
+
+
+def after_unstarted(backend: Any, task_id: str, chain: Any, error: Exception, state: str) -> None:
+    """Give the tasks after a revoked or unknown step its error, as Celery does after a failure."""
+    if chain:
+        backend.mark_as_failure(task_id, error, request=Context(chain=chain), state=state)
+        after_failure(backend, chain, error, state)
+
+
+def after_failure(backend: Any, chain: Any, error: BaseException, state: str = states.FAILURE) -> None:
+    """Store the error for the call, if its last task is in `chain`.  Of tasks that have not run, only that one is STARTED."""
+    for each in chain if chain and is_readable(backend) else ():
+        task_id = ((last_of(each) or {}).get("options") or {}).get("task_id")
+        if task_id and backend.get_state(task_id) == states.STARTED:
+            backend.store_result(task_id, error, state)
+        after_member(backend, each["options"].get("chord"))
+
+
+def after_member(backend: Any, body: Any) -> None:
+    """A member of the chord with this body has ended.  If the chord has failed by now, pass that on."""
+    options = body["options"] if body else {}
+    if options.get("task_id") and (options.get("chain") or body.get("subtask_type")):
+        found = backend.get_task_meta(options["task_id"])
+        if found["status"] == states.FAILURE:
+            after_failure(backend, [body, *(options.get("chain") or ())], found["result"])
