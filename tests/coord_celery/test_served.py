@@ -17,6 +17,7 @@ from celery.worker import state as worker_state
 from celery.worker.control import Panel
 from coord_celery import CoordUnavailable, limited_task, revoked, singleton_task
 from coord_celery.publishing.reservation import reserve
+from coord_celery.running import conflict_policy
 from coord_celery.running.copies import run_record_path
 from coord_celery.running.run_lock import KeyPermit
 
@@ -189,6 +190,26 @@ def test_retry_runs_whenever_the_unconfirmed_reservation_of_its_call_is_deleted(
     for step in steps:
         step()
     assert result.result == "retried"
+
+
+def test_task_frees_its_key_if_it_gets_the_turn_while_it_asks_for_the_lock(declare, ran, monkeypatch):
+    """A reservation that stayed would take the place of every later retry."""
+    sync, check_turn = declare(on_duplicate="replace"), conflict_policy.check_turn
+    sync.delay(7, "new")
+    sync.apply_async((7, "old"), retries=1)
+    new, old = take(sync), take(sync)
+
+    def drop_the_old_one(state):
+        monkeypatch.undo()
+        with ThreadPoolExecutor() as other_worker:
+            other_worker.submit(run, sync, old).result()
+        return check_turn(state)
+
+    monkeypatch.setattr(conflict_policy, "check_turn", drop_the_old_one)
+    run(sync, new)
+    sync.apply_async((7, "later retry"), retries=1)
+    run_next(sync)
+    assert ran == ["new", "later retry"]
 
 
 # --- calls with one task id ------------------------------------------------------------------------------------------------------

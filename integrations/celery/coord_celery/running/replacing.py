@@ -64,13 +64,12 @@ def check_at_start(run: RunState) -> AlternativeResult | None:
     while True:
         present = run.task.coord_link.client().value(own.path).get()
         queued = None if present is None else QueuedTask.decode(present.value)
+        if present is not None and queued is not None and queued.is_of(run.task_id, number_of(run.request)):
+            run.reservation = Reservation(own.path, present.version)  # it was written again after `check`
+            return None
         if present is None or queued is None or not 0 < queued.oldest <= own.version:
             return _drop(run) if run.is_replaced else None
-        place = Reservation(own.path, present.version)
-        if queued.is_of(run.task_id, number_of(run.request)):  # it was written again after `check`
-            run.reservation = place
-            return None
-        if _write(run, place, replace(queued, oldest=own.version + 1, turn=0)):
+        if _write(run, Reservation(own.path, present.version), replace(queued, oldest=own.version + 1, turn=0)):
             return None
 
 
