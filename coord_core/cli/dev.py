@@ -30,6 +30,7 @@ OWN_PLACE = "coord_dev"
 _AWAITED = {signal.SIGTERM, signal.SIGINT, *not_ignored([signal.SIGHUP]), signal.SIGCHLD}
 #: A terminal sends these to this process's whole group, which COMMAND is in.
 _OF_TERMINAL = {signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH}
+_FOR_COMMAND = set(FORWARDED) - _OF_TERMINAL
 
 
 @click.command(
@@ -70,7 +71,8 @@ def dev(settings: Settings, nodes: int | None, data: Path | None, port: int | No
 
     With -o json, the output is one line: {"url": .., "nodes": [{"name": .., "pid": .., "listen": ..}, ..], "data": ..}
     """
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    # Before any thread starts: one that is still ending when COMMAND runs could get a signal for it, and end this process.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED | _FOR_COMMAND if command else _AWAITED)
     signal.signal(signal.SIGCHLD, _ignore)  # macOS drops a signal that has no handler, and `sigwait` would not return
     directory = _directory(data)
     cluster = LocalCluster(directory, engine=with_own_place(engine), has_pages=settings.output == "table" and not command)
@@ -204,8 +206,6 @@ def _report(cluster: LocalCluster) -> None:
 
 def _run_command(cluster: LocalCluster, command: tuple[str, ...], blocked: set[int]) -> int:
     """Run COMMAND and return its exit code.  `blocked`: the signals that were blocked when this process started."""
-    forwarded = set(FORWARDED) - _OF_TERMINAL
-    signal.pthread_sigmask(signal.SIG_BLOCK, forwarded)
     parent = os.getpid()
 
     def bind_to_parent() -> None:
@@ -219,8 +219,8 @@ def _run_command(cluster: LocalCluster, command: tuple[str, ...], blocked: set[i
         raise not_started(command[0], error.errno or 0) from None
     while process.poll() is None:
         _report(cluster)
-        signum = signal.sigwait(_AWAITED | forwarded)
-        if signum in forwarded:
+        signum = signal.sigwait(_AWAITED | _FOR_COMMAND)
+        if signum in _FOR_COMMAND:
             process.send_signal(signum)
     code: int = process.returncode
     return code if code >= 0 else 128 - code
