@@ -9,11 +9,12 @@ import threading
 import traceback
 import weakref
 from asyncio import Task
-from collections.abc import Callable, Coroutine, Hashable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, TypeAlias, TypeVar, cast
 
 from coord_core.client.runtime.greenlets import current_greenlet, patched_by
+from coord_core.client.runtime.thread_stacks import read_stacks
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, object]])
 
@@ -226,9 +227,13 @@ class EarlierJob:
     dead = True
 
 
-def contexts_of_threads() -> Iterator[contextvars.Context]:
-    """Yield the context of each function that `asyncio.to_thread` runs now."""
-    for innermost in sys._current_frames().values():
+def contexts_of_threads() -> list[contextvars.Context]:
+    """Return the context of each function that `asyncio.to_thread` runs now."""
+    return read_stacks(lambda stacks: list(_contexts_in(stacks.values())))
+
+
+def _contexts_in(stacks: Iterable[FrameType]) -> Iterator[contextvars.Context]:
+    for innermost in stacks:
         for frame, _ in traceback.walk_stack(innermost):
             if frame.f_code.co_qualname == _RUN_JOB:
                 job = getattr(frame.f_locals.get("self"), "fn", None)  # `partial(context.run, function)`
@@ -238,7 +243,7 @@ def contexts_of_threads() -> Iterator[contextvars.Context]:
 
 def is_only_thread(holder: tuple[int, ...]) -> bool:
     """Return whether the program has no other thread than `holder`, apart from the present one, which is the client's."""
-    return sys._current_frames().keys() <= {holder[0], threading.get_ident()}
+    return read_stacks(set) <= {holder[0], threading.get_ident()}
 
 
 def has_ended(holder: Hashable) -> bool:
@@ -248,4 +253,4 @@ def has_ended(holder: Hashable) -> bool:
     if not isinstance(holder, tuple):
         return bool(getattr(holder, "dead", False))  # a greenlet
     # Not `threading.enumerate`: it leaves out threads that C code has started.
-    return patched_by() is None and holder[0] not in sys._current_frames()
+    return patched_by() is None and holder[0] not in read_stacks(set)

@@ -1,0 +1,53 @@
+"""The client looks at other threads without harm, also if a garbage collection lets those threads run meanwhile."""
+
+import subprocess
+import sys
+
+import pytest
+
+#: Nearly every allocation starts a collection, and each collection lets the other threads go on, as a finalizer may.
+BUSY_PROGRAM = """
+import asyncio, contextvars, faulthandler, functools, gc, os, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from coord_core.client.runtime import callers
+
+faulthandler.enable()
+faulthandler.dump_traceback_later(100, exit=True)
+
+def descend(depth):
+    time.sleep(0)
+    return depth and [descend(depth - 1), time.sleep(0)]
+
+def run_jobs():
+    while True:
+        with ThreadPoolExecutor(1) as pool:
+            for depth in range(4):
+                pool.submit(functools.partial(contextvars.copy_context().run, descend, depth))
+
+for _ in range(3):
+    threading.Thread(target=run_jobs, daemon=True).start()
+gc.callbacks.append(lambda *_: threading.current_thread() is threading.main_thread() and time.sleep(0.0002))
+gc.set_threshold(1, 1_000_000, 1_000_000)
+for _ in range(400):
+    time.sleep(0.0002)
+    assert {look}
+assert gc.isenabled()
+gc.disable()
+assert {look}
+assert not gc.isenabled()
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        "all(type(each) is contextvars.Context for each in callers.contexts_of_threads())",
+        "not callers.has_ended(callers.thread())",
+        "not callers.is_only_thread(callers.thread())",
+    ],
+    ids=["contexts_of_threads", "has_ended", "is_only_thread"],
+)
+def test_reading_other_threads_neither_crashes_nor_hangs(look: str) -> None:
+    done = subprocess.run([sys.executable, "-c", BUSY_PROGRAM.format(look=look)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
