@@ -51,3 +51,26 @@ os._exit(0)
 def test_reading_other_threads_neither_crashes_nor_hangs(look: str) -> None:
     done = subprocess.run([sys.executable, "-c", BUSY_PROGRAM.format(look=look)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+FORKING_PROGRAM = """
+import gc, os, threading
+from coord_core.client.runtime.thread_stacks import read_stacks
+
+reads, may_end = threading.Event(), threading.Event()
+reader = threading.Thread(target=read_stacks, args=[lambda _: (reads.set(), may_end.wait())])
+reader.start()
+reads.wait()
+was_enabled = gc.isenabled()
+assert reader.ident in read_stacks(set) and gc.isenabled() == was_enabled
+if not (child := os.fork()):
+    os._exit(0 if gc.isenabled() and read_stacks(set) and gc.isenabled() else 1)
+may_end.set()
+reader.join()
+assert os.waitpid(child, 0)[1] == 0 and gc.isenabled()
+"""
+
+
+def test_reader_holds_up_no_other_reader_and_no_fork() -> None:
+    done = subprocess.run([sys.executable, "-c", FORKING_PROGRAM], capture_output=True, text=True, check=False, timeout=100)
+    assert done.returncode == 0, done.stderr

@@ -4,37 +4,51 @@ Python 3.11 can collect garbage in any allocation, and a finalizer can then let 
 that deadlocks the process (https://github.com/python/cpython/issues/106883).  Inside `f_back` or `f_locals`, Python goes on with a
 frame that has returned meanwhile, and corrupts its memory.  So the collector is off while stacks are read.  Later versions
 collect only between instructions.
+
+There is no lock, because finalizers, forks and eventlet could each make one block for good.  Python 3.11 changes threads only at
+calls and loops, so no reader can start between the last one's check and its `gc.enable`.
 """
 
 import gc
-import os
 import sys
-from _thread import RLock  # gevent and eventlet do not replace this one
 from collections.abc import Callable, Mapping
 from types import FrameType
 from typing import TypeVar
 
+from coord_core.client.runtime import forks
+
 T = TypeVar("T")
 
-#: Held while the collector is off, so that no other thread turns it on, and no forked child starts without it.
-_reading = RLock()
-os.register_at_fork(before=_reading.acquire, after_in_parent=_reading.release, after_in_child=_reading.release)
+_readers: set[object] = set()
+#: Whether this module has turned the collector off, and not the program.
+_is_paused = False
 
 
 def read_stacks(read: Callable[[Mapping[int, FrameType]], T]) -> T:
-    """Call `read` with the innermost frame of each thread, by the thread's number.  It must not wait, nor keep a frame."""
-    frames: dict[int, FrameType] = {}
+    """Call `read` with the innermost frame of each thread, by the thread's number.  It must not keep a frame."""
+    global _is_paused
+    reader = object()
     try:
-        with _reading:
-            pauses = sys.version_info < (3, 12) and gc.isenabled()
-            try:
-                if pauses:
-                    gc.disable()
-                frames = sys._current_frames()  # noqa: TID251
-                return read(frames)
-            finally:
-                if pauses:
-                    gc.enable()
+        _readers.add(reader)
+        if sys.version_info < (3, 12) and gc.isenabled():
+            _is_paused = True
+            gc.disable()
+        return read(sys._current_frames())  # noqa: TID251
     finally:
-        # One of the frames is this one, which makes a cycle.  The variables of the others may have finalizers that wait.
-        frames.clear()
+        _readers.discard(reader)
+        _resume()
+
+
+def _resume() -> None:
+    global _is_paused
+    if _is_paused and not _readers:
+        _is_paused = False
+        gc.enable()
+
+
+def _forget_readers() -> None:
+    _readers.clear()
+    _resume()
+
+
+forks.in_child(_forget_readers)
