@@ -2,7 +2,9 @@
 
 import json
 import re
+from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -10,7 +12,7 @@ from celery import Celery, chain, chord, group
 from celery.beat import ScheduleEntry, Scheduler
 from celery.exceptions import NotRegistered
 from celery.worker.consumer import Consumer
-from coord_celery import Limit, LockLost, SingletonConflict, limited_task, singleton_workflow
+from coord_celery import Limit, LockLost, SingletonConflict, limited_task, singleton_task, singleton_workflow
 from coord_celery.testing import without_servers
 from coord_celery.workflows import holding, pending, starter
 from coord_celery.workflows.lease import Lease
@@ -217,16 +219,53 @@ def test_revoked_step_frees_the_lock_and_ends_the_call(bench, around):
     assert (bench.ran, result.state) == ([], "REVOKED")
 
 
+def discard_unknown(bench):
+    """Handle the first message as a worker does that doesn't know its task."""
+    message = bench.fetch().pop(0)
+    assert message.headers["task"] == "misspelt"
+    message.reject_log_error = lambda *_: None
+    Consumer.on_unknown_task(Mock(app=bench.app), None, message, KeyError("misspelt"))
+
+
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
 def test_unknown_step_frees_the_lock_and_ends_the_call(bench, around):
     result = nightly(around(bench.app.signature("misspelt"), bench.step)).delay()
     bench.handle()
-    consumer = Mock(app=bench.app)
-    message = bench.fetch().pop()
-    message.reject_log_error = lambda *_: None
-    Consumer.on_unknown_task(consumer, None, message, KeyError("misspelt"))
+    discard_unknown(bench)
     bench.wait_free()
     assert (bench.ran, result.state, type(result.result)) == ([], "FAILURE", NotRegistered)
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+@pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
+def test_unknown_member_of_a_chord_ends_the_call(bench, around, is_last):
+    first = chord([bench.app.signature("misspelt"), bench.step("sibling")], bench.step("body"))
+    result = nightly(around(first, bench.step)).delay()
+    bench.handle()
+    if is_last:
+        bench.handle(1)
+    discard_unknown(bench)
+    bench.work()
+    bench.wait_free()
+    assert (bench.names(), result.state) == (["sibling"], "FAILURE")
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize("fault", ["result is no JSON", "hook raises once", "hook always raises"])
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_step_that_fails_after_its_body_ends_the_call(bench, is_guarded, fault, ignore_result):
+    hook = Mock(side_effect={"result is no JSON": None, "hook raises once": [OSError, None], "hook always raises": OSError}[fault])
+    declare = partial(singleton_task, bench.app, scope="running") if is_guarded else bench.app.task
+
+    @declare(shared=False, lazy=False, ignore_result=ignore_result, on_failure=lambda *_: hook())
+    def first():
+        return {1, 2} if fault == "result is no JSON" else 1 / 0
+
+    result = nightly(first.s() | bench.step("last")).delay()
+    with pytest.raises(OSError) if fault == "hook always raises" else nullcontext():
+        bench.work()
+    bench.wait_free()
+    assert (bench.ran, result.state) == ([], "FAILURE")
 
 
 def test_revoked_copy_of_a_step_that_has_succeeded_does_not_end_the_call(bench):

@@ -4,7 +4,8 @@ The call has the result of the last task.  The caller of a plain chain also look
 caller of a workflow does not know them.  Celery passes a step's error on to the last task, except:
 
 - if the step is revoked, unknown, or ignores its result;
-- in Celery 5.5, into the body of a later chord, and from a chord's member further than to a body that is one task.
+- in Celery 5.5, into the body of a later chord, from a chord's member further than to a body that is one task, and to the next
+  task if that cannot be published.
 """
 
 import contextlib
@@ -35,6 +36,14 @@ def after_unstarted(backend: Any, task_id: str, chain: Any, error: Exception, st
     if chain:
         backend.mark_as_failure(task_id, error, request=Context(chain=chain), state=state)
         after_failure(backend, chain, error, state)
+
+
+def after_unknown(backend: Any, request: Context, error: Exception) -> None:
+    """Celery has stored the error of an unknown step, but has told neither its chord nor its chain."""
+    if request.chord:
+        backend.on_chord_part_return(request, states.FAILURE, error)
+        after_member(backend, request.chord)
+    after_unstarted(backend, request.id, request.chain, error, states.FAILURE)
 
 
 def after_failure(backend: Any, chain: Any, error: BaseException, state: str = states.FAILURE) -> None:

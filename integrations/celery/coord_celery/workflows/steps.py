@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 from celery import Celery, Task, current_app, signals, states
+from celery.app.task import Context
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore, NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded
 
@@ -91,11 +92,10 @@ def _trace(task: Task, tracer: Callable[..., Any], uuid: str, args: Any, kwargs:
         run = WorkflowRun.parse(stamp)
     except ValueError:
         error = LockLost(str(stamp), None, "the stamp of its workflow cannot be read")
-        return _stand_in(task, partial(_fail, error, request))(uuid, args, kwargs, request)
+        return _run(task, _stand_in(task, partial(_fail, error, request)), uuid, args, kwargs, request)
     holding = Holding(task.app.coord_link, run, uuid, stamp_in(request, STEP_STAMP))
     try:
-        tracer = _admit(task, holding, request) or tracer
-        return tracer(uuid, args, kwargs, request)
+        return _run(task, _admit(task, holding, request) or tracer, uuid, args, kwargs, request)
     except Reject as error:
         holding.comes_again |= bool(error.requeue and task.acks_late)
         raise
@@ -104,6 +104,29 @@ def _trace(task: Task, tracer: Callable[..., Any], uuid: str, args: Any, kwargs:
         raise
     finally:
         holding.leave()
+
+
+def _run(task: Task, tracer: Callable[..., Any], uuid: str, args: Any, kwargs: Any, request: dict[str, Any]) -> Any:
+    """Call the tracer, and pass a failure on.  `task_postrun` would miss those that Celery finds later, such as a hook's error."""
+    chain = list(request.get("chain") or ())  # Celery 5.5 removes the next task before it tries to publish it
+    body = args[1] if task.name == CHORD_UNLOCK else request.get("chord")
+
+    def has_ended(error: BaseException | None) -> None:
+        with failures.logged(uuid):
+            if error is not None:
+                failures.after_failure(task.backend, chain, error)
+            failures.after_member(task.backend, body)
+
+    try:
+        outcome = tracer(uuid, args, kwargs, request)
+    except Exception as error:
+        if not isinstance(error, Reject):
+            has_ended(error)
+        raise
+    info = outcome[1]  # None after a success
+    if info is None or info.state == states.FAILURE:
+        has_ended(info and info.retval)
+    return outcome
 
 
 def _admit(task: Task, holding: Holding, request: dict[str, Any]) -> Callable[..., Any] | None:
@@ -165,12 +188,7 @@ def _requeue(error: CoordUnavailable, task: Task) -> NoReturn:
 
 
 def _on_postrun(task: Any = None, task_id: str = "", state: str | None = None, retval: Any = None, **_: Any) -> None:
-    request, holding = task.request, current.holding
-    if state in states.READY_STATES and stamp_in(vars(request)):
-        with failures.logged(task_id):
-            if state == states.FAILURE:
-                failures.after_failure(task.backend, request.chain, retval)
-            failures.after_member(task.backend, request.args[1] if task.name == CHORD_UNLOCK else request.chord)
+    holding = current.holding
     if holding is None or holding.task_id != task_id:
         return
     run = runner.current(task) if isinstance(task, GuardedTask) else None
@@ -206,7 +224,7 @@ def _on_revoked(sender: Any = None, request: Any = None, **_: Any) -> None:
 def _on_unknown(sender: Any = None, message: Any = None, name: str = "", id: str = "", **_: Any) -> None:
     if _is_step(getattr(sender, "app", None), getattr(message, "headers", None)):
         with failures.logged(id):
-            failures.after_unstarted(sender.app.backend, id, message.decode()[2]["chain"], NotRegistered(name), states.FAILURE)
+            failures.after_unknown(sender.app.backend, Context(message.headers, **message.decode()[2]), NotRegistered(name))
     _on_discarded(sender, message)
 
 
