@@ -15,9 +15,9 @@ import pytest
 from celery import Task, states
 from celery.worker import state as worker_state
 from celery.worker.control import Panel
-from coord_celery import CoordUnavailable, limited_task, revoked, singleton_task
-from coord_celery.publishing.reservation import reserve
-from coord_celery.running import conflict_policy
+from coord_celery import CoordUnavailable, Limit, limited_task, revoked, singleton_task
+from coord_celery.publishing.reservation import confirm, reserve
+from coord_celery.running import conflict_policy, replacing
 from coord_celery.running.copies import run_record_path
 from coord_celery.running.run_lock import KeyPermit
 
@@ -207,6 +207,29 @@ def test_task_frees_its_key_if_it_gets_the_turn_while_it_asks_for_the_lock(decla
 
     monkeypatch.setattr(conflict_policy, "check_turn", drop_the_old_one)
     run(sync, new)
+    sync.apply_async((7, "later retry"), retries=1)
+    run_next(sync)
+    assert ran == ["new", "later retry"]
+
+
+@pytest.mark.parametrize("options", [{}, {"limits": [Limit("crm", limit=5)]}], ids=["no limits", "limits"])
+@pytest.mark.parametrize("step", ["check", "check_at_start"])
+def test_task_frees_its_key_whenever_its_publisher_confirms_it(declare, ran, monkeypatch, step, options):
+    sync, look, confirmations = declare(on_duplicate="replace", **options), getattr(replacing, step), []
+    sync.delay(7, "old")
+    with monkeypatch.context() as slow:
+        slow.setattr("coord_celery.publishing.publish.confirm", lambda *args: confirmations.append(args))
+        sync.delay(7, "new")
+    old, new = take(sync), take(sync)
+
+    def look_and_confirm(state):
+        monkeypatch.undo()
+        found = look(state)
+        confirm(*confirmations.pop())
+        return found
+
+    monkeypatch.setattr(replacing, step, look_and_confirm)
+    run(sync, new), run(sync, old)
     sync.apply_async((7, "later retry"), retries=1)
     run_next(sync)
     assert ran == ["new", "later retry"]

@@ -224,25 +224,25 @@ def _rewrite(link: AppLink, reservation: Reservation, queued: QueuedTask, ttl: f
     )
 
 
-def withdraw(link: AppLink, reservation: Reservation) -> bool:
+def withdraw(link: AppLink, reservation: Reservation, number: str | None = None) -> bool:
     """Delete the reservation if it still exists.  Return False if that is left to the background.
 
     If the cluster does not answer, or a soft time limit or Ctrl-C interrupts the call, it is deleted in the background.  Otherwise
     it would block the key until its TTL ends.
+
+    `number`: that of a replaceable message.  Its publisher and other workers can write its reservation again at any time.
     """
-    return now_or_later(reservation.path, lambda: _delete(link, reservation))
+
+    def act() -> None:
+        if not _delete(link, reservation) and number:
+            _delete_number(link, reservation.path, number)
+
+    return now_or_later(reservation.path, act)
 
 
 def withdraw_number(link: AppLink, path: str, number: str) -> None:
     """Like `withdraw`, for a task that was sent again: each publisher that does so writes its reservation anew."""
-
-    def act() -> None:
-        value = link.client().value(path)
-        while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) and queued.number == number:
-            if value.delete(expected=present.version):
-                return
-
-    now_or_later(path, act)
+    now_or_later(path, lambda: _delete_number(link, path, number))
 
 
 def now_or_later(path: str, act: Callable[[], object]) -> bool:
@@ -308,5 +308,12 @@ def wait_for_writes(client: Client, path: str) -> None:
         client.value(path).delete(expected=0)  # changes nothing
 
 
-def _delete(link: AppLink, reservation: Reservation) -> None:
-    link.client().value(reservation.path).delete(expected=reservation.version)
+def _delete(link: AppLink, reservation: Reservation) -> bool:
+    return link.client().value(reservation.path).delete(expected=reservation.version)
+
+
+def _delete_number(link: AppLink, path: str, number: str) -> None:
+    value = link.client().value(path)
+    while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) and queued.number == number:
+        if value.delete(expected=present.version):
+            return

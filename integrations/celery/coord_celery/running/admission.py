@@ -110,7 +110,7 @@ def _leave_queue(run: RunState) -> None:
     reservation = run.reservation
     if reservation is None:
         return
-    if withdraw(run.task.coord_link, reservation) and conflict_policy.check_copies(run):
+    if withdraw(run.task.coord_link, reservation, run.replaceable_number()) and conflict_policy.check_copies(run):
         run.release_records_run = False  # it has another number now
     else:
         run.reservation = None

@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.link import ProcessConnection
-from coord_celery.messages import UNREPORTED_END, ParkedHeader, Reservation, WindowHeader, is_second_number, number_of, turn_keys
+from coord_celery.messages import (
+    UNREPORTED_END,
+    Condition,
+    ParkedHeader,
+    Reservation,
+    WindowHeader,
+    is_second_number,
+    number_of,
+    turn_keys,
+)
 from coord_celery.paths import parked_id, reservation_path
 from coord_celery.publishing import replies, windows
 from coord_celery.publishing.reservation import abandon, now_or_later, withdraw, withdraw_number
@@ -242,7 +251,11 @@ class RunState:
         if reservation is not None and self.number is not None and is_second_number(self.number):
             withdraw_number(self.task.coord_link, reservation.path, self.number)
         elif reservation is not None:
-            withdraw(self.task.coord_link, reservation)
+            withdraw(self.task.coord_link, reservation, self.replaceable_number())
+
+    def replaceable_number(self) -> str | None:
+        """Return the number of the message if a newer call can replace it."""
+        return None if Condition.from_headers(self.headers) is None else number_of(self.request)
 
     def abandon_reservation(self) -> None:
         """Give up the reservation, or the window, of a message that does not run."""
