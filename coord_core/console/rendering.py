@@ -15,6 +15,7 @@ import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup, escape
 
+from coord_core.access import Role
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
 from coord_core.text import escaped, show_duration
@@ -137,6 +138,7 @@ _environment = Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
+_environment.globals.update(Role=Role)
 _environment.filters.update(
     name=name,
     duration=duration,
