@@ -78,17 +78,16 @@ def console(
 
     target, tls = target_of(settings, own=own), _tls_of(tls_cert, tls_key, own, listen, tls_hosts)
     log_as_node(settings)
-    path = f"/{root_path.strip('/')}".rstrip("/")
     app = create_app(
         target.url,
         needs_token=is_open and not insecure,
         needs_own_host=not is_open and not insecure,
-        root_path=path,
+        root_path=root_path,
         secret_file=secret_file,
         audit_topic=audit_topic,
         next_due=_next_due,
     )
-    serve(app, Listening(listen, tls, path), lambda url: click.echo(f"The console is at {url}"))
+    serve(app, Listening(listen, tls, app.state.root_path), lambda url: click.echo(f"The console is at {url}"))
 
 
 def _secret_for_certificate(listen: str, *, has_hosts: bool) -> "OwnSecrets":

@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
+from starlette.routing import Mount, Route
 
 from coord_core.client.url import ClientUrl
 from coord_core.console import actions, api, login, pages
@@ -20,6 +20,7 @@ from coord_core.console.finding import Searches
 from coord_core.console.login import Seal
 from coord_core.console.protection import Protection
 from coord_core.console.rendering import ASSETS, ASSETS_VERSION
+from coord_core.console.root_path import RootPath, checked
 from coord_core.console.visit import RecentPages
 
 #: For files whose address changes with their content.
@@ -56,18 +57,24 @@ def create_app(
         await clients.close()
 
     clients, answers = Clients(url, needs_token=needs_token), Answers()
+    routes: list[Route | Mount] = [
+        Route("/livez", _livez),
+        Route("/static/{name}", _static),
+        api.Api("/api/v1"),
+        *login.routes,
+        *pages.routes,
+        *actions.routes,
+    ]
+    root_path = checked(root_path, routes)
     app = Starlette(
-        routes=[
-            Route("/livez", _livez),
-            Route("/static/{name}", _static),
-            api.Api("/api/v1"),
-            *login.routes,
-            *pages.routes,
-            *actions.routes,
+        routes=routes,
+        middleware=[
+            Middleware(Protection, is_open=clients.is_open if needs_own_host else None),
+            Middleware(RootPath, root_path=root_path, routes=routes),
         ],
-        middleware=[Middleware(Protection, root_path=root_path, is_open=clients.is_open if needs_own_host else None)],
         lifespan=lifespan,
     )
+    app.state.root_path = root_path
     app.state.clients = clients
     app.state.answers = answers
     app.state.recent = RecentPages()

@@ -4,6 +4,9 @@ The cookie has the token, encrypted with a key that only the consoles know.  So 
 with the same key accepts the cookie.  Without a key file, each console makes its own key when it starts, and visitors log in again
 then.
 
+Browsers send a cookie to all ports of a host, and to all paths below its own.  So the name of the cookie depends on the port and
+the root path at which the visitor sees the console.
+
 Scripts cannot read the cookie, and browsers send it only with requests that the console's own pages cause.
 """
 
@@ -11,7 +14,7 @@ import base64
 import hashlib
 from contextlib import suppress
 from http import HTTPStatus
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from urllib.parse import parse_qsl
 
 from cryptography.fernet import Fernet, InvalidToken
@@ -21,9 +24,10 @@ from starlette.routing import Route
 
 from coord_core.client.url import parse_url
 from coord_core.console.clients import Clients
-from coord_core.console.rendering import render
+from coord_core.console.rendering import link, render
 from coord_core.errors import AuthenticationFailed, Busy, InvalidConfig, InvalidUrl
 
+#: The start of the cookies' names.
 COOKIE = "coord_console"
 #: After this time, visitors log in again.
 COOKIE_S = 12 * 3600
@@ -66,6 +70,26 @@ class Seal:
             return ""
 
 
+def token_of(request: Request) -> str:
+    """Return the token with which a visitor has logged in; empty if there is none.
+
+    The login at this address counts first, then one at another console with the same key.
+    """
+    logins = _logins(request)
+    return logins.get(_cookie_name(request)) or next(iter(logins.values()), "")
+
+
+def _logins(request: Request) -> dict[str, str]:
+    """Return the tokens in all cookies that this console can open, by the name of the cookie."""
+    seal: Seal = request.app.state.seal
+    return {name: token for name, value in request.cookies.items() if name.startswith(COOKIE) and (token := seal.open(value))}
+
+
+def _cookie_name(request: Request) -> str:
+    address = f"{request.scope['scheme']}://{request.headers.get('host', '')}{request.scope.get('root_path', '')}"
+    return f"{COOKIE}_{hashlib.sha256(address.encode()).hexdigest()[:12]}"
+
+
 async def form_of(request: Request) -> dict[str, str]:
     """Return the fields of a form; of fields with the same name, the last one."""
     content = b""
@@ -98,12 +122,12 @@ async def _log_in(request: Request) -> Response:
     except Busy as error:
         return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
     root_path = request.scope.get("root_path", "")
-    response = RedirectResponse(root_path + _own_path(following), HTTPStatus.SEE_OTHER)
+    response = RedirectResponse(link(_own_path(following), root_path), HTTPStatus.SEE_OTHER)
     response.set_cookie(
-        COOKIE,
+        _cookie_name(request),
         seal.close(token),
         max_age=COOKIE_S,
-        path=root_path or "/",
+        path=link("", root_path) or "/",
         secure=request.url.scheme == "https",
         httponly=True,
         samesite="strict",
@@ -113,8 +137,12 @@ async def _log_in(request: Request) -> Response:
 
 async def _log_out(request: Request) -> Response:
     root_path = request.scope.get("root_path", "")
-    response = RedirectResponse(f"{root_path}/login", HTTPStatus.SEE_OTHER)
-    response.delete_cookie(COOKIE, path=root_path or "/", httponly=True, samesite="strict")
+    response = RedirectResponse(link("/login", root_path), HTTPStatus.SEE_OTHER)
+    # Another login that this console accepts would take the place of its own.  A request does not say the path of its cookies.
+    own_path = PurePosixPath(link("/", root_path))
+    for name in dict.fromkeys([_cookie_name(request), *_logins(request)]):
+        for path in (own_path, *own_path.parents):
+            response.delete_cookie(name, path=str(path), httponly=True, samesite="strict")
     return response
 
 

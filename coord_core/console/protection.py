@@ -31,14 +31,10 @@ _SAFE = ("GET", "HEAD", "OPTIONS")
 
 
 class Protection:
-    """`root_path`: where a proxy shows the console.  The proxy may remove this path from the requests, or leave it.
+    """`is_open`: returns whether the cluster needs no token.  None: the console may answer to all names."""
 
-    `is_open`: returns whether the cluster needs no token.  None: the console may answer to all names.
-    """
-
-    def __init__(self, app: ASGIApp, root_path: str = "", is_open: Callable[[], Awaitable[bool | None]] | None = None) -> None:
+    def __init__(self, app: ASGIApp, is_open: Callable[[], Awaitable[bool | None]] | None = None) -> None:
         self._app = app
-        self._root_path = root_path
         self._is_open = is_open
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -57,10 +53,6 @@ class Protection:
         if refusal := await self._refusal(scope["method"], Headers(scope=scope)):
             await PlainTextResponse(f"{refusal}\n", 403)(scope, receive, send_safely)
             return
-        if self._root_path:
-            path = scope["path"]
-            is_whole = path == self._root_path or path.startswith(f"{self._root_path}/")
-            scope = {**scope, "root_path": self._root_path, "path": path if is_whole else self._root_path + path}
         await self._app(scope, receive, send_safely)
 
     async def _refusal(self, method: str, headers: Headers) -> str:

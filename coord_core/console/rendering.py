@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -30,6 +30,8 @@ ASSETS: Mapping[str, tuple[bytes, str]] = {
 ASSETS_VERSION = hashlib.sha256(b"".join(content for content, _ in ASSETS.values())).hexdigest()[:12]
 
 _DAY_S = 86_400
+#: Browsers do not encode these, and they compare the path of a cookie letter by letter.
+_PLAIN_IN_PATHS = "/!$&'()*+,=:@"
 
 
 def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
@@ -44,7 +46,7 @@ def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
 def link(path: str, root_path: str = "", **query: object) -> str:
     """Return the address of a page.  Empty values of the query are left out."""
     given = {name: value for name, value in query.items() if value not in ("", None, False)}
-    return f"{root_path}{path}" + (f"?{urlencode(given)}" if given else "")
+    return quote(root_path, safe=_PLAIN_IN_PATHS) + path + (f"?{urlencode(given)}" if given else "")
 
 
 # --- how templates write values --------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from starlette.applications import Starlette
 
 from coord_core.config import format_address, parse_address
 from coord_core.config.pem import ignore_invalid_server_names
+from coord_core.console.rendering import link
 from coord_core.errors import InvalidConfig
 
 #: How long open requests may go on after SIGTERM.
@@ -80,7 +81,7 @@ async def _serve(app: Starlette, listening: Listening, announce: Callable[[str],
         loop.add_signal_handler(number, stop)
     with _listen(listening.address) as listener:
         host, port = listener.getsockname()[:2]
-        announce(f"http{'s' if listening.tls else ''}://{format_address(host, port)}{listening.root_path}/")
+        announce(f"http{'s' if listening.tls else ''}://{format_address(host, port)}{link('/', listening.root_path)}")
         await server.serve(sockets=[listener])
 
 

@@ -21,7 +21,7 @@ from coord_core.access import Role, covering
 from coord_core.client.client import AsyncClient
 from coord_core.console.answers import FRESH_S, PATIENCE_FIRST_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
-from coord_core.console.login import COOKIE, Seal
+from coord_core.console.login import token_of
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
     AuthenticationFailed,
@@ -98,6 +98,7 @@ class Visit:
         self.outdated: Outdated | None = None
         self._answers: Answers = request.app.state.answers
         self._token = token
+        self.is_logged_in = bool(token)
 
     async def ask(
         self,
@@ -162,9 +163,8 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
     @wraps(describe)
     async def endpoint(request: Request) -> Response:
         """Answer with a page that another visitor with the same token has just got, or with a new one."""
-        seal: Seal = request.app.state.seal
         clients: Clients = request.app.state.clients
-        token = seal.open(request.cookies.get(COOKIE, ""))
+        token = token_of(request)
         try:
             visit = Visit(request, await clients.of(token), token)
         except AuthenticationFailed as error:
@@ -226,7 +226,7 @@ async def _respond(visit: Visit, found: Page) -> Response:
         "path": visit.request.url.path.removeprefix(visit.request.scope.get("root_path", "")),
         "here": visit.request.url.path + (f"?{visit.request.url.query}" if visit.request.url.query else ""),
         "namespace": visit.client.url.namespace,
-        "logged_in": COOKIE in visit.request.cookies,
+        "logged_in": visit.is_logged_in,
     }
     return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from html import unescape
 from http.cookies import SimpleCookie
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import unquote, urlencode, urlsplit
 
 from starlette.applications import Starlette
 
@@ -50,7 +50,7 @@ class Browser:
             "http_version": "1.1",
             "method": method,
             "scheme": origin.scheme,
-            "path": target.path,
+            "path": unquote(target.path),
             "raw_path": target.path.encode(),
             "query_string": target.query.encode(),
             "root_path": "",

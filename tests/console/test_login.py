@@ -1,11 +1,11 @@
 """Access: a cluster with tokens, and one without."""
 
+import itertools
 from pathlib import Path
 
 import pytest
 
 from coord_core.config.access import hash_of
-from coord_core.console.login import COOKIE
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from tests.console.browser import Browser
 from tests.server.support import Nodes
@@ -37,7 +37,7 @@ async def test_visitor_logs_in_with_a_token(guarded: Nodes, open_console):
     assert (done.status, done.headers["location"]) == (303, "/locks")
     cookie = done.headers["set-cookie"].lower()
     assert all(word in cookie for word in ("httponly", "samesite=strict", "path=/"))
-    assert SECRET not in browser.cookies[COOKIE]
+    assert SECRET not in done.headers["set-cookie"]
     page = await browser.get("/locks")
     assert "token ops, role operate" in page.text
     await browser.post("/logout", {})
@@ -75,11 +75,42 @@ async def test_login_leads_to_no_other_website(guarded: Nodes, open_console):
 async def test_consoles_with_the_same_secret_accept_each_others_logins(guarded: Nodes, open_console, tmp_path: Path):
     secret = tmp_path / "secret"
     secret.write_text("a" * 64)
-    first, second, third = open_console(secret_file=secret), open_console(secret_file=secret), open_console()
+    first, third = open_console(secret_file=secret), open_console()
+    second = open_console(secret_file=secret, origin="http://localhost:7491")
     await log_in(first)
     second.cookies = third.cookies = first.cookies
     assert (await second.get("/locks")).status == 200
     assert (await third.get("/locks")).status == 303
+
+
+@pytest.mark.parametrize("shares_secret", [False, True])
+async def test_consoles_on_one_host_keep_their_logins(guarded: Nodes, open_console, tmp_path: Path, shares_secret: bool):
+    """A browser has the same cookies for all ports of a host."""
+    secret = tmp_path / "secret"
+    secret.write_text("a" * 64)
+    places = [("http://localhost:1", ""), ("http://localhost:2", ""), ("http://localhost:2", "/a")]
+    places += [("http://localhost", ""), ("https://localhost", "")]
+    cookies, visitors = {}, []
+    for (origin, root_path), token in zip(places, itertools.cycle([SECRET, "only-looks"]), strict=False):
+        browser = open_console(origin=origin, root_path=root_path, secret_file=secret if shares_secret else None)
+        browser.cookies = cookies
+        await log_in(browser, token)
+        visitors.append((browser, "token ops" if token == SECRET else "token watcher"))
+    assert len(cookies) == len(places)
+    for browser, footer in visitors:
+        assert footer in (await browser.get("/sessions")).text
+    await visitors[0][0].post("/logout", {})
+    assert (await visitors[0][0].get("/locks")).status == 303
+    assert (await visitors[1][0].get("/locks")).status == (303 if shares_secret else 200)
+
+
+async def test_restarted_console_replaces_its_cookie(guarded: Nodes, open_console):
+    """Otherwise the cookies would soon be more than a proxy accepts."""
+    first, second = open_console(), open_console()
+    second.cookies = first.cookies
+    await log_in(first)
+    await log_in(second)
+    assert len(first.cookies) == 1
 
 
 async def test_cluster_decides_what_a_visitor_may_do(guarded: Nodes, open_console):
@@ -108,15 +139,6 @@ async def test_console_for_other_machines_refuses_an_open_cluster(nodes: Nodes, 
     browser = open_console(origin="https://console.example", needs_token=True, needs_own_host=False)
     assert "needs no token" in (await log_in(browser, "anything")).text
     assert (await browser.get("/")).status == 303
-
-
-@pytest.mark.parametrize("path", ["/coord/locks", "/locks"])
-async def test_proxy_may_remove_the_path_or_not(nodes: Nodes, open_console, path: str):
-    await nodes.cluster("n1")
-    page = await open_console(root_path="/coord").get(path)
-    assert page.status == 200
-    assert 'href="/coord/sessions"' in page.html
-    assert 'href="/sessions"' not in page.html
 
 
 async def test_proxy_that_drops_the_port_is_named_as_a_cause(nodes: Nodes, open_console):
