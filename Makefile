@@ -157,7 +157,7 @@ docs: setup ## build the documentation as a site: build/site/index.html
 	rm -rf build/pages build/site && mkdir -p build/pages
 	cp --parents README.md CHANGELOG.md docs/site.css docs/coord.svg $$(find bench deploy docs examples integrations model -name '*.md') build/pages
 	@# Files that pages link to.
-	cp --parents bench/peers_adapter.py docs/dashboard.json $$(find deploy docs examples integrations -name '*.y*ml' -o -path '*examples/*.py') build/pages
+	cp --parents bench/peers_adapter.py docs/dashboard.json $$(find deploy docs examples integrations -name '*.y*ml' -o -path '*examples/*.py' -o -path 'examples/http/*') build/pages
 	$(BIN)/python -m scripts.reference > build/pages/docs/reference.md
 	$(BIN)/zensical build --strict --clean
 	@echo 'To search, serve the site: python3 -m http.server --directory build/site --bind 127.0.0.1'

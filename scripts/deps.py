@@ -1,4 +1,4 @@
-"""Installs the servers that tests need, from Debian or Ubuntu: nothing for `make test`, `more` for `make test-more`, or `image`."""
+"""Installs what tests need, from Debian or Ubuntu: nothing for `make test`, `more` for `make test-more`, or `image`."""
 
 import os
 import shutil
@@ -7,7 +7,13 @@ import sys
 from pathlib import Path
 
 #: What shows that a package is there: a program on the PATH, or a file.
-TEST = {"redis-server": "redis-server", "postgresql": "/usr/lib/postgresql/*/bin/postgres"}
+TEST = {
+    "redis-server": "redis-server",
+    "postgresql": "/usr/lib/postgresql/*/bin/postgres",
+    "curl": "curl",
+    "jq": "jq",
+    "nodejs": "node",
+}
 MORE = {
     "rabbitmq-server": "/usr/lib/rabbitmq/bin/rabbitmq-server",
     "prometheus": "promtool",
@@ -17,6 +23,9 @@ MORE = {
     "etcd-server": "etcd",
     "etcd-client": "etcdctl",
     "chromium": "chromium",
+    "golang-go": "go",
+    "php-cli": "php",
+    "php-curl": "/usr/lib/php/*/curl.so",
 }
 #: These build and run the container image.
 IMAGE = {name: name for name in ("podman", "debootstrap", "runc", "iptables")} | {

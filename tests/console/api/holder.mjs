@@ -1,4 +1,4 @@
-// Takes a lock again and again with the module of docs/http.md, and writes down when it believes that it holds it.
+// Takes a lock again and again with the module of examples/http, and writes down when it believes that it holds it.
 //
 //     node holder.mjs LOCK_MODULE JOURNAL APIS SECONDS
 import { appendFileSync } from 'node:fs'

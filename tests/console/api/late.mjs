@@ -3,7 +3,7 @@ import http from 'node:http'
 
 const [module, seconds] = process.argv.slice(2)
 const server = http.createServer((request, response) => {
-  if (request.method === 'POST') response.end(JSON.stringify({ token: 1, lease: 'x', valid_for: Number(seconds) }))
+  if (request.method === 'POST') response.end(JSON.stringify({ path: '/x', token: 1, lease: 'x', ttl: +seconds, valid_for: +seconds }))
   if (request.method === 'DELETE') response.writeHead(204).end()
 })
 await new Promise(listening => server.listen(0, '127.0.0.1', listening))
@@ -13,11 +13,15 @@ const { withLock } = await import(module)
 /** Return whether the signal comes before a timer that ends 150 ms after the lease.  A busy machine delays both. */
 async function isTold() {
   const started = performance.now()
-  return await withLock('/x', ({ signal }) => new Promise(told => {
+  let isInTime
+  await withLock('/x', ({ signal }) => new Promise(told => {
     signal.addEventListener('abort', () => told(true))
     const left = started + seconds * 1000 + 150 - performance.now()
     setTimeout(() => setImmediate(() => setImmediate(() => told(false))), left)
-  }))
+  }).then(told => isInTime = told)).catch(error => {
+    if (error.message !== 'the lock is lost') throw error
+  })
+  return isInTime
 }
 
 for (;;) {

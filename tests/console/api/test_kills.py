@@ -24,14 +24,7 @@ from tests.docs.sources import ROOT
 
 NODE = shutil.which("node")
 HERE = Path(__file__).parent
-
-
-def lock_module(directory: Path) -> Path:
-    """Write the module of the page into a file."""
-    _, _, rest = (ROOT / "docs" / "http-programs.md").read_text().partition('```js title="lock.mjs"\n')
-    module = directory / "lock.mjs"
-    module.write_text(rest.partition("```")[0])
-    return module
+MODULE = ROOT / "examples" / "http" / "lock.mjs"
 
 
 class Faults:
@@ -81,7 +74,7 @@ def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
         faults = Faults(nodes, seed)
         apis = ",".join(console.api for console in faults.consoles)
         programs = [
-            [NODE, str(HERE / "holder.mjs"), str(lock_module(tmp_path)), str(journals[0]), apis, str(seconds)],
+            [NODE, str(HERE / "holder.mjs"), str(MODULE), str(journals[0]), apis, str(seconds)],
             [sys.executable, "-m", "tests.console.api.holder", nodes.url(ttl="2s"), str(journals[1]), str(seconds)],
         ]
         environment = {**os.environ, "API": "http://api"}
@@ -109,6 +102,6 @@ def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
 @pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
 @pytest.mark.quick(1)
 @pytest.mark.parametrize("seconds", [0.3, 1.94])
-def test_program_is_told_in_time_if_no_renewal_is_answered(seconds: float, tmp_path: Path):
-    command = [NODE, str(HERE / "late.mjs"), str(lock_module(tmp_path)), str(seconds)]
+def test_program_is_told_in_time_if_no_renewal_is_answered(seconds: float):
+    command = [NODE, str(HERE / "late.mjs"), str(MODULE), str(seconds)]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout == "true\n"
