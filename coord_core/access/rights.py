@@ -58,7 +58,7 @@ NEEDS: Final[dict[type, Need]] = {
     **_needs(
         Role.READ, commands.OpenSession, commands.CloseSession, commands.OpenAttachment, commands.CloseAttachment, paths=_none
     ),
-    **_needs(Role.USE, commands.HandOff, paths=_none),
+    **_needs(Role.USE, commands.HandOff, operations.LimitWait, paths=_none),
     **_needs(Role.USE, commands.OpenDetached, paths=lambda it: (it.name,)),
     **_needs(Role.ADMIN, *commands.LEADERS_OWN, commands.ClearLostWrites, *get_args(Administration), paths=_none),
     # Lists are `narrowed` to what the client may see.

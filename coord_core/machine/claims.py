@@ -208,6 +208,18 @@ class Claims(ABC, Generic[R]):
         self._entry.reply(attachment, request, answer)
         return resource
 
+    def limit_wait(self, attachment: Attachment, request: RequestNumber, wait_ms: int) -> bool:
+        """Give a waiter a new timeout; return False if the request does not wait here."""
+        waiting = self._waiting.get(attachment.id)
+        if waiting is None or request not in waiting:
+            return False
+        claim = waiting[request]
+        resource = self._resource_of(claim)  # looked up before it changes
+        self._set_timeout(claim, wait_ms or None)
+        if not wait_ms:
+            self._timed_out(resource, claim)
+        return True
+
     # --- cleanup in several entries ----------------------------------------------------------------------------------------------
 
     def load(self, attachment: Attachment) -> int:
@@ -253,6 +265,9 @@ class Claims(ABC, Generic[R]):
         """Like `_renew`, for a waiting claim.  It keeps its place in the queue, and the earlier request is answered."""
         self._entry.reply(claim.attachment, claim.request, _MOVED)
         self._renew(self._waiting, claim, by)
+        self._set_timeout(claim, wait_ms)
+
+    def _set_timeout(self, claim: Claim, wait_ms: int | None) -> None:
         if claim.timer is not None:
             self._timers.cancel(claim.timer)
             claim.timer = None

@@ -9,6 +9,7 @@ Rules:
   an entry leave before another one is elected, and a transfer whose time is over elects after the entry's command (`elect_due`).
 - A leader that an operator replaces is *leaving* until it has stopped its work, or until its lease is over (`revocations`).  It is
   still the leader, so nobody else is, but it is shown with the number LEAVING.  In version 3, a timer of one TTL ends this.
+- A waiting candidate can have a timeout (`LimitWait`).  If it is not elected by then, it leaves, and its answer is `NotGranted`.
 - Each candidate is also a subscription with the same number, which ends with it.
 """
 
@@ -48,7 +49,7 @@ from coord_core.protocol.elections import (
     LeaderGone,
 )
 from coord_core.protocol.locks import ListedLock, LockParty
-from coord_core.protocol.results import Done, Failed
+from coord_core.protocol.results import Done, Failed, NotGranted
 from coord_core.protocol.unions import Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SubscriptionId
 
@@ -59,7 +60,7 @@ _DONE = Done()
 class Candidacy:
     """One candidate: it waits, or it leads."""
 
-    __slots__ = ("attachment", "epoch", "id", "owner", "path", "request", "since_ms")
+    __slots__ = ("attachment", "epoch", "id", "owner", "path", "request", "since_ms", "timer")
 
     def __init__(self, number: CandidateId, path: str, attachment: Attachment, request: RequestNumber, owner: Owner) -> None:
         self.id = number
@@ -71,6 +72,8 @@ class Candidacy:
         self.since_ms = 0
         #: 0 while it waits.
         self.epoch = _NO_EPOCH
+        #: Set while it waits with a timeout.
+        self.timer: Timer | None = None
 
 
 class Election(Named):
@@ -99,7 +102,7 @@ class Election(Named):
         return token in self.tokens and self.leader.attachment.alive
 
 
-class CandidacyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CandidacyRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """A candidate in a snapshot.  The path is its election's."""
 
     id: CandidateId
@@ -109,6 +112,7 @@ class CandidacyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: Owner | None
     since_ms: int
     epoch: Epoch
+    timer: TimerRow | None = None
 
 
 class ElectionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -195,6 +199,7 @@ class Elections:
         if inherited:
             own = max(inherited, key=_epoch)
             own.request, own.owner = candidacy.request, candidacy.owner
+            self._cancel_timeout(own)
             return self._entered(own)
         predecessors = [it for it in found if detached.is_later_than(it.attachment.detached)]
         if not predecessors:
@@ -345,6 +350,7 @@ class Elections:
     def _elect(self, candidacy: Candidacy) -> None:
         assert candidacy.attachment.alive, "candidates leave in the entry that ends their attachment"
         assert candidacy.epoch < self._entry.index, "an entry elects once"
+        self._cancel_timeout(candidacy)
         candidacy.epoch = Epoch(self._entry.index)
         candidacy.since_ms = self._entry.time_ms
         self._streams.emit(_stream(candidacy.path), LeaderElected(self._candidate(candidacy)))
@@ -408,6 +414,35 @@ class Elections:
 
     def _unindex(self, candidacy: Candidacy) -> None:
         take(self._candidacies, candidacy.attachment.id, candidacy.id)
+        self._cancel_timeout(candidacy)
+
+    def limit_wait(self, attachment: Attachment, request: RequestNumber, wait_ms: int) -> bool:
+        """Give a waiting candidate a new timeout; return False if the request has none."""
+        candidacy = next((it for it in self._candidacies.get(attachment.id, {}).values() if it.request == request), None)
+        if candidacy is None or self._election_of(candidacy).leader is candidacy:
+            return False
+        self._cancel_timeout(candidacy)
+        if wait_ms:
+            candidacy.timer = self._timers.set(self._entry.time_ms + wait_ms, partial(self._on_timeout, candidacy))
+        else:
+            self._on_timeout(candidacy)
+        return True
+
+    def _on_timeout(self, candidacy: Candidacy) -> None:
+        election, attachment = self._election_of(candidacy), candidacy.attachment  # looked up before it changes
+        candidacy.timer = None
+        if attachment.alive:
+            if self._entry.snapshot is not None:
+                self._entry.snapshot.before_attachment(attachment)
+            # It was answered when it entered, so only its stored answer changes.
+            leader = election.leader
+            attachment.window.settle(candidacy.request, NotGranted("timeout", leader.owner, FencingToken(leader.epoch)))
+        self._leave(election, candidacy)
+
+    def _cancel_timeout(self, candidacy: Candidacy) -> None:
+        if candidacy.timer is not None:
+            self._timers.cancel(candidacy.timer)
+            candidacy.timer = None
 
     # --- duties of a resource ----------------------------------------------------------------------------------------------------
 
@@ -481,6 +516,8 @@ class Elections:
         attachment = self._sessions.attachment(row.attachment)
         candidacy = Candidacy(row.id, path, attachment, row.request, row.owner or attachment.owner)
         candidacy.since_ms, candidacy.epoch = row.since_ms, row.epoch
+        if row.timer is not None:
+            candidacy.timer = self._timers.restore(row.timer, partial(self._on_timeout, candidacy))
         self._index(candidacy)
         return candidacy
 
@@ -558,10 +595,12 @@ def _election_state(path: str, election: Election) -> tuple[Any, ...]:
 
 def _candidacy_state(candidacy: Candidacy) -> tuple[Any, ...]:
     owner = msgspec.structs.astuple(candidacy.owner)
-    return candidacy.id, candidacy.attachment.id, candidacy.request, owner, candidacy.since_ms, candidacy.epoch
+    state = candidacy.id, candidacy.attachment.id, candidacy.request, owner, candidacy.since_ms, candidacy.epoch
+    return state if candidacy.timer is None else (*state, candidacy.timer.row())
 
 
 def _row(candidacy: Candidacy) -> CandidacyRow:
     # `is`, not `==`: an equal owner can belong to a process that has taken over the session during the snapshot.
     owner = None if candidacy.owner is candidacy.attachment.owner else candidacy.owner
-    return CandidacyRow(candidacy.id, candidacy.attachment.id, candidacy.request, owner, candidacy.since_ms, candidacy.epoch)
+    timer = None if candidacy.timer is None else candidacy.timer.row()
+    return CandidacyRow(candidacy.id, candidacy.attachment.id, candidacy.request, owner, candidacy.since_ms, candidacy.epoch, timer)

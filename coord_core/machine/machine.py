@@ -32,6 +32,7 @@ from typing import Any, Self
 
 import msgspec
 
+from coord_core.errors import NotFound
 from coord_core.machine import failures
 from coord_core.machine.barriers import Barriers
 from coord_core.machine.bounds import NUMBER_MAX, WINDOW_CONTROL_MAX
@@ -79,7 +80,7 @@ from coord_core.protocol.commands import (
     Tick,
 )
 from coord_core.protocol.locks import LockList, LockRows, SessionList, SessionRows
-from coord_core.protocol.operations import Cancel
+from coord_core.protocol.operations import Cancel, LimitWait
 from coord_core.protocol.queries import PathInfo, PathState, SessionInfo, SessionState
 from coord_core.protocol.results import AttachmentOpened, Done, Failed, NotGranted, SessionOpened
 from coord_core.protocol.revocations import EndRevocation, Revocation
@@ -114,6 +115,8 @@ class Machine:
         self._groups = Groups(context)
         self._topics = Topics(context, self._values, self._published)
         self._parking = Parking(context)
+        self._semaphores = Semaphores(context)
+        self._read_write_locks = ReadWriteLocks(context)
         # All resources, in the order in which they handle an ended attachment.  It never changes: add new ones at the end.  Streams
         # are first, so that an ending session is not notified of the entry's other changes.
         resources: tuple[Resource, ...] = (
@@ -122,13 +125,13 @@ class Machine:
             self._values,
             self._elections,
             self._groups,
-            Semaphores(context),
+            self._semaphores,
             Limiters(context),
             self._topics,
             self._parking,
             KeyQueues(self._parking),
             Counters(context),
-            ReadWriteLocks(context),
+            self._read_write_locks,
             Barriers(context),
             self._published,
         )
@@ -139,11 +142,12 @@ class Machine:
         of_process = (self._streams, self._groups, self._topics, self._parking)
         self._detached_sessions = DetachedSessions(self._entry, self._sessions, self._registry, of_process)
         self._session_cleanup = SessionCleanup(self._entry, self._sessions, self._registry)
-        # The handlers of all operations: those of the resources, and Cancel, which can affect each of them.
+        # The handlers of all operations: those of the resources, and those that can affect several of them.
         self._operations: dict[type[Any], OperationHandler] = {
             **self._registry.operations,
             **Transactions(self._registry.operations, self._values).operations,
             Cancel: self._cancel,
+            LimitWait: self._limit_wait,
         }
         # The limit of unanswered requests for each type of operation: see WINDOW_CONTROL_MAX.
         self._requests_max = dict.fromkeys(self._operations, WINDOW_REQUESTS_MAX)
@@ -570,6 +574,16 @@ class Machine:
         window.record(target, _CANCELLED)
         return _DONE
 
+    def _limit_wait(self, attachment: Attachment, request: RequestNumber, operation: LimitWait) -> Result:
+        fault = failures.check_duration("wait_ms", operation.wait_ms, 0)
+        if fault is not None:
+            return fault
+        self._entry.effects.effort += self._elections.load(attachment) // _LOOKS_A_THING
+        queues = (self._locks, self._semaphores, self._read_write_locks, self._elections)
+        if any(queue.limit_wait(attachment, operation.request, operation.wait_ms) for queue in queues):
+            return _DONE
+        return failures.refuse(NotFound, f"request {operation.request} does not wait")
+
     # --- looking -----------------------------------------------------------------------------------------------------------------
 
     def _path_info(self, query: PathInfo) -> PathState | Failed:
@@ -586,7 +600,10 @@ class Machine:
         if session is None:
             return SessionState(False, 0, 0)
         holdings = sum(self._registry.holdings(attachment) for attachment in session.attachments.values())
-        return SessionState(True, len(session.attachments), holdings)
+        answers = (answer for attachment in session.attachments.values() for answer in attachment.window.answers.values())
+        # Only a detached session has processes that did not get its answers.  It also has only one window to search.
+        refusals = 0 if _view(session).detached is None else sum(type(answer) is NotGranted for answer in answers)
+        return SessionState(True, len(session.attachments), holdings, refusals=refusals)
 
     def _session_list(self, query: SessionList) -> SessionRows:
         return list_sessions(self._sessions, self._registry, query, self._entry.time_ms)

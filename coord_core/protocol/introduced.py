@@ -213,6 +213,7 @@ EndRevocation session index
 LockBreak waits
 ElectionTransfer waits_for_caller
 GroupUpdate up_to
+LimitWait request wait_ms
 """
 
 INTRODUCED: Mapping[int, str] = {

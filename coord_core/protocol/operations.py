@@ -55,3 +55,17 @@ class Cancel(OperationStruct, frozen=True, tag=3):
     """
 
     request: RequestNumber
+
+
+class LimitWait(OperationStruct, frozen=True, tag=72):
+    """Give an earlier request of this attachment a new timeout.  It keeps its place in the queue.
+
+    For requests that wait for a lock, a semaphore or a read-write lock, and for a candidate that does not lead.  After the timeout,
+    the request leaves its queue, and its answer is `NotGranted`.  Unlike `Cancel`, this never takes back a grant.
+
+    Answers `Done`, or `NotFound` if the request does not wait.
+    """
+
+    request: RequestNumber
+    #: From this entry on.  0: the wait ends in this entry.
+    wait_ms: int

@@ -27,3 +27,5 @@ class SessionState(AnswerStruct, frozen=True, tag=103):
     holdings: int
     #: By the leader's clock.  Never shorter than the client's view.  None: the session is not alive.
     lease_left_ms: int | None = None
+    #: Of a detached session: its unacknowledged answers that are `NotGranted`.  Nodes before release 0.4.0 don't count them.
+    refusals: int = 0

@@ -84,6 +84,7 @@ Operation: TypeAlias = (
     | operations.AcquireFor
     | operations.ReleaseFor
     | operations.Cancel
+    | operations.LimitWait
 )
 
 #: The answers to commands.

@@ -54,6 +54,7 @@ ROWS: dict[str, set[type]] = {
     "see sessions": {queries.SessionInfo, locks.SessionList},
     "take locks, semaphores and rate limits, and wait at barriers": {
         locks.LockAcquire,
+        operations.LimitWait,
         operations.AcquireFor,
         operations.ReleaseFor,
         semaphores.SemaphoreAcquire,

@@ -1,5 +1,6 @@
 """A browser for tests: calls the application without a network, keeps cookies, and sends what browsers send."""
 
+import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 from html import unescape
@@ -63,7 +64,7 @@ class Browser:
         said = []
 
         async def receive() -> dict[str, object]:
-            return parts.pop() if parts else {"type": "http.disconnect"}
+            return parts.pop() if parts else await asyncio.Future()  # It waits for the answer.
 
         async def send(message: dict[str, object]) -> None:
             said.append(message)

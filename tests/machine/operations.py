@@ -18,7 +18,7 @@ from coord_core.protocol.elections import ElectionEnter, ElectionResign, Electio
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupRemove, GroupUpdate
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
-from coord_core.protocol.operations import AcquireFor, Cancel, ReleaseFor
+from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingRelease, Unpark
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteRelease
 from coord_core.protocol.remote_calls import WorkAwait, WorkBegin, WorkCancel, WorkFinish, WorkSubmit
@@ -124,6 +124,12 @@ def _release_for(it: "Everything") -> Asked:
 def _cancel(it: "Everything") -> Asked:
     process = it.anyone()
     return process, Cancel(RequestNumber(max(1, process.last_request + it.random.choice((-9, -6, -3, -2, -1, 0, 1, 2, 3)))))
+
+
+def _limit_wait(it: "Everything") -> Asked:
+    earlier = it.last(it.random.choice((LockAcquire, SemaphoreAcquire, ReadWriteAcquire, ElectionEnter)))
+    request = RequestNumber(max(1, earlier.process.last_request - it.random.randrange(3)))
+    return earlier.process, LimitWait(request, it.random.choice((0, 10, 100, 1000)))
 
 
 # --- values and counters ---------------------------------------------------------------------------------------------------------
@@ -377,6 +383,7 @@ OPERATIONS: dict[type, "Callable[[Everything], Asked]"] = {
     AcquireFor: _acquire_for,
     ReleaseFor: _release_for,
     Cancel: _cancel,
+    LimitWait: _limit_wait,
     SemaphoreAcquire: _semaphore_acquire,
     SemaphoreRelease: _semaphore_release,
     SemaphoreSetLimit: _semaphore_set_limit,

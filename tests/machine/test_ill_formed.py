@@ -17,7 +17,7 @@ from coord_core.protocol.commands import (
     Tick,
 )
 from coord_core.protocol.locks import LockAcquire, LockInfo, LockRelease
-from coord_core.protocol.operations import AcquireFor, Cancel, ReleaseFor
+from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
 from coord_core.protocol.queries import SessionInfo
 from coord_core.protocol.topics import Message, TopicAppend
 from coord_core.protocol.unions import Call, Command
@@ -42,6 +42,7 @@ operations = st.one_of(
     st.builds(AcquireFor, acquires, texts, st.none() | st.tuples(texts, integers)),
     st.builds(ReleaseFor, releases, texts, integers),
     st.builds(Cancel, integers),
+    st.builds(LimitWait, integers, integers),
     st.builds(ValueSet, texts, contents, optional_integers, optional_integers, texts),
     st.builds(ValueDelete, texts, optional_integers),
     st.builds(TopicAppend, texts, st.lists(st.builds(Message, contents, st.none() | contents), max_size=3).map(tuple)),

@@ -432,6 +432,7 @@ def _timers(machine: Machine) -> Iterator[Timer]:
     named = (getattr(resource, "timer", None) for shard in machine._names.shards() for resource in shard.values())
     yield from (timer for timer in named if timer is not None)
     yield from (lock.closed.timer for _, lock in machine._locks.all() if lock.closed is not None and lock.closed.timer is not None)
+    yield from (it.timer for of in machine._elections._candidacies.values() for it in of.values() if it.timer is not None)
     yield from (piece.timer for piece in _pieces(machine) if piece.timer is not None)
     yield from (election.leaving for _, election in machine._elections.all() if election.leaving is not None)
     calls = (work for _, group in machine._groups.all() for work in group.calls.by_id.values())

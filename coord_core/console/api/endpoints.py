@@ -92,7 +92,8 @@ class Waiting:
 
     async def __aenter__(self) -> HangUp:
         if not self._wait_s:
-            return asyncio.get_running_loop().create_future()
+            self._tasks = [asyncio.create_task(self._disconnected())]
+            return self._tasks[0]
         count = _waiting.get(self._client, 0)
         if count >= WAITING_MAX:
             raise TooManyWaiting(
@@ -108,7 +109,7 @@ class Waiting:
         return done
 
     async def __aexit__(self, *_: object) -> None:
-        if self._tasks:
+        if self._wait_s:
             _waiting[self._client] -= 1
         for task in self._tasks:
             task.cancel()

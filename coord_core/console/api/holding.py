@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from coord_core.console.api.endpoints import Call, Endpoint, Options, Resource
-from coord_core.console.api.leases import ELECTION, LOCK, READ_WRITE_LOCK, SEMAPHORE, Claim, Lease, Leases
+from coord_core.console.api.leases import ELECTION, ENDED, LOCK, READ_WRITE_LOCK, SEMAPHORE, Claim, Lease, Leases
 from coord_core.console.api.problems import Holder, Locked
 from coord_core.errors import LimitExceeded
 from coord_core.protocol.base import Owner
@@ -203,6 +203,8 @@ def _locked(kind: str, name: str, refused: NotGranted, wait_s: float) -> Locked:
     by = "" if holder is None else f" by {holder.label or 'a program'} on {holder.host}"
     if refused.reason == "closed":
         return Locked(f"the {kind} {name} is closed for a while, so nobody gets it.  Try again later, or wait for it with `wait`")
+    if refused.reason == ENDED:
+        return Locked(f"another request with the same Idempotency-Key has ended the wait for the {kind} {name}.  Try again")
     after = f" after {wait_s:g} s" if wait_s else ""
     return Locked(f"the {kind} {name} is still held{by}{after}.  Try again, or wait for it with `wait`", holder=holder)
 

@@ -30,10 +30,15 @@ are made from the program's `Idempotency-Key`.  If the request comes again, on a
 The operation is always the session's first request.  The cluster applies each request of a session once, and returns its first
 answer if it comes again.  Without a key, both are random.
 
-**Why a candidate that gives up takes nothing from another request with its key.**  The cluster ends the wait for a lock, but not
-that of a candidate, so the console withdraws it.  At that moment, it may be elected, and another console may say so.  The session's
-second request decides: it either resigns (`withdraw`) or does nothing (`stay`), and the cluster applies only the one that comes
-first.  A console returns the lease only if the candidate leads after that.
+**Why a repeated request keeps its place, and a refused one gets nothing later.**  All requests with one key share one place in the
+queue, and the last one sets its timeout (`LimitWait`).  The cluster ends the wait, so no console takes back a grant that another
+console may have returned.  A request is refused only when its session no longer waits.  If the console cannot tell, the outcome is
+unknown.  An earlier request that is still open shares the result of the last one, and never enters the queue again.
+
+**Before machine version 4**, the first request's timeout stays, and a candidate has none, so the console withdraws it.  Consoles of
+release 0.3.0 always do.  At that moment, it may be elected, and another console may say so.  The session's second request decides:
+it either resigns (`withdraw`) or does nothing (`stay`), and the cluster applies only the one that comes first.  A console returns
+the lease only if the candidate leads after that.
 """
 
 import asyncio
@@ -54,14 +59,17 @@ from coord_core.console.api.problems import HungUp, LeaseLost, NoSuchLease
 from coord_core.errors import (
     LockLost,
     LostError,
+    NotFound,
     NotHolder,
     OutcomeUnknown,
     PermissionDenied,
     RetryableError,
     SessionClosed,
     SessionExpired,
+    StaleRequest,
     Superseded,
     Unavailable,
+    UnsupportedVersion,
     WrongType,
 )
 from coord_core.protocol.base import PATH_BYTES_MAX, Owner
@@ -76,6 +84,7 @@ from coord_core.protocol.commands import (
 )
 from coord_core.protocol.elections import LEAVING, ElectionInfo, ElectionResign, ElectionState, ElectionTransfer, Entered
 from coord_core.protocol.locks import LockInfo, SessionList, SessionRows
+from coord_core.protocol.operations import LimitWait
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.read_write import ReadWriteInfo
 from coord_core.protocol.results import DetachedOpened, NotGranted
@@ -84,6 +93,8 @@ from coord_core.protocol.unions import Call, Operation, Query, Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SessionId
 
 LOCK, SEMAPHORE, READ_WRITE_LOCK, ELECTION = "lock", "semaphore", "read-write lock", "election"
+#: The reason of a refusal if another request with the same key has ended the wait.
+ENDED = "ended"
 
 #: What to take off a lease, as all clients do: a part of it, for clocks that run apart, and a constant.
 _DRIFT, _MARGIN_S = 0.01, 0.02
@@ -100,7 +111,7 @@ _RENEW_S_MAX, _LOOK_S = 5.0, 0.5
 #: How often to begin again if the session ends meanwhile.
 _ATTEMPTS = 5
 
-#: The numbers of a session's requests.  Only candidates have a second one.
+#: The numbers of a session's requests.  Only candidates have a second one.  The later ones are `LimitWait`.
 _FIRST, _SECOND = RequestNumber(1), RequestNumber(2)
 _NO_CANDIDATE = CandidateId(0)
 #: No index of a log is greater.
@@ -207,12 +218,21 @@ class Leases:
                 name, opened = await self._open(claim, Attempt(1))
             except SessionExpired:  # An operator ends the session of an earlier request with this key.
                 return NotGranted("moved")
+            if hang_up.done():
+                # The request may be old, and its repeat refused already.  It must not take a place, or change the timeout of one.
+                if not claim.key:
+                    self.end(opened.session, opened.attachment)
+                raise HungUp
             taking = _Taking(self, claim, opened, sent_s, until_s, hang_up)
             try:
                 result = await taking.run()
             except LostError:  # Another request with this key has given up, or the cluster had no leader for long.
                 if not claim.key:
                     self.end(opened.session, opened.attachment)  # or the next attempt could wait for this one
+                elif taking.has_place and not (await self.state(opened)).alive:
+                    if self.clock() - taking.renewed_s < opened.ttl_ms / 1000:  # It has not expired, so it was closed.
+                        return NotGranted(ENDED)
+                    raise Unavailable("the request has lost its place in the queue, because its session has expired") from None
                 continue
             except BaseException:
                 # With a key, another request may have got the lease from another console, and the program believes it.
@@ -225,9 +245,11 @@ class Leases:
                 lease = Lease(opened.session, opened.attachment, opened.ttl_ms, result, _subject(claim.kind, claim.path))
                 lease = lease.sealed(self._driver.session.cluster_id, name)
                 return Taken(lease, _valid_s(taking.renewed_s - started_s, opened.ttl_ms))
-            if taking.is_answered or not claim.key:
+            if taking.is_answered:
                 self.end(opened.session, opened.attachment)
-            if not (taking.is_answered and opened.resumed):
+            elif not claim.key:  # It may still be in the queue.
+                await self._change_wait(CloseSession(opened.session, opened.attachment))
+            if taking.has_place or not taking.is_answered:
                 return result
             # That was the answer to an earlier request.  This one has its own time to wait.
         raise Unavailable("the request's session has ended several times while it was used; nothing was taken")
@@ -309,6 +331,28 @@ class Leases:
         call = Call(opened.session, opened.attachment, _FIRST, RequestNumber(0), (), claim.operation(wait_ms))
         return self._driver.start(call, timeout_ms=wait_ms + int(ANSWER_S * 1000))
 
+    async def limit_wait(self, opened: DetachedOpened, wait_ms: int) -> bool:
+        """Set the timeout of the session's place in the queue.  Return False if it has none, or if the cluster is too old.
+
+        If two requests do this at the same time, they use the same number.  Then only one timeout is set, and both return True.
+        """
+        number = max(opened.request_last, _SECOND) + 1
+        answered = ((_SECOND + 1, number - 1),) if number > _SECOND + 1 else ()  # Otherwise the window would fill.
+        operation = LimitWait(_FIRST, wait_ms)
+        try:
+            await self._change_wait(
+                Call(opened.session, opened.attachment, RequestNumber(number), RequestNumber(0), answered, operation)
+            )
+        except (NotFound, UnsupportedVersion):
+            return False
+        except StaleRequest:  # A later request has set another timeout already.
+            pass
+        return True
+
+    async def state(self, opened: DetachedOpened) -> SessionState:
+        state: SessionState = await self._driver.ask(SessionInfo(opened.session))
+        return state
+
     async def stay(self, opened: DetachedOpened, path: str) -> None:
         """Make sure that no request withdraws the session's candidate from now on."""
         with suppress(NotHolder):  # No leader has the epoch 0, so this changes nothing.  `withdraw` gets this answer, too.
@@ -323,7 +367,14 @@ class Leases:
         return True
 
     async def _submit_second(self, opened: DetachedOpened, operation: Operation) -> None:
-        await self._driver.command(Call(opened.session, opened.attachment, _SECOND, RequestNumber(0), (), operation))
+        await self._change_wait(Call(opened.session, opened.attachment, _SECOND, RequestNumber(0), (), operation))
+
+    async def _change_wait(self, command: Call | CloseSession) -> None:
+        """Apply a command for a request that is in the queue.  If it fails, the request may still be granted."""
+        try:
+            await self._driver.command(command)
+        except RetryableError as error:
+            raise OutcomeUnknown(error.message) from None
 
     def give_up(self, call: CallId) -> None:
         """Nobody waits for the answer to an operation any more."""
@@ -380,8 +431,12 @@ class _Taking:
         self._answer: asyncio.Future[Any] | None = None
         #: When the last answered command was sent that renews the session.
         self.renewed_s = opened_s
-        #: Whether the refusal is the cluster's answer.  If not, another request with the same key may still wait.
+        #: Whether the refusal is the cluster's answer.  If not, the session may still wait or hold.
         self.is_answered = False
+        #: Whether this request has entered the queue, or taken over the place.  If not, a refusal is that of an earlier request.
+        self.has_place = not opened.resumed
+        # Whether this request has set a timeout with `LimitWait`.
+        self._is_limited = False
         # A candidate that had to wait, and that other requests with the same key may also wait for.
         self._candidate = _NO_CANDIDATE
 
@@ -389,6 +444,8 @@ class _Taking:
         """Return the token under which it is held, or why it is not.  Raises `LostError` if the session has ended."""
         claim, opened, token = self._claim, self._opened, FencingToken(0)
         self._submit()
+        if claim.key and opened.resumed:
+            await self._limit_wait()
         while True:
             result = await self._next_answer()
             if isinstance(result, NotGranted):
@@ -396,8 +453,11 @@ class _Taking:
                 return result
             if result is not None:
                 token = FencingToken(result.epoch if isinstance(result, Entered) else result.token)
-                if isinstance(result, Entered) and claim.key and not token:
-                    self._candidate = result.candidate
+                if isinstance(result, Entered) and claim.key and (self._is_limited or not token):
+                    # It waits.  If the answer has an epoch, an operator has replaced this leader since.
+                    self._candidate, token = result.candidate, FencingToken(0)
+                    if not opened.resumed:
+                        await self._limit_wait()
                 # The answer to an earlier request can be old: an operator may have taken the lock away since.
                 if token and not opened.resumed and self._leases.clock() - self.renewed_s < opened.ttl_ms / 10_000:
                     return token
@@ -406,15 +466,17 @@ class _Taking:
                 if held and claim.kind == ELECTION and claim.key and not token:
                     await self._leases.stay(opened, claim.path)
                     held = await self._keep_alive()
+                # The cluster sends a refusal only to the last request that has asked, and never to a candidate.
+                is_refused = held is None and bool(claim.key) and (await self._leases.state(opened)).refusals > 0
             except LockLost:
                 return NotGranted("moved")  # The program of an earlier request with this key may still work.
             except RetryableError as error:
                 if self._is_over():
                     raise OutcomeUnknown(error.message) from None
                 continue
-            if held is not None:
-                if token := held or token:
-                    return token
+            if held is not None and (token := held or token):
+                return token
+            if held is not None or is_refused:
                 if self._answer is None or not self._answer.done():
                     # Another request with the same key has got the answer.  It comes again at once.
                     self._submit()
@@ -424,9 +486,15 @@ class _Taking:
                 self._leases.end(opened.session, opened.attachment)  # It holds nothing.
                 raise LockLost(f"an operator has taken the {claim.kind} away")
             elif self._is_over():
-                if self._candidate:
+                if self._candidate and not self._is_limited:
                     self.is_answered = await self._leases.withdraw(opened, claim.path, self._candidate)
+                if claim.key and not self.is_answered:
+                    raise OutcomeUnknown("the wait is over, but another request with the same key may still wait")
                 return NotGranted("timeout")
+
+    async def _limit_wait(self) -> None:
+        self._is_limited = await self._leases.limit_wait(self._opened, self._left_ms())
+        self.has_place |= self._is_limited
 
     async def _keep_alive(self) -> FencingToken | None:
         """Renew the session, and return what it holds: see `Leases.keep_alive`."""
@@ -441,7 +509,8 @@ class _Taking:
         answer = self._answer
         await asyncio.wait({self._hang_up, answer or self._hang_up}, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
         if self._hang_up.done():
-            raise HungUp
+            # With a key, it keeps its place.
+            raise OutcomeUnknown("the console stops") if self._claim.key else HungUp
         if answer is None or not answer.done():
             return None
         self._answer = None
@@ -461,12 +530,14 @@ class _Taking:
 
     def _is_over(self) -> bool:
         """Return whether the wait is over, and the cluster has had time to say so."""
-        return self._leases.clock() > self._until_s + (0 if self._answer is None else _GRACE_S)
+        return self._leases.clock() > self._until_s + (_GRACE_S if self._answer or self._is_limited else 0)
+
+    def _left_ms(self) -> int:
+        return max(0, int((self._until_s - self._leases.clock()) * 1000)) if self._claim.wait_ms else 0
 
     def _submit(self) -> None:
-        left_ms = int((self._until_s - self._leases.clock()) * 1000)
         self.give_up()
-        self._call, self._answer = self._leases.submit(self._opened, self._claim, max(0, left_ms) if self._claim.wait_ms else 0)
+        self._call, self._answer = self._leases.submit(self._opened, self._claim, self._left_ms())
 
 
 def _held(session: SessionId, answer: SessionState | ElectionState) -> FencingToken | None:

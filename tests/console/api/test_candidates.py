@@ -1,6 +1,10 @@
-"""Two requests with one key: the wait of one ends at the moment at which the other gets the leadership."""
+"""Two requests with one key: the wait of one ends at the moment at which the other gets the leadership.
+
+The console withdraws a candidate only if the cluster is too old for `LimitWait`.
+"""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -28,6 +32,7 @@ async def test_leadership_that_a_program_has_got_is_not_withdrawn(
 
         return call
 
+    monkeypatch.setattr(Leases, "limit_wait", AsyncMock(return_value=False))
     for name in reached:
         monkeypatch.setattr(Leases, name, delayed(name))
     _, first = await ask(one, "POST", "/elections/a?ttl=600")

@@ -1,0 +1,231 @@
+"""A request that was refused gets nothing later, and a repeated one keeps its place: at any console, also after disconnects."""
+
+import asyncio
+import json
+import random
+from itertools import count
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+
+from coord_core.console.api.leases import Leases
+from tests.console.api.consoles import Console
+from tests.console.api.test_access import ask
+from tests.console.api.test_leases import KINDS
+from tests.server.support import PATIENCE_S, Nodes
+
+Consoles = tuple[Console, Console]
+_numbers = count(1)
+#: Longer than any test.
+LONG_S = 300
+
+
+class Request:
+    """A request on a connection of its own."""
+
+    async def send(self, console: Console, method: str, path: str, key: str = "", **options) -> "Request":
+        address = urlsplit(console.url)
+        self._reader, self._writer = await asyncio.open_connection(address.hostname, address.port)
+        headers = "Host: localhost\r\nConnection: close\r\n" + (f"Idempotency-Key: {key}\r\n" if key else "")
+        self._writer.write(f"{method} /api/v1/{path}?{urlencode(options)} HTTP/1.1\r\n{headers}\r\n".encode())
+        return self
+
+    async def answer(self) -> tuple[int, dict]:
+        async with asyncio.timeout(PATIENCE_S):
+            head, _, body = (await self._reader.read()).partition(b"\r\n\r\n")
+        self.hang_up()
+        return int(head.split()[1]), json.loads(body or "{}")
+
+    def hang_up(self) -> None:
+        self._writer.close()
+
+
+class Queue:
+    """Something that is held, and the requests for it.  A request's label is its key."""
+
+    def __init__(self, consoles: Consoles, kind: str, seed: int = 0) -> None:
+        self.random = random.Random(seed)
+        self._consoles, self._options = consoles, {**KINDS[kind], "ttl": 600}
+        self._path = f"{kind}/repeats/{next(_numbers)}"
+        self._requests = []
+
+    async def __aenter__(self) -> "Queue":
+        self.held = (await (await self.take("holder", 0)).answer())[1]
+        return self
+
+    async def __aexit__(self, *_) -> None:
+        for request in self._requests:
+            request.hang_up()
+
+    async def _send(self, method: str, key: str = "", **options) -> Request:
+        self._requests.append(await Request().send(self.random.choice(self._consoles), method, self._path, key, **options))
+        return self._requests[-1]
+
+    async def take(self, key: str, wait: float) -> Request:
+        return await self._send("POST", key, label=key, wait=wait, **self._options)
+
+    async def release(self, held: dict) -> None:
+        assert (await (await self._send("DELETE", lease=held["lease"])).answer())[0] == 204
+
+    async def state(self) -> tuple[list[str], list[str]]:
+        """Return the holders and the waiters."""
+        _, state = await (await self._send("GET")).answer()
+        holders = state["holders"] if "holders" in state else filter(None, [state["holder"]])
+        return [each["label"] for each in holders], [each["label"] for each in state["waiters"]]
+
+    async def until_waiters(self, waiters: list[str]) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while (await self.state())[1] != waiters:  # noqa: ASYNC110 - another process
+                await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def ticks(monkeypatch: pytest.MonkeyPatch):
+    """Consoles in this process look at their sessions often."""
+    for name in ("_RENEW_S_MAX", "_LOOK_S"):
+        monkeypatch.setattr(f"coord_core.console.api.leases.{name}", 0.02)
+
+
+@pytest.fixture
+def limited(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Set when a repeated request has set its timeout."""
+    limit_wait, limited = Leases.limit_wait, asyncio.Event()
+
+    async def noted(leases, opened, wait_ms):
+        is_limited = await limit_wait(leases, opened, wait_ms)
+        if opened.resumed:
+            limited.set()
+        return is_limited
+
+    monkeypatch.setattr(Leases, "limit_wait", noted)
+    return limited
+
+
+async def waits(browser, kind: str, waiters: int) -> None:
+    async with asyncio.timeout(PATIENCE_S):
+        while (await ask(browser, "GET", f"/{kind}/a"))[1]["waiting"] != waiters:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+def take(browser, kind: str, wait: float, key: str = "k") -> asyncio.Task:
+    query = urlencode({**KINDS[kind], "ttl": 600, "wait": wait, "label": key})
+    return asyncio.create_task(ask(browser, "POST", f"/{kind}/a?{query}", **{"idempotency-key": key}))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_earlier_request_that_is_still_open_shares_the_refusal(nodes: Nodes, open_console, ticks, kind: str):
+    """A proxy can keep it open after the program has given it up."""
+    await nodes.cluster("n1")
+    one, other = open_console(), open_console()
+    await take(one, kind, 0, "holder")
+    earlier = take(one, kind, LONG_S)
+    await waits(one, kind, 1)
+    assert (await take(other, kind, 0))[0] == 423
+    assert (await ask(one, "GET", f"/{kind}/a"))[1]["waiting"] == 0
+    assert (await asyncio.wait_for(earlier, PATIENCE_S))[0] == 423
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_earlier_request_is_not_refused_while_its_repeat_waits(nodes, open_console, ticks, limited, monkeypatch, kind: str):
+    await nodes.cluster("n1")
+    one, other = open_console(), open_console()
+    _, held = await take(one, kind, 0, "holder")
+    earlier = take(one, kind, 100)
+    await waits(one, kind, 1)
+    repeat = take(other, kind, LONG_S)
+    await limited.wait()
+    monkeypatch.setattr("coord_core.console.api.leases._GRACE_S", -100)  # The time of the earlier request is over.
+    assert (await earlier)[0] == 504
+    await ask(one, "DELETE", f"/{kind}/a?lease={held['lease']}")
+    assert (await repeat)[0] == 200
+
+
+async def test_replaced_leader_that_is_refused_does_not_lead_again(nodes: Nodes, open_console, ticks):
+    await nodes.cluster("n1")
+    one = open_console()
+    await take(one, "elections", 0)
+    successor = take(one, "elections", LONG_S, "successor")
+    await waits(one, "elections", 1)
+    await (await one.app.state.clients.of("")).election("/a").transfer(force=True)
+    assert (await take(one, "elections", 0))[0] == 423
+    await ask(one, "DELETE", f"/elections/a?lease={(await successor)[1]['lease']}")
+    assert (await ask(one, "GET", "/elections/a"))[1]["holder"] is None
+
+
+@pytest.mark.parametrize("wait", [0, LONG_S])
+async def test_request_whose_program_has_hung_up_before_takes_nothing(nodes: Nodes, open_console, monkeypatch, wait: int):
+    """A console that was paused reads it after its repeat was refused by another one."""
+    await nodes.cluster("n1")
+    one = open_console()
+    with monkeypatch.context() as patch:
+        patch.setattr("coord_core.console.api.endpoints.Waiting._disconnected", lambda _: asyncio.sleep(0))
+        await take(one, "locks", wait)
+    assert (await ask(one, "GET", "/locks/a"))[1]["holder"] is None
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_request_leaves_after_its_last_wait_without_a_console(nodes: Nodes, open_console, limited, kind: str):
+    await nodes.cluster("n1")
+    one = open_console()
+    await take(one, kind, 0, "holder")
+    earlier = take(one, kind, LONG_S)
+    await waits(one, kind, 1)
+    earlier.cancel()
+    repeat = take(one, kind, 0.2)
+    await limited.wait()
+    repeat.cancel()
+    await waits(one, kind, 0)
+
+
+async def follow_the_model(consoles: Consoles, kind: str, seed: int) -> None:
+    """Send random requests, repeats and disconnects.  The model of the queue is a list of keys."""
+    async with Queue(consoles, kind, seed) as queue:
+        draw, waiters, last, steps = queue.random, [], {}, []
+        for _ in range(12):
+            key = f"{seed}-{draw.choice('abcd')}"
+            hangs_up, wait = draw.random() < 0.5, draw.choice((0, 0.05, LONG_S, LONG_S))
+            steps.append((key, hangs_up, wait))
+            earlier = last.get(key)
+            if earlier is not None and hangs_up:
+                earlier.hang_up()
+            if key in waiters and wait == LONG_S:
+                # Nothing shows that this repeat has arrived, so it must be the last one with its key.
+                continue
+            last[key] = await queue.take(key, wait)
+            if wait == LONG_S:
+                waiters.append(key)
+                await queue.until_waiters(waiters)
+            else:
+                assert (await last.pop(key).answer())[0] == 423, (kind, seed, steps)
+                waiters = [each for each in waiters if each != key]
+                assert await queue.state() == (["holder"], waiters), (kind, seed, steps)
+        repeats = {key: await queue.take(key, LONG_S) for key in draw.sample(waiters, len(waiters))}
+        held = queue.held
+        for place, key in enumerate(waiters):
+            await queue.release(held)
+            status, held = await repeats[key].answer()
+            assert (status, await queue.state()) == (200, ([key], waiters[place + 1 :])), (kind, seed, steps)
+        await queue.release(held)
+        await asyncio.sleep(5.5)  # Earlier requests that are still open notice the end of their sessions.
+        assert await queue.state() == ([], []), (kind, seed, steps)
+
+
+async def outlive_the_first_wait(consoles: Consoles, kind: str, seed: int) -> None:
+    """Each program repeats its request with a longer wait.  It hangs up before, or not."""
+    async with Queue(consoles, kind, seed) as queue:
+        keys = [f"{seed}-{letter}" for letter in "abc"]
+        waits = [queue.random.choice((4, 5, LONG_S)) for _ in keys]
+        for place, (key, wait) in enumerate(zip(keys, waits, strict=True)):
+            first = await queue.take(key, wait)
+            await queue.until_waiters(keys[: place + 1])
+            if queue.random.random() < 0.5:
+                first.hang_up()
+            await queue.take(key, LONG_S)
+        await asyncio.sleep(6)
+        assert await queue.state() == (["holder"], keys), (kind, seed)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("story", [follow_the_model, outlive_the_first_wait])
+async def test_generated_repeats_and_disconnects(consoles: Consoles, story):
+    await asyncio.gather(*(story(consoles, kind, seed) for kind in KINDS for seed in range(3)))
