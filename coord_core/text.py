@@ -8,6 +8,7 @@ import logging
 import math
 import pwd
 import re
+import shlex
 from contextlib import suppress
 
 #: Control characters, line separators, marks that change the direction of text, and halves of characters, which cannot be encoded.
@@ -25,6 +26,24 @@ def escaped(text: str) -> str:
     Backslashes stay, so escaping twice has the same result as escaping once.
     """
     return _UNSAFE.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def escaped_command(command: str) -> str:
+    r"""Return a command as one line that means the same to a shell.  Its arguments must be quoted as `shlex` does it.
+
+    With `escaped`, a newline in a name would become `'a\nb'`, which is another name.  This returns `'a'$'\x0a''b'`.
+    """
+
+    def as_bytes(found: re.Match[str]) -> str:
+        return "'$'" + "".join(f"\\x{byte:02x}" for byte in found[0].encode(errors="surrogateescape")) + "''"
+
+    return _UNSAFE.sub(as_bytes, command)
+
+
+def command_line(command: str, *arguments: str) -> str:
+    """Return a command for people to copy.  None of the arguments is read as an option, or changed by a shell."""
+    end_of_options = ["--"] if any(argument.startswith("-") for argument in arguments) else []
+    return escaped_command(shlex.join([*command.split(), *end_of_options, *arguments]))
 
 
 def escape_log(name: str) -> None:

@@ -10,7 +10,7 @@ import click
 from coord_core.cli.client import client_of, run
 from coord_core.cli.output import console, write_json, write_json_list, write_lines, write_plain
 from coord_core.cli.settings import F, Settings
-from coord_core.text import escaped
+from coord_core.text import escaped, escaped_command
 
 if TYPE_CHECKING:
     from coord_core.protocol.locks import ListCursor, ListedLock
@@ -109,7 +109,7 @@ def command_to_continue(after: object) -> str:
         elif value is not None and value is not False and name not in ("--after", "--limit"):
             for each in value if isinstance(value, tuple) else (value,):  # a tuple: of an option that can be repeated
                 words += [name] if each is True else [name, str(each)]
-    return shlex.join([*words, "--after", str(after)])
+    return escaped_command(shlex.join([*words, "--after", str(after)]))
 
 
 async def print_pages(

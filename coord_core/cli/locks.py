@@ -16,6 +16,7 @@ from coord_core.cli.output import write_json, write_line
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import NotHolder, RequestError
 from coord_core.health.explain import explain, explain_last_holder, is_free, kind_of, owner_in_sentence, owner_text
+from coord_core.text import command_line
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -146,7 +147,7 @@ def why(settings: Settings, name: str) -> None:
         elif is_free(state) and done is None:
             settings.note(_asked_where(client, name))
         if done is not None:
-            write_line(f"Its work is done: {done}.  `coord locks forget {name}` allows another run.")
+            write_line(f"Its work is done: {done}.  `{command_line('coord locks forget', name)}` allows another run.")
 
 
 @locks.command(epilog="Example:  coord locks forget /jobs/report")
@@ -235,7 +236,8 @@ async def _break(client: "AsyncClient", path: str, token: int, reason: str, *, w
             raise CommandFailed(Exit.NOT_FOUND, f"{path} is free: nobody holds it.  {_asked_where(client, path)}") from None
         how = "held" if state.holder is not None else "closed"
         holder = owner_in_sentence(last.owner)
-        message = f"{path} is {how} under token {last.token} by now ({holder}), not {token}: check `coord locks show {path}`"
+        show = command_line("coord locks show", path)
+        message = f"{path} is {how} under token {last.token} by now ({holder}), not {token}: check `{show}`"
         raise CommandFailed(Exit.CONFLICT, message) from None
 
 

@@ -1,6 +1,5 @@
 """`coord topic`: publishes and reads messages, and shows consumer groups."""
 
-import shlex
 import sys
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
@@ -17,6 +16,7 @@ from coord_core.cli.output import write_json, write_plain
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.subscribe import subscribe
 from coord_core.errors import NotHolder
+from coord_core.text import command_line
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -286,7 +286,7 @@ async def _read(
         found = await handle.read(from_, limit or READ_LIMIT + 1)
         _show(settings, found[: limit or READ_LIMIT])
         if limit is None and len(found) > READ_LIMIT:
-            settings.note(f"there are more; to continue: coord topic read {shlex.quote(path)} --from {found[-1].offset}")
+            settings.note(f"there are more; to continue: {command_line('coord topic read', path)} --from {found[-1].offset}")
         return
     subscription = handle.subscribe(from_, group=group)
     shown = 0

@@ -32,7 +32,7 @@ from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, O
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.locks import REASON_BYTES_MAX
-from coord_core.text import show_duration
+from coord_core.text import command_line, show_duration
 from coord_core.types import NodeId
 
 #: Some actions wait until programs have stopped.  After this time, the page no longer waits with them, and they go on.
@@ -206,7 +206,7 @@ async def seek(visit: Visit) -> Proposal:
             consumer,
         ),
         "Set the position",
-        f"coord topic seek {shlex.quote(name)} {shlex.quote(group)} {next(iter(skip_one), 'latest')}",
+        command_line("coord topic seek", name, group, str(next(iter(skip_one), "latest"))),
         visit.link("/topics/show", name=name),
         act,
         "TopicCommit",
@@ -245,7 +245,7 @@ async def call_next(visit: Visit) -> Proposal:
             "after all, it has its old place.",
         ),
         "Run the next one",
-        f"coord parking call-next {shlex.quote(name)} {shlex.quote(key)}",
+        command_line("coord parking call-next", name, key),
         visit.link("/work/parked", name=name),
         act,
         "CallNext",
@@ -266,7 +266,7 @@ async def drop_piece(visit: Visit) -> Proposal:
         f"Drop {piece}?",
         (f"This piece of work waits for {awaited}. It is deleted, and never runs.", "Programs that wait for its result get none."),
         "Drop it",
-        shlex.join(["coord", "parking", "drop", name, key, piece]),
+        command_line("coord parking drop", name, key, piece),
         visit.link("/work/parked", name=name, key=key),
         act,
         "Unpark",

@@ -18,7 +18,7 @@ from markupsafe import Markup, escape
 from coord_core.access import Role
 from coord_core.health.explain import process_text
 from coord_core.protocol.base import Owner
-from coord_core.text import escaped, show_duration
+from coord_core.text import escaped, escaped_command, show_duration
 
 _FOLDER = Path(__file__).parent
 #: Name -> content and type of the files that browsers load.
@@ -154,4 +154,5 @@ _environment.filters.update(
     plural=plural,
     sentence=sentence,
     paragraphs=paragraphs,
+    escaped_command=escaped_command,
 )

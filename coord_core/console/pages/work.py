@@ -6,7 +6,6 @@ projects if its URL has no namespace.  It finds them by these names.
 
 import asyncio
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,6 +21,7 @@ from coord_core.console.visit import Page, Visit, page
 from coord_core.console.work import Work, work_at
 from coord_core.errors import NotFound
 from coord_core.protocol.locks import ListedLock, ListedSession
+from coord_core.text import command_line
 
 _BEAT = re.compile(r"(.*)/celery/beat/[^/]+")
 _PARKED = re.compile(r"(.*)/celery/apps/[^/]+/waiting")
@@ -148,8 +148,8 @@ async def parked(visit: Visit) -> Page:
     state, pieces = await visit.ask(("parked", name, key), ask)
     if state is None:
         raise NotFound(f"Nothing is parked in {name}")
-    words = ["coord", "parking", "show", name, *([key] if key else [])]
-    facts = {"name": name, "key": key, "state": state, "pieces": pieces, "work_at": work_at, "command": shlex.join(words)}
+    command = command_line("coord parking show", name, *([key] if key else []))
+    facts = {"name": name, "key": key, "state": state, "pieces": pieces, "work_at": work_at, "command": command}
     return Page("parked", facts)
 
 
