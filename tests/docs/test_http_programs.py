@@ -143,6 +143,8 @@ class Run:
         assert code > 0
         assert errors
         assert message in errors
+        if message and self.language == "sh":
+            assert code == {"HTTP 423": 75, "the lock is lost": 76, "the work has failed": 9}.get(message, 1)
 
     def assert_never_works(self, message: str = "") -> None:
         (self.directory / "done").touch()
