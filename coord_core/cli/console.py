@@ -85,7 +85,6 @@ def console(
         root_path=root_path,
         secret_file=secret_file,
         audit_topic=audit_topic,
-        next_due=_next_due,
     )
     serve(app, Listening(listen, tls, app.state.root_path), lambda url: click.echo(f"The console is at {url}"))
 
@@ -126,10 +125,3 @@ def _is_open(listen: str) -> bool:
         return not is_loopback(parse_address(listen)[0])
     except ValueError as error:
         raise click.UsageError(f"--listen {listen!r}: {error}") from None
-
-
-def _next_due(rule: str, zone: str, after_ms: int) -> int | None:
-    """Return when a periodic task is due next.  Celery is loaded only if there is one."""
-    from coord_celery.beat.rules import next_due_ms
-
-    return next_due_ms(rule, zone, after_ms)

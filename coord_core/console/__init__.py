@@ -6,6 +6,7 @@ and do, and keeps all state: several consoles can run, and each can answer the n
 - `app`: puts the parts together.  `serving`: runs it until SIGTERM.
 - `certificate`: its certificate for HTTPS.
 - `clients`: a client of the cluster for each token.
+- `pages`: the pages.  `plugins`: what integrations add to them, such as the pages about Celery's tasks.
 - `api`: the HTTP API.
 
 It needs the packages of the extra `console`.  `coord console` starts it.

@@ -27,7 +27,6 @@ from coord_core.console.pages.sessions import number
 from coord_core.console.parked import parked_for
 from coord_core.console.rendering import plural
 from coord_core.console.visit import Page, Visit, page
-from coord_core.console.work import work_at
 from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
@@ -85,7 +84,7 @@ async def break_lock(visit: Visit) -> Proposal:
         raise NotHolder(f"{name} is not held under the token {token} any more: look at the lock again")
     who = owner_in_sentence(last.owner)
     first_waiter = owner_in_sentence(state.waiters[0].owner) if state.waiters else ""
-    parked, _ = await parked_for(visit.client, name, 0)
+    parked, _ = await parked_for(visit.client, visit.plugins, name, 0)
     if first_waiter:
         following = f"{first_waiter} gets the lock then."
     elif parked:
@@ -230,7 +229,7 @@ async def seek(visit: Visit) -> Proposal:
 
 async def call_next(visit: Visit) -> Proposal:
     name, key = visit.given("name"), visit.given("key")
-    work = work_at(key)
+    work = visit.plugins.work_at(key)
     lot = visit.client.parking(name)
 
     async def act(_choices: Mapping[str, str], _reason: str) -> None:
@@ -238,7 +237,7 @@ async def call_next(visit: Visit) -> Proposal:
             raise NotFound("There is nothing to skip: no piece of this key was called and has not taken its lock")
 
     return Proposal(
-        f"Run the next piece of {key}?" if work is None else f"Run the next {work.text}?",
+        f"Run the next {work}?" if work else f"Run the next piece of {key}?",
         (
             "The piece that was called, and has not taken its lock, loses its place. The next one is called instead.",
             "Do this if you know that the called piece will never run, for example because its queue was purged. If it does run "
@@ -255,8 +254,8 @@ async def call_next(visit: Visit) -> Proposal:
 
 async def drop_piece(visit: Visit) -> Proposal:
     name, key, piece = visit.given("name"), visit.given("key"), visit.given("id")
-    work = work_at(key)
-    awaited = key if work is None else f"its turn ({work.text})"
+    work = visit.plugins.work_at(key)
+    awaited = f"its turn ({work})" if work else key
 
     async def act(_choices: Mapping[str, str], _reason: str) -> None:
         if not await visit.client.parking(name).unpark(key, piece):

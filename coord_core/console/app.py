@@ -13,13 +13,14 @@ from starlette.routing import Mount, Route
 
 from coord_core.client.url import ClientUrl
 from coord_core.console import actions, api, login, pages
+from coord_core.console.airflow import Airflow
 from coord_core.console.answers import Answers
-from coord_core.console.beats import NextDue
 from coord_core.console.clients import Clients
 from coord_core.console.finding import Searches
 from coord_core.console.login import Seal
+from coord_core.console.plugins import Plugins
 from coord_core.console.protection import Protection
-from coord_core.console.rendering import ASSETS, ASSETS_VERSION
+from coord_core.console.rendering import ASSETS, ASSETS_VERSION, add_templates
 from coord_core.console.root_path import RootPath, checked
 from coord_core.console.visit import RecentPages
 
@@ -35,7 +36,6 @@ def create_app(
     root_path: str = "",
     secret_file: Path | None = None,
     audit_topic: str = "/audit",
-    next_due: NextDue = lambda _rule, _zone, _after_ms: None,
 ) -> Starlette:
     """Return the application for the cluster at `url`.
 
@@ -47,7 +47,6 @@ def create_app(
     `root_path`: the path at which a proxy shows the console, such as "/coord".
     `secret_file`: shared by consoles that accept each other's logins.
     `audit_topic`: as in the settings of the nodes.
-    `next_due`: calculates when a periodic task of Celery is due next.
     """
 
     @asynccontextmanager
@@ -57,12 +56,15 @@ def create_app(
         await clients.close()
 
     clients, answers = Clients(url, needs_token=needs_token), Answers()
+    plugins = Plugins(Airflow())
+    add_templates(plugin.templates for plugin in plugins.all if plugin.templates is not None)
     routes: list[Route | Mount] = [
         Route("/livez", _livez),
         Route("/static/{name}", _static),
         api.Api("/api/v1"),
         *login.routes,
         *pages.routes,
+        *(route for plugin in plugins.all for route in plugin.routes),
         *actions.routes,
     ]
     root_path = checked(root_path, routes)
@@ -78,10 +80,10 @@ def create_app(
     app.state.clients = clients
     app.state.answers = answers
     app.state.recent = RecentPages()
-    app.state.searches = Searches()
+    app.state.searches = Searches(plugins)
     app.state.seal = Seal.read(secret_file)
     app.state.audit_topic = audit_topic
-    app.state.next_due = next_due
+    app.state.plugins = plugins
     # Actions that have not ended yet.
     app.state.under_way = set()
     app.state.stopping = asyncio.Event()

@@ -74,7 +74,7 @@ def curves(samples: Sequence[Sample]) -> Sequence[Curve]:
         _curve("Writes", "a second", samples, per_second),
         _curve("Time to commit", "ms", samples, latency, math.inf),  # An idle cluster commits nothing for a while.
         _curve("Sessions", "", samples, lambda sample: sample.sessions),
-        _curve("Waiting for locks", "", samples, lambda sample: sample.waiting),
+        _curve("Waiting clients", "", samples, lambda sample: sample.waiting),
     )
 
 
@@ -100,11 +100,22 @@ def changes(samples: Sequence[Sample]) -> Sequence[Change]:
 def _curve(
     title: str, unit: str, samples: Sequence[Sample], value_of: Callable[[Sample], float | None], gap_ms: float = _GAP_MS
 ) -> Curve:
-    points = [(sample.time_ms, value) for sample in samples if (value := value_of(sample)) is not None]
-    since = datetime.fromtimestamp(samples[0].time_ms / 1000, UTC)
+    return curve_of(title, unit, [(sample.time_ms, value_of(sample)) for sample in samples], gap_ms)
+
+
+def curve_of(
+    title: str,
+    unit: str,
+    values: Sequence[tuple[float, float | None]],
+    gap_ms: float = math.inf,
+    shown: Callable[[float], str] | None = None,
+) -> Curve:
+    """Return the curve of values at times in ms.  Values that are further apart than `gap_ms` are not connected."""
+    points, shown = [(time_ms, value) for time_ms, value in values if value is not None], shown or _shown
+    first_ms, last_ms = values[0][0], values[-1][0]
+    since = datetime.fromtimestamp(first_ms / 1000, UTC)
     if not points:
         return Curve(title, "–", unit, "–", "", "", since)
-    first_ms, last_ms = samples[0].time_ms, samples[-1].time_ms
     highest = max(value for _, value in points)
     line, area, start = list[str](), list[str](), 0.0
     before_ms = None
@@ -124,7 +135,7 @@ def _curve(
         if len(points) == 1:
             line.append("h1")  # Otherwise nothing is drawn.
     area.append(f"V{HEIGHT}H{start:.1f}Z")
-    return Curve(title, _shown(points[-1][1]), unit, _shown(highest), "".join(line), "".join(area), since)
+    return Curve(title, shown(points[-1][1]), unit, shown(highest), "".join(line), "".join(area), since)
 
 
 def _shown(value: float) -> str:

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from coord_core.client.client import AsyncClient
-from coord_core.console.parked import ParkedKey, parked_keys, task_id, with_parked
-from coord_core.console.work import work_at
+from coord_core.console.parked import ParkedKey, parked_keys, with_parked
+from coord_core.console.plugins import Plugins
 from coord_core.errors import Busy, CoordError, WrongType
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListCursor, ListedLock, LockParty
@@ -63,7 +63,6 @@ class ParkedFor:
     """Parked work that a search has found."""
 
     path: str
-    #: Of the piece, or of its Celery task.
     id: str
     since_s: float
 
@@ -81,24 +80,32 @@ class Found:
     is_cut: bool = False
     #: A search has not read all holders and waiters: there are too many, or a query failed.
     is_partial: bool = False
+    #: Of `longest_queues`: how many wait for internal locks of plugins, and the locks for which plugins have parked work.
+    standing_by: int = 0
+    of_plugins: frozenset[str] = frozenset()
 
 
-async def by_name(client: AsyncClient, prefix: str, after: ListCursor | None) -> Found:
-    """Return the locks whose names begin with `prefix`."""
+async def by_name(client: AsyncClient, plugins: Plugins, prefix: str, after: ListCursor | None) -> Found:
+    """Return the locks whose names begin with `prefix`.  Only a prefix finds the internal locks of plugins."""
     listing, parked = await asyncio.gather(client.list_locks(prefix or "/", limit=ROWS, after=after), parked_keys(client))
-    return Found(with_parked(listing.rows, parked), next=listing.next)
+    rows = [row for row in listing.rows if prefix or not plugins.is_internal(row.path)]
+    return Found(with_parked(rows, parked), next=listing.next)
 
 
-async def longest_queues(client: AsyncClient, most: int = QUEUES) -> Found:
+async def longest_queues(client: AsyncClient, plugins: Plugins, most: int = QUEUES) -> Found:
     """Return the locks that most clients and parked tasks wait for."""
     listing, parked = await asyncio.gather(client.list_locks("/", limit=QUEUES_MAX, contended=True), parked_keys(client))
-    rows = {row.path: row for row in listing.rows if row.kind != "parking"}
-    others = [each.lock for each in parked if each.lock not in rows][:most]
+    rows = {row.path: row for row in listing.rows if not plugins.is_internal(row.path)}
+    standing_by = sum(row.waiters_total for row in listing.rows if row.path not in rows)
+    others = list(dict.fromkeys(each.lock for each in parked if each.lock not in rows))[:most]
+    rows |= {path: ListedLock(path, "lock", 1, 0, None, 0) for path in others}  # a free lock is in no list
     namespace = client.url.namespace
     for found in await asyncio.gather(*(client.list_locks(path.removeprefix(namespace), limit=1) for path in others)):
         rows |= {row.path: row for row in found.rows if row.path in others}
     longest = sorted(with_parked(rows.values(), parked), key=lambda row: -row.waiters_total)
-    return Found(longest[:most], is_cut=len(longest) > most or listing.next is not None)
+    of_plugins = frozenset(each.lock for each in parked if plugins.of_lot(each.lot) is not None)
+    is_cut = len(longest) > most or listing.next is not None
+    return Found(longest[:most], is_cut=is_cut, standing_by=standing_by, of_plugins=of_plugins)
 
 
 class TooManySearches(Busy):
@@ -108,7 +115,8 @@ class TooManySearches(Busy):
 class Searches:
     """Limits how many searches run at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, plugins: Plugins) -> None:
+        self._plugins = plugins
         self._turns = asyncio.Semaphore(SEARCHES_MAX)
 
     async def run(self, client: AsyncClient, text: str) -> Found:
@@ -119,22 +127,23 @@ class Searches:
         except TimeoutError:
             raise TooManySearches(f"the console runs {SEARCHES_MAX} other searches, which is its limit", limit="searches") from None
         try:
-            return await search(client, text)
+            return await search(client, self._plugins, text)
         finally:
             self._turns.release()
 
 
-async def search(client: AsyncClient, text: str) -> Found:
+async def search(client: AsyncClient, plugins: Plugins, text: str) -> Found:
     """Return the locks, and the waiters, whose name, label or host contains the text, and parked work whose id does.
 
     `session:4711` finds what a session holds and waits for.
     """
     wanted = _Wanted(text)
     keys = await parked_keys(client)
+    others = [key for key in keys if plugins.of_lot(key.lot) is None]  # plugins search their own work
     held, (waiters, is_partial), parked = await asyncio.gather(
-        _scan(client, wanted), _waiters(client, wanted), _parked(client, wanted, keys)
+        _scan(client, wanted), _waiters(client, wanted), _parked(client, wanted, others)
     )
-    is_partial = is_partial or held.is_partial or len(keys) > SEARCHED_QUEUES_MAX
+    is_partial = is_partial or held.is_partial or len(others) > SEARCHED_QUEUES_MAX
     return replace(held, rows=with_parked(held.rows, keys), waiters=waiters, parked=parked, is_partial=is_partial)
 
 
@@ -227,7 +236,7 @@ async def _parked(client: AsyncClient, wanted: _Wanted, keys: Sequence[ParkedKey
     async def look(key: ParkedKey) -> list[ParkedFor]:
         path = key.lock.removeprefix(client.url.namespace)
         pieces = await client.parking(key.lot).waiting(key.key, SEARCHED_WAITERS_MAX)
-        found = [ParkedFor(path, task_id(piece.id) if work_at(path) else piece.id, piece.since) for piece in pieces]
+        found = [ParkedFor(path, piece.id, piece.since) for piece in pieces]
         return [each for number, each in enumerate(found) if wanted.names(each.id) or (not number and wanted.names(path))]
 
     return [each for part in await asyncio.gather(*map(look, keys[:SEARCHED_QUEUES_MAX])) for each in part][:ROWS]

@@ -5,6 +5,7 @@ characters visible.  No page has a script or a style of its own, so browsers are
 """
 
 import hashlib
+import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -43,6 +44,11 @@ def render(template: str, facts: Mapping[str, Any], root_path: str) -> str:
     return _environment.get_template(f"{template}.html").render(facts, url=url, assets=ASSETS_VERSION)
 
 
+def add_templates(folders: Iterable[Path]) -> None:
+    """Look for templates in these folders, too."""
+    _loader.searchpath += [str(folder) for folder in folders if str(folder) not in _loader.searchpath]
+
+
 def link(path: str, root_path: str = "", **query: object) -> str:
     """Return the address of a page.  Empty values of the query are left out."""
     given = {name: value for name, value in query.items() if value not in ("", None, False)}
@@ -75,6 +81,21 @@ def ago(seconds: float) -> Markup:
 def moment(when: datetime) -> Markup:
     """Return a moment in UTC.  The script writes it in the visitor's time zone."""
     return _time(when, f"{when.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC", kind="moment")
+
+
+def clock(seconds: float) -> Markup:
+    """Return a moment that is given in Unix time."""
+    return moment(datetime.fromtimestamp(seconds, UTC))
+
+
+def since(seconds: float) -> Markup:
+    """Return how long ago a moment in Unix time is."""
+    return _time(datetime.fromtimestamp(seconds, UTC), duration(time.time() - seconds))
+
+
+def short_duration(seconds: float) -> str:
+    """Like `duration`, with milliseconds for less than a second."""
+    return f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else duration(seconds)
 
 
 def _time(when: datetime, text: str, *, kind: str = "since") -> Markup:
@@ -132,8 +153,9 @@ def _finalize(value: object) -> object:
     return escaped(value) if type(value) is str else value
 
 
+_loader = FileSystemLoader(_FOLDER / "templates")
 _environment = Environment(
-    loader=FileSystemLoader(_FOLDER / "templates"),
+    loader=_loader,
     autoescape=True,
     finalize=_finalize,
     undefined=StrictUndefined,
@@ -146,6 +168,9 @@ _environment.filters.update(
     duration=duration,
     ago=ago,
     moment=moment,
+    clock=clock,
+    since=since,
+    short_duration=short_duration,
     count=count,
     size=size,
     process=process,

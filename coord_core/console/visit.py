@@ -22,6 +22,7 @@ from coord_core.client.client import AsyncClient
 from coord_core.console.answers import FRESH_S, PATIENCE_FIRST_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
 from coord_core.console.login import token_of
+from coord_core.console.plugins import Plugins
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
     AuthenticationFailed,
@@ -96,6 +97,7 @@ class Visit:
         self.client = client
         #: The oldest part of what the page shows, if it is old.
         self.outdated: Outdated | None = None
+        self.plugins: Plugins = request.app.state.plugins
         self._answers: Answers = request.app.state.answers
         self._token = token
         self.is_logged_in = bool(token)

@@ -33,7 +33,7 @@ def test_node_that_led_is_believed():
 
 def test_curves_have_a_gap_where_no_node_ran():
     found = curves([sample(0), sample(1), sample(20), sample(21)])
-    assert [each.title for each in found] == ["Writes", "Time to commit", "Sessions", "Waiting for locks"]
+    assert [each.title for each in found] == ["Writes", "Time to commit", "Sessions", "Waiting clients"]
     assert found[2].line.count("M") == 2
     assert (found[3].now, found[3].highest) == ("21", "21")
     assert curves([sample(0)]) == ()
@@ -71,6 +71,6 @@ async def test_client_gets_samples_only_if_it_asks(nodes: Nodes, monkeypatch):
 
 def test_curve_says_when_it_starts_and_how_high_it_gets():
     samples = [sample(0, sessions=70), sample(1, sessions=35)]
-    html = _environment.get_template("parts.html").module.curves(curves(samples), 3)
+    html = _environment.get_template("parts.html").module.curves(curves(samples))
     text = Answer(200, {}, html).text
     assert "Sessions 35 since 2027-01-15 08:00:00 UTC peak 70" in text

@@ -194,7 +194,7 @@ async def test_search_says_that_it_could_not_read_a_lock(
 async def test_too_many_searches_are_refused_and_other_pages_go_on(browser: Browser, monkeypatch: pytest.MonkeyPatch):
     running, done = [], asyncio.Event()
 
-    async def slow_search(client: AsyncClient, text: str) -> finding.Found:
+    async def slow_search(client: AsyncClient, _plugins: object, text: str) -> finding.Found:
         running.append(text)
         await done.wait()
         return finding.Found(())
@@ -234,7 +234,8 @@ async def test_search_finds_a_parked_task(browser: Browser, client: AsyncClient)
         for task in ("task-a", "task-b"):
             await client.parking("/celery/apps/shop/waiting").park(name, task, b"", lock=name)
         found = await browser.get("/locks?q=task-b")
-        assert f"task-b {name}" in found.text
+        assert "shop.report 7 task-b" in found.text
+        assert "waits for its lock" in found.text
         assert "task-a" not in found.text
         assert 'data-label="waiting"><b>2</b>' in (await browser.get("/locks?q=shop.report")).html
 

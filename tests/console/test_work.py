@@ -1,25 +1,17 @@
 """The page Work finds what the plugins for Celery and Airflow keep in the cluster."""
 
+import asyncio
 import json
 import re
 import time
 
 import pytest
 from coord_celery.beat.rules import next_due_ms
-from coord_celery.paths import app_path, lock_path, permits_path
+from coord_celery.paths import app_path, lock_path
 
 import coord_core
 from coord_core import OutgoingMessage
-from coord_core.console.work import work_at
 from tests.server.support import Nodes
-
-
-@pytest.mark.parametrize("key", ["7", "a/b 50%", ""])
-def test_names_of_the_celery_plugin_are_understood(key: str):
-    found = work_at(f"/shop{lock_path('shop.report', key)}")
-    assert (found.task, found.key, found.part) == ("shop.report", key, "lock")
-    assert work_at(permits_path("shop.report", key)).part == "permits"
-    assert work_at("/jobs/nightly") is None
 
 
 def test_next_due_time_of_a_stored_schedule():
@@ -33,7 +25,7 @@ def test_next_due_time_of_a_stored_schedule():
 async def test_work_of_celery(nodes: Nodes, open_console, namespace: str):
     """The URL of the console may have no namespace, and that of the app has one."""
     await nodes.cluster("n1")
-    browser = open_console(next_due=next_due_ms)
+    browser = open_console()
     now_ms = round(time.time() * 1000)
     async with coord_core.connect_async(nodes.url() + namespace, label="worker") as client:
         await client.lock(lock_path("shop.report", "7"), label="task-1").acquire()
@@ -50,7 +42,7 @@ async def test_work_of_celery(nodes: Nodes, open_console, namespace: str):
         page = await browser.get("/work")
         for expected in ("shop.report 7", "nobody: start a worker", "celery beat", "every minute", "failed", "ConnectionError()"):
             assert expected in page.text
-        assert "shop.mail (4711,)" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
+        assert "shop.mail (4711,) task-3" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
         parked = await browser.get(f"/work/parked?name={namespace}{lot.path}&key={lock_path('shop.report', '7')}")
         assert "task-2" in parked.text
 
@@ -69,3 +61,21 @@ async def test_work_of_airflow(nodes: Nodes, open_console):
     assert re.search(r"north pid .* runs the DAGs; no other deployment .* north: orders.lock 1 kept for \d h", page.text)
     assert f'href="/locks?q=session%3A{session}"' in page.html
     assert re.search(r"Between two processes.* \d h", (await browser.get("/locks/show?name=/warehouse/orders")).text)
+
+
+@pytest.mark.parametrize("detached", [None, coord_core.Detached("/airflow/4711")])
+async def test_first_page_names_waiting_airflow_tasks(nodes: Nodes, open_console, detached):
+    await nodes.cluster("n1")
+    label = f"north: orders.load {'my-run' if detached else 'scheduled__2027-01-31T04:00:00+00:00'}"
+    async with coord_core.connect_async(nodes.url(), label="backup") as holder:
+        lock = holder.lock("/warehouse")
+        await lock.acquire()
+        task = coord_core.AsyncClient(nodes.url(), label=label, detached=detached)
+        waiting = asyncio.ensure_future(task.lock("/warehouse").acquire())
+        while not await lock.waiters():  # noqa: ASYNC110 - the cluster has no event for it
+            await asyncio.sleep(0.01)
+        browser = open_console()
+        assert f"1 Airflow task waits for /warehouse: {label}" in (await browser.get("/")).text
+        assert f"{label} /warehouse" in (await browser.get("/work")).text
+    await waiting
+    await task.close()

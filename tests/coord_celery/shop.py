@@ -21,6 +21,7 @@ from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
 from tests.coord_celery.flow import declare_flow
+from tests.coord_celery.monitoring.tasks import declare_monitored
 from tests.coord_celery.waiting import until
 
 #: Celery has this option from 5.7 on.  `scripts.versions lowest` runs some of these tests with an older release.
@@ -135,6 +136,8 @@ def make_app(environment):
     declare_tasks(app)
     if "SHOP_FLOW" in environment:
         declare_flow(app, note)
+    if "SHOP_MONITORED" in environment:
+        declare_monitored(app)
     return app
 
 

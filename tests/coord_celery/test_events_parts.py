@@ -14,6 +14,7 @@ from celery.exceptions import ImproperlyConfigured
 from coord_celery import init_app, on_event
 from coord_celery.events.buffer import Buffer, Gap
 from coord_celery.events.consumers import EventConsumers
+from coord_celery.events.details import Details
 from coord_celery.events.receiver import TopicReceiver
 from coord_celery.events.records import encode, identify, in_batches
 from coord_celery.events.settings import EventsSettings
@@ -256,12 +257,12 @@ def test_receiver_reads_a_topic_that_was_created_again_from_its_start(app):
 def test_worker_records_the_event_that_it_sends():
     """With every release of Celery: `scripts.versions lowest` runs this with the oldest one."""
     app = init_app(Celery("recorded", broker="memory://", set_as_current=False))
-    app.coord_recorder = recorder = Mock(is_here=True, arrived="this delivery")
+    app.coord_recorder = recorder = Mock(is_here=True, arrived=("this delivery", Details(key="7")))
     with app.connection_for_write() as connection:
         app.events.Dispatcher(connection, hostname="w1").send("task-received", uuid="1")
     (event, delivery), _ = recorder.record.call_args
     assert (event["type"], event["hostname"], event["uuid"], event["clock"]) == ("task-received", "w1", "1", 1)
-    assert delivery == "this delivery"
+    assert (delivery, event["coord"]) == ("this delivery", {"key": "7"})
 
 
 def test_handler_says_which_events():

@@ -6,7 +6,7 @@ import pytest
 from celery import Task, states
 from celery.exceptions import SoftTimeLimitExceeded
 from coord_celery import CoordUnavailable, DuplicateTask, Limit, limited_task
-from coord_celery.paths import listed_paths, reservations_prefix, reserved_call
+from coord_celery.paths import listed_paths, reservations_prefix, resource_at
 from coord_celery.publishing import many, reservation
 from coord_celery.revoked import record
 
@@ -35,7 +35,7 @@ def sent(task):
 def reserved(app):
     link = app.coord_link
     paths = listed_paths(link.client(), link.settings.namespace, reservations_prefix(None), "value")
-    return sorted(int(reserved_call(path)[1].removeprefix("account=")) for path in paths)
+    return sorted(int(resource_at(path).key.removeprefix("account=")) for path in paths)
 
 
 def before_each_send(app, monkeypatch, act):

@@ -12,7 +12,7 @@ from celery import Celery
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.beat.election import BeatElection
 from coord_celery.beat.settings import BeatSettings
-from coord_celery.commands.queue import QueuedTasks
+from coord_celery.commands.queue import keys_of
 from coord_celery.paths import reservation_path
 from coord_celery.project import Project
 from coord_celery.waiting.parking import parking_path
@@ -60,7 +60,7 @@ def test_another_projects_queued_task_does_not_answer_a_publish(declare, caplog)
     assert "the project shop@" in caplog.text
     assert "set coord_namespace" in caplog.text
     assert (shop.delay().id, billing.delay().id) == (first.id, second.id), "each project still knows its own duplicates"
-    assert [found.queued.task_id for task in (shop, billing) for found in QueuedTasks(task.coord_link)] == [first.id, second.id]
+    assert [found.queued.task_id for task in (shop, billing) for found in keys_of(task.app)] == [first.id, second.id]
     assert (run_next(shop), run_next(billing)) == (first.id, second.id)
     assert declare.ran == ["shop", "billing"]
     assert billing.delay().id != second.id, "its reservation is gone"

@@ -18,7 +18,7 @@ INTERNAL = {
     "coord_celery": """
         app beat.* bootsteps cleanup commands.* events.bootsteps events.buffer events.consumers events.dispatcher events.handlers
         events.recorder events.records events.settings link messages paths project publishing.* redis_restart revoked running.*
-        safe_redis events.calling
+        safe_redis events.calling events.details events.duplicates console console.* monitoring monitoring.*
         setting_names settings signing tasks.* waiting.* worker.* workflows workflows.* wrapping
     """,
     "coord_airflow": """

@@ -1,7 +1,10 @@
-"""The first page: is the cluster well, and what is waited for?"""
+"""The first page: is the cluster well, and why does work not run?"""
 
+import asyncio
 import heapq
+from collections.abc import Awaitable
 from contextlib import suppress
+from typing import TypeVar
 
 from starlette.routing import Route
 
@@ -17,6 +20,8 @@ from coord_core.errors import CoordError
 from coord_core.health.report import entries_behind
 from coord_core.health.verdict import FindingKind
 
+T = TypeVar("T")
+
 #: Queues on the first page.
 _QUEUES = 5
 #: The largest topics that it shows if a disk fills up, and among how many they are found.
@@ -26,12 +31,13 @@ _TOPICS, _TOPICS_MAX = 5, 10_000
 @page
 async def overview(visit: Visit) -> Page:
     health = await visit.health()
-    queues = None
+    queues, problems = None, None
     if health.rights.may(Role.READ):
-        try:
-            queues = await visit.ask("queues", longest_queues, first_s=PATIENCE_S)
-        except CoordError:
-            queues = None  # The headline says why.
+        # If the cluster does not answer, the headline says why.
+        queues, problems = await asyncio.gather(
+            _or_none(visit.ask("queues", lambda client: longest_queues(client, visit.plugins), first_s=PATIENCE_S)),
+            _or_none(visit.plugins.problems(visit)),
+        )
     topics: list[TopicListed] = []
     if health.rights.may(Role.READ) and health.verdict.of_kind(FindingKind.DISK_LOW, FindingKind.DISK_FULL):
         with suppress(CoordError):
@@ -48,9 +54,20 @@ async def overview(visit: Visit) -> Page:
         "hours": HOURS,
         "silent": without_samples(samples),
         "topics": topics,
-        "queues": None if queues is None else queues.rows[:_QUEUES],
+        "problems": problems,
+        # The problems name the work that plugins have parked, with their own numbers.
+        "queues": None if queues is None else [row for row in queues.rows if row.path not in queues.of_plugins][:_QUEUES],
+        "standing_by": 0 if queues is None else queues.standing_by,
     }
     return Page("cluster", facts)
+
+
+async def _or_none(asking: Awaitable[T]) -> T | None:
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            return await asking
+    except (CoordError, TimeoutError):
+        return None
 
 
 async def _largest_topics(client: AsyncClient) -> list[TopicListed]:

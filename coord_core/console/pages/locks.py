@@ -10,10 +10,8 @@ from starlette.routing import Route
 
 from coord_core.client.any_lock import look_at_lock
 from coord_core.console.finding import SEARCH_FRESH_S, Found, Searches, TooManySearches, by_name, longest_queues
-from coord_core.console.parked import parked_for, task_id
-from coord_core.console.tasks import EVENTS_TOPIC
+from coord_core.console.parked import parked_for
 from coord_core.console.visit import Page, Visit, page
-from coord_core.console.work import work_at
 from coord_core.health.explain import explain, how_it_ended, is_free, kind_of, what_frees
 from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor
 
@@ -27,7 +25,7 @@ _SEARCH_S = 20.0
 async def locks(visit: Visit) -> Page:
     """List locks: those that clients wait for first, or those that a search finds."""
     text, after = visit.given("q").strip(), visit.given("after")
-    facts: dict[str, Any] = {"q": text, "after": after, "queues": None}
+    facts: dict[str, Any] = {"q": text, "after": after, "queues": None, "sections": ()}
     if text and not text.startswith("/"):
         searches: Searches = visit.request.app.state.searches
         try:
@@ -36,11 +34,12 @@ async def locks(visit: Visit) -> Page:
             )
         except TooManySearches as error:
             return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)
+        facts["sections"] = await visit.plugins.search(visit, text)
         return Page("locks", {**facts, **_shown(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
     cursor = ListCursor(BY_NAME, visit.client.url.namespace + after) if after else None
-    found = await visit.ask(("locks", text, after), lambda client: by_name(client, text, cursor))
+    found = await visit.ask(("locks", text, after), lambda client: by_name(client, visit.plugins, text, cursor))
     if not text and not after:
-        facts["queues"] = (await visit.ask("queues", longest_queues)).rows
+        facts["queues"] = (await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))).rows
     return Page("locks", {**facts, **_shown(visit, found)})
 
 
@@ -61,18 +60,17 @@ async def lock(visit: Visit) -> Page:
         oldest = holders[0].session
         listing = await visit.ask(("session", oldest), lambda client: client.list_sessions(limit=1, after=oldest - 1))
         sessions = {row.session: row for row in listing.rows}
-    work, history = work_at(name), ""
-    if work is not None:
-        topic = work.project + EVENTS_TOPIC
-        if await visit.ask(("topic is there", topic), lambda client: client.topic(topic).info(), fresh_s=5.0) is not None:
-            history = topic
-    parked, pieces = await visit.ask(("parked for", name), lambda client: parked_for(client, name, NAMED), fresh_s=2.0)
+    parked, pieces = await visit.ask(
+        ("parked for", name), lambda client: parked_for(client, visit.plugins, name, NAMED), fresh_s=2.0
+    )
+    parties = (*holders, *state.waiters, getattr(state, "last", None))
+    labels = [*(party.owner.label for party in parties if party is not None), *(label for label, _ in pieces)]
     parked_total = sum(each.waiting for each in parked)
     facts = {
         "name": name,
         "parked": parked,
         "parked_total": parked_total,
-        "pieces": [(task_id(each.id) if work else each.id, each) for each in pieces],
+        "pieces": pieces,
         "waiting": state.waiters_total + parked_total,
         "kind": kind,
         "state": state,
@@ -84,8 +82,9 @@ async def lock(visit: Visit) -> Page:
         "sentence": explain(name, state, left_ms),
         "remedy": what_frees(state, left_ms),
         "left_s": None if left_ms is None else left_ms / 1000,
-        "work": work,
-        "history": history,
+        "work": visit.plugins.work_at(name),
+        "is_internal": visit.plugins.is_internal(name),
+        "notes": await visit.plugins.lock(visit, name, labels),
         "command": f"coord locks {'why' if is_free(state) else 'show'} {shlex.quote(name)}",
     }
     return Page("lock", facts)

@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from coord_celery.worker.arrival_order import ArrivalOrder
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.deferred_acks import AckPipe, DeferredAckRequest, defer_acks
 from coord_celery.worker.greenlet_session import GreenletSession
+from coord_celery.worker.membership import WorkerInfo, join_later
 from coord_celery.worker.session import WorkerSession
 from coord_celery.worker.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.worker.unstarted import keep_results
@@ -74,6 +76,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         directory = None if self._shared_state is None else self._shared_state.path.parent
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
+        self.info = WorkerInfo.of(worker)
+        session.on_open = partial(join_later, worker.app.main, self.info)
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)
             self._child_monitor.fork_watchdog()

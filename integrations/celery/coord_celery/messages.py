@@ -56,6 +56,9 @@ WINDOW_HEADER = "coord_window"
 #: Of a task with shared limits: the id of the task that has published it after the end of its body, such as the step before it.
 FOLLOWS_HEADER = "coord_follows"
 
+#: If events are recorded: when the call was published, in seconds of the wall clock, as text.  Plain tasks have it, too.
+SENT_HEADER = "coord_sent"
+
 # Headers of a task that was parked, or that a worker has sent back to the broker.
 
 #: How often workers have sent the task back to the broker because it could not run yet.
@@ -105,6 +108,9 @@ DELIVERY = "coord_delivery"
 #: before its lock is released (`publishing/publish.py`).
 UNREPORTED_END = "coord_unreported_end"
 
+#: Whether the worker records the events of the message.
+RECORDED = "coord_recorded"
+
 #: The place of the message in the order of arrival (`worker/arrival_order.py`).
 TICKET = "coord_ticket"
 
@@ -112,7 +118,7 @@ TICKET = "coord_ticket"
 _OF_ONE_MESSAGE = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, TICKET),
+        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, RECORDED, TICKET),
     }
 )
 

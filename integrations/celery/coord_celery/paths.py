@@ -9,6 +9,8 @@
 /<name>, /<name>/<key>                   DistributedLock or DistributedSemaphore of a `Limit`: other programs use it, too
 /celery/shared/<name>/<key>/rate         RateLimiter of a `Limit`
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
+/celery/apps/<app>/workers               DistributedMembershipGroup of the app's workers (`worker/membership.py`)
+/celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
 /celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
@@ -18,6 +20,7 @@ import functools
 import hashlib
 import re
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from coord_core import Client
@@ -45,6 +48,11 @@ _OF_MESSAGE, _OF_ATTEMPT = re.compile(r"#[0-9a-f]{12}$"), re.compile(r"(\.\d+)?(
 
 #: Replaces an empty key or name.
 _EMPTY = "*"
+
+_OF_TASK = re.compile(r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|windows|permits|rate)(?:-[0-9a-f]{12})?")
+_INTERNAL = re.compile(
+    r".*/celery/(apps/[^/]+/(porter|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/[^/]+)"
+)
 
 
 def lock_path(task_name: str, key: str) -> str:
@@ -109,12 +117,34 @@ def reservations_prefix(task_name: str | None) -> str:
     return f"{ROOT}/" if task_name is None else _task_prefix(ROOT, task_name)
 
 
-def reserved_call(path: str) -> tuple[str, str] | None:
-    """Return task name and key of a reservation's path; None for another path.  Long ones are cut."""
-    parts = path.removeprefix(f"{ROOT}/").split("/")
-    if len(parts) != 3 or not path.startswith(f"{ROOT}/") or parts[2].partition("-")[0] != "queued":
+class TaskResource(NamedTuple):
+    """What a path of a task means.  Long names and keys are cut."""
+
+    #: What precedes the plugin's part of the path.
+    namespace: str
+    task: str
+    #: "": all calls of the task share it.
+    key: str
+    #: "lock", "queued", "windows", "permits" or "rate".
+    part: str
+
+
+def resource_at(path: str) -> TaskResource | None:
+    """Return the task and key to which a path belongs; None for another path."""
+    found = _OF_TASK.fullmatch(path)
+    if found is None:
         return None
-    return unquote(parts[0]), unquote(parts[1])
+    return TaskResource(found[1], unquote(found[2]), "" if found[3] == _EMPTY else unquote(found[3]), found[4])
+
+
+def task_prefixes(task_name: str) -> tuple[str, str]:
+    """Return how the paths of a task's locks start, and those of its permits."""
+    return _task_prefix(ROOT, task_name), _task_prefix(LIMITED_ROOT, task_name)
+
+
+def is_internal(path: str) -> bool:
+    """Return whether only the plugin's own processes wait for a lock, and no task."""
+    return _INTERNAL.fullmatch(path) is not None
 
 
 def app_path(app_name: str | None, leaf: str) -> str:
@@ -128,7 +158,7 @@ def replies_path(task_id: str) -> str:
 
 def is_lock_of(task_name: str, path: str) -> bool:
     """Return whether a lock or semaphore belongs to a key of this task."""
-    return path.startswith((_task_prefix(ROOT, task_name), _task_prefix(LIMITED_ROOT, task_name)))
+    return path.startswith(task_prefixes(task_name))
 
 
 def parked_id(task_id: str, retries: int, replacements: int, number: str | None = None) -> str:
@@ -149,6 +179,11 @@ def spare_id(piece_id: str) -> str:
 
 def is_spare(piece_id: str) -> bool:
     return piece_id.endswith(_SPARE)
+
+
+def task_id_of(piece_id: str) -> str:
+    """Return the more likely one of `task_ids_of`."""
+    return min(task_ids_of(piece_id.removesuffix(_SPARE)), key=len)
 
 
 def task_ids_of(piece_id: str) -> set[str]:

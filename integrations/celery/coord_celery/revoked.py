@@ -30,7 +30,7 @@ from coord_core import Client, Versioned, errors
 
 logger = logging.getLogger("coord.celery")
 
-_ROOT = "/celery/revoked"
+ROOT = "/celery/revoked"
 _BUCKETS, _IDS_MAX = 256, 100
 
 #: How long a value exists after its last change, in seconds: as long as Celery's workers remember a revoked task.
@@ -92,7 +92,7 @@ def _digest(task_id: str) -> bytes:
 
 
 def _path(digest: bytes) -> str:
-    return f"{_ROOT}/{digest[0] % _BUCKETS:02x}"
+    return f"{ROOT}/{digest[0] % _BUCKETS:02x}"
 
 
 def _entries(content: bytes) -> list[bytes]:

@@ -91,6 +91,8 @@ class Settings:
     project: Project = field(default_factory=Project, compare=False)
     #: When Redis delivers a message again that is not acknowledged: a transport option of the broker.
     visibility_timeout_s: float = field(default=VISIBILITY_TIMEOUT_S, compare=False)
+    #: `coord_events_topic`; "" if events are not recorded.  `events/settings.py` validates it.
+    events_topic: str = field(default="", compare=False)
 
     @property
     def namespace(self) -> str:
@@ -116,7 +118,8 @@ class Settings:
         for fault in _faults(ttl_ms / 1000, margin_s):
             raise misconfigured(fault, app.conf)
         visibility_timeout_s = (app.conf.get("broker_transport_options") or {}).get("visibility_timeout")
-        return cls(url, margin_s, Project.of(app), float(visibility_timeout_s or VISIBILITY_TIMEOUT_S))
+        events_topic = str(app.conf.get("coord_events_topic") or "")
+        return cls(url, margin_s, Project.of(app), float(visibility_timeout_s or VISIBILITY_TIMEOUT_S), events_topic)
 
 
 def _check_overrides(app: Celery) -> None:

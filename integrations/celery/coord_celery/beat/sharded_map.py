@@ -49,6 +49,17 @@ def from_json(content: bytes) -> Any:
     return json.loads(content)  # type: ignore[no-untyped-call]
 
 
+def rows_in(content: bytes) -> dict[str, Row]:
+    """Return the rows of a shard.  Raises `ValueError` if it is damaged."""
+    try:
+        rows = from_json(content)
+    except Exception as error:  # Celery's decoders of dates and decimals raise any
+        raise ValueError(repr(error)) from error
+    if not isinstance(rows, dict) or not all(isinstance(row, dict) for row in rows.values()):
+        raise ValueError("it is not a dictionary of entries")
+    return rows
+
+
 class ShardedMap:
     """The dictionary under one path.  Calls raise the errors of `DistributedValue`.
 
@@ -93,10 +104,7 @@ class ShardedMap:
         if present is None:
             return Shard(number, 0, {})
         try:
-            rows = from_json(present.value)
-            if not isinstance(rows, dict) or not all(isinstance(row, dict) for row in rows.values()):
-                raise TypeError("it is not a dictionary of entries")
-        except Exception as error:  # noqa: BLE001 - Celery's decoders of dates and decimals raise any
-            logger.error("beat: %s is ignored, because it cannot be read: %r", self._values[number].path, error)
-            return Shard(number, present.version, {}, repr(error))
-        return Shard(number, present.version, rows)
+            return Shard(number, present.version, rows_in(present.value))
+        except ValueError as error:
+            logger.error("beat: %s is ignored, because it cannot be read: %s", self._values[number].path, error)
+            return Shard(number, present.version, {}, str(error))

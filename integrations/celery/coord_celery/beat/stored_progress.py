@@ -37,6 +37,11 @@ class Place:
     progress: dict[str, EntryProgress]
 
 
+def supersedes(progress: EntryProgress, lower: EntryProgress | None) -> bool:
+    """Return whether the row of an entry counts instead of its row in a lower layer."""
+    return lower is None or progress.until_ms >= lower.until_ms or not lower.runs
+
+
 class StoredProgress:
     """What a beat has read; raises the errors of `DistributedValue`."""
 
@@ -87,8 +92,7 @@ class StoredProgress:
 
     def _add(self, name: str, progress: EntryProgress | None, layer: int) -> None:
         self._layer_of[name] = layer
-        present = self.entries.get(name)
-        if progress and (present is None or progress.until_ms >= present.until_ms or not present.runs):
+        if progress and supersedes(progress, self.entries.get(name)):
             self.entries[name] = progress
 
     def _grow(self, number: int) -> None:

@@ -14,6 +14,7 @@ from coord_celery.commands.beat import beat
 from coord_celery.commands.events import events
 from coord_celery.commands.queue import queue
 from coord_celery.commands.refused import refused
+from coord_celery.commands.tasks import tasks, why, workers
 from coord_core.cli.main import NOUNS, run
 from coord_core.cli.standard_files import escape_unprintable
 from coord_core.errors import CoordError
@@ -57,6 +58,8 @@ def coord() -> None:
 
     \b
     Examples:
+      celery -A shop coord why                      why tasks do not run
+      celery -A shop coord tasks                    tasks, with their states
       celery -A shop coord locks ls                 locks, and which task has each
       celery -A shop coord parking ls               tasks that wait for a lock
       celery -A shop coord queue ls                 queued singleton tasks
@@ -70,5 +73,8 @@ coord.add_command(beat)
 coord.add_command(events)
 coord.add_command(queue)
 coord.add_command(refused)
+coord.add_command(tasks)
+coord.add_command(why)
+coord.add_command(workers)
 for noun in ("elections", "locks", "parking", "sessions", "status", "topic"):
     coord.add_command(forwarded(noun))

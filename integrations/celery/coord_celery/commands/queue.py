@@ -2,17 +2,16 @@
 
 import json
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
-from itertools import islice
+from contextlib import aclosing
 
 import click
+from celery import Celery
 
 from coord_celery.commands.table import table
-from coord_celery.link import AppLink
-from coord_celery.messages import Reservation
-from coord_celery.paths import listed_paths, reservation_path, reservations_prefix, reserved_call
-from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.commands.tasks import ask
+from coord_celery.monitoring.snapshot import Reserved, reserved_keys
+from coord_celery.paths import reservation_path, reservations_prefix
+from coord_core import AsyncClient, Client
 from coord_core.cli.durations import show_duration
 from coord_core.text import escaped
 
@@ -29,40 +28,29 @@ _CLEARED = json.dumps({"state": "CLEARED"}).encode()
 _CLEARED_S = 86400.0
 
 
-@dataclass(frozen=True, slots=True)
-class ReservedKey:
-    """A key that is reserved for a queued task."""
+def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, most: int | None = None) -> list[Reserved]:
+    """Return the reserved keys of the app's project, or those of one task, by task and key.  Raises the errors of `Client`."""
+    prefix = reservations_prefix(task_name) if task_name is None or key is None else reservation_path(task_name, key)
+    project = app.coord_link.settings.project
 
-    task: str
-    key: str
-    queued: QueuedTask
-    reservation: Reservation
+    async def read(client: AsyncClient) -> list[Reserved]:
+        found = list[Reserved]()
+        async with aclosing(reserved_keys(client, prefix)) as keys:
+            async for each in keys:
+                if each.resource.part == "queued" and not project.is_other(each.queued.project):
+                    found.append(each)
+                if len(found) == most:
+                    break
+        return found
+
+    return ask(app, read)
 
 
-class QueuedTasks:
-    """The reserved keys of the app's project, or those of one task.  Raises the errors of `Client`."""
-
-    def __init__(self, link: AppLink, task_name: str | None = None, key: str | None = None) -> None:
-        self._client = link.client()
-        self._namespace, self._project = link.settings.namespace, link.settings.project
-        self._prefix = reservations_prefix(task_name)
-        if task_name is not None and key is not None:
-            self._prefix = reservation_path(task_name, key)
-
-    def __iter__(self) -> Iterator[ReservedKey]:
-        """Yield them by task and key."""
-        for path in sorted(listed_paths(self._client, self._namespace, self._prefix, "value")):
-            call = reserved_call(path)
-            present = self._client.value(path).get() if call else None
-            queued = QueuedTask.decode(present.value) if present else None
-            if call and present and queued and not queued.is_abandoned and not self._project.is_other(queued.project):
-                yield ReservedKey(*call, queued, Reservation(path, present.version))
-
-    def clear(self, reserved: ReservedKey) -> bool:
-        """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
-        place, left_s = reserved.reservation, reserved.queued.ttl()
-        ttl = left_s if left_s > 0 else _CLEARED_S
-        return self._client.value(place.path).compare_and_set(place.version, _CLEARED, ttl=ttl) is not None
+def _clear(client: Client, reserved: Reserved) -> bool:
+    """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
+    left_s = reserved.queued.ttl()
+    ttl = left_s if left_s > 0 else _CLEARED_S
+    return client.value(reserved.path).compare_and_set(reserved.version, _CLEARED, ttl=ttl) is not None
 
 
 @click.group()
@@ -82,7 +70,7 @@ def queue() -> None:
 @click.pass_context
 def ls(ctx: click.Context, task: str | None, key: str | None, as_json: bool, limit: int) -> None:
     """List the queued tasks, those of TASK, or the one with KEY."""
-    found = list(islice(QueuedTasks(ctx.obj.app.coord_link, task, key), limit + 1))
+    found = keys_of(ctx.obj.app, task, key, limit + 1)
     lines = map(_json, found[:limit]) if as_json else table(_COLUMNS, map(_row, found[:limit]))
     for line in lines:
         click.echo(line)
@@ -107,20 +95,20 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
     """
     if (task is None) != is_all:
         raise click.UsageError("give a task, or --all")
-    tasks = QueuedTasks(ctx.obj.app.coord_link, task, key)
-    number = sum(map(tasks.clear, tasks))
+    number = sum(_clear(ctx.obj.app.coord_link.client(), each) for each in keys_of(ctx.obj.app, task, key))
     nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows how to write a key" if key else "")
     click.echo(f"freed {number} {'key' if number == 1 else 'keys'}" if number else nothing)
 
 
-def _row(found: ReservedKey) -> list[str]:
+def _row(found: Reserved) -> list[str]:
     now, queued = time.time(), found.queued
     since = show_duration(max(0.0, now - queued.since)) if queued.since else "-"
     due_in = show_duration(queued.due - now) if queued.due > now else "-"
-    return [escaped(cell) for cell in (found.task, found.key, queued.task_id, since, due_in)]
+    return [escaped(cell) for cell in (found.resource.task, found.resource.key or "*", queued.task_id, since, due_in)]
 
 
-def _json(found: ReservedKey) -> str:
+def _json(found: Reserved) -> str:
     queued = found.queued
     times = {"since": queued.since or None, "due": queued.due or None, "until": queued.until or None}
-    return json.dumps({"task": found.task, "key": found.key, "id": queued.task_id, "project": str(queued.project), **times})
+    call = {"task": found.resource.task, "key": found.resource.key or "*"}
+    return json.dumps({**call, "id": queued.task_id, "project": str(queued.project), **times})

@@ -37,7 +37,8 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         assert self._settings is not None
         app = worker.app
-        self._recorder = app.coord_recorder = Recorder(app.coord_link.settings.url, self._settings, worker.hostname)
+        self._recorder = Recorder(app.coord_link.settings.url, self._settings, worker.hostname, worker.coord.info.id)
+        app.coord_recorder = self._recorder
         for task in app.tasks.values():
             record_requests(task, self._recorder)
 

@@ -38,6 +38,7 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
         blind: bool = False,
         *,
         delivery: TaskDelivery | None = None,
+        recorded: dict[str, Any] | None = None,
         retry: bool = False,
         retry_policy: Any = None,
         Event: Any = event.Event,
@@ -45,12 +46,14 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
     ) -> Any:
         """Send an event as Celery does, and record it.
 
-        `delivery`: the delivery that the event belongs to, if a request sends it.
+        `delivery`: the delivery that the event belongs to, if a request sends it.  `recorded`: fields that only the topic gets.
         """
         if self._recorder is not None and type != _HEARTBEAT:
             # Celery sends this event right after it has created the request, which has set `arrived`.
-            delivery = self._recorder.arrived if type == _ARRIVED else delivery
+            if type == _ARRIVED:
+                delivery, details = self._recorder.arrived
+                recorded = details.field()
             clock = None if blind else self.clock.forward()
             facts = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid, "clock": clock}
-            self._recorder.record(Event(type, **facts, **fields), delivery)
+            self._recorder.record(Event(type, **facts, **fields) | (recorded or {}), delivery)
         return super().send(type, blind=blind, retry=retry, retry_policy=retry_policy, Event=Event, **fields)

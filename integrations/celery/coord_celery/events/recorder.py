@@ -7,6 +7,7 @@ So an event can be on the topic twice, with the same record id, and the buffer f
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -14,11 +15,16 @@ from functools import partial
 from typing import Any
 from uuid import uuid4
 
+from celery.events import Event as new_event
 from celery.utils.imports import symbol_by_name
+from celery.utils.saferepr import saferepr
 
 from coord_celery.events.buffer import Buffer, Gap, Item
+from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details, LimitInfo, attached_to
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
+from coord_celery.messages import ENTRY_HEADER, RECORDED, SENT_HEADER, Reservation, WindowHeader
+from coord_celery.paths import resource_at
 from coord_celery.setting_names import with_real_names
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.client.blocking.threads import new_loop
@@ -34,6 +40,7 @@ _LOOK_EVERY_S = 0.005
 
 #: Every other event of a request is its last one.
 _FIRST_EVENT = "task-started"
+_REVOKED = "task-revoked"
 
 Answer = Callable[..., object]
 
@@ -41,14 +48,14 @@ Answer = Callable[..., object]
 class Recorder:
     """Publishes events.  Raises `InvalidRequest` for an invalid topic path."""
 
-    def __init__(self, url: str, settings: EventsSettings, hostname: str) -> None:
+    def __init__(self, url: str, settings: EventsSettings, hostname: str, worker_id: str = "") -> None:
         #: The delivery that the worker received last.
-        self.arrived: TaskDelivery | None = None
+        self.arrived: tuple[TaskDelivery | None, Details] = None, Details()
         self._holds_acks = settings.sync
         self._buffer = Buffer(settings.buffer)
         self._client = AsyncClient(url, label=hostname)
         self._topic = self._client.topic(settings.topic)
-        self._hostname = hostname
+        self._hostname, self._worker_id = hostname, worker_id
         #: A forked child has a copy of this object, but not the thread.
         self._pid = os.getpid()
         self._thread: Thread | None = None
@@ -64,7 +71,7 @@ class Recorder:
     def record(self, event: Event, delivery: TaskDelivery | None = None) -> None:
         """Queue the event for publishing; if the buffer is full, drop and count it.  `delivery`: the one it belongs to."""
         exempt = delivery is not None and delivery.acks_late and self._holds_acks
-        self._buffer.put(identify(event, delivery), exempt=exempt)
+        self._buffer.put(identify(event | {WORKER_ID: self._worker_id}, delivery), exempt=exempt)
 
     def acknowledge(self, answer: Callable[[], object]) -> None:
         """Answer the broker: with "sync" when all events queued so far are durable, otherwise at once."""
@@ -168,6 +175,8 @@ class RecordedRequest:
     """
 
     recorder: Recorder
+    hostname: str
+    name: str
     request_dict: dict[str, Any]
     task: Any
 
@@ -179,19 +188,37 @@ class RecordedRequest:
             message, on_ack=partial(self._defer_answer, on_ack), on_reject=partial(self._defer_answer, on_reject), **options
         )  # type: ignore[call-arg]
         facts = self.request_dict
+        if hasattr(self.task, "coord_options"):
+            facts[RECORDED] = True
+        #: What the pool process has said of the run.
+        self._details = Details()
         self._delivery = TaskDelivery(facts["id"], facts.get("retries") or 0, uuid4().hex, bool(self.task.acks_late))
-        self.recorder.arrived = self._delivery
+        self.recorder.arrived = self._delivery, _details_at_arrival(self.task, facts)
 
     def send_event(self, type: str, **fields: Any) -> None:
-        super().send_event(type, delivery=self._delivery, **fields)  # type: ignore[misc]
+        details = attached_to(fields["runtime"]) if "runtime" in fields else self._details
+        if fields.get("runtime") is not None:
+            fields["runtime"] = float(fields["runtime"])  # without the details: the broker's events may be pickled
+        # A task that is revoked when it arrives has no other event with its name.
+        own = details.field() | ({"name": self.name} if type == _REVOKED else {})
+        super().send_event(type, delivery=self._delivery, recorded=own, **fields)  # type: ignore[misc]
         if type != _FIRST_EVENT:
             self._finish()
 
-    def on_failure(self, *args: Any, **options: Any) -> Any:
+    def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
+        self._details = attached_to(exc_info)
         try:
-            return super().on_failure(*args, **options)  # type: ignore[misc]
+            return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
-            self._finish()  # some failures have no event: Ignore, and messages that go back to the broker
+            if not self._is_done and self.task.send_events:
+                self._record_end(getattr(exc_info.exception, "exc", exc_info.exception))  # billiard may wrap it
+            self._finish()
+
+    def _record_end(self, error: BaseException) -> None:
+        """Record an end for which Celery has no event, such as `Ignore`.  Otherwise the task would seem to run for ever."""
+        kind = PARKED if self._details.comes_again and not self._details.reason else IGNORED
+        fields = {"uuid": self._delivery.task_id, "hostname": self.hostname, "exception": saferepr(error)}
+        self.recorder.record(new_event(kind, **fields, **self._details.field()), self._delivery)
 
     def _defer_answer(self, answer: Answer, *args: Any) -> None:
         if not self._delivery.acks_late:
@@ -206,6 +233,32 @@ class RecordedRequest:
         answer, self._answer = self._answer, None
         if answer is not None:
             self.recorder.acknowledge(answer)
+
+
+def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
+    options, place = getattr(task, "coord_options", None), Reservation.from_headers(headers) or WindowHeader.from_headers(headers)
+    resource = None if place is None else resource_at(place.path)
+    try:
+        sent = float(headers.get(SENT_HEADER) or 0)
+    except (TypeError, ValueError):
+        sent = 0
+    return Details(
+        sent=sent if math.isfinite(sent) else 0,
+        entry=str(headers.get(ENTRY_HEADER) or ""),
+        acks_late=bool(task.acks_late),
+        locks=options is not None and ((options.locks and not options.is_over_at_start) or bool(options.limits)),
+        limits=() if options is None else _limits_of(options),
+        key="" if resource is None else resource.key,
+    )
+
+
+def _limits_of(options: Any) -> tuple[LimitInfo, ...]:
+    shared = [
+        LimitInfo(each.root, int(each.limit or 0), str(each.rate_limit or ""), each.key is not None) for each in options.limits
+    ]
+    limit, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
+    own = LimitInfo("", limit if isinstance(limit, int) else 0, str(rate or ""), options.key is not None or options.key_names != ())
+    return (own, *shared) if limit is not None or rate else tuple(shared)
 
 
 def record_requests(task: Any, recorder: Recorder) -> None:

@@ -24,7 +24,7 @@ Event = dict[str, Any]
 _TYPE = "type"
 
 #: The fields of a large event that stay whole.  Times are whole, too, because they are shorter than `_FIELD_MIN`.
-_WHOLE = frozenset({_TYPE, "uuid", "record_id", "hostname"})
+_WHOLE = frozenset({_TYPE, "uuid", "record_id", "hostname", "worker_id"})
 
 #: No field is cut to fewer characters.
 _FIELD_MIN = 500

@@ -32,12 +32,14 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils.uuid import uuid
 
 from coord_celery.errors import CoordUnavailable, DuplicateTask
+from coord_celery.events.duplicates import duplicates
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
     CONDITION_HEADER,
     JOINED_HEADER,
     NUMBER_HEADER,
     RESERVATION_HEADER,
+    SENT_HEADER,
     Reservation,
     fresh_headers,
     number_of,
@@ -125,7 +127,7 @@ class Sender:
         self._patched = vars(app).get("send_task")
 
     def __call__(self, name: str, args: Any = None, kwargs: Any = None, *more: Any, **options: Any) -> Any:
-        send = functools.partial(self._patched or method_of_class(self._app, "send_task"), name, args, kwargs, *more)
+        send = functools.partial(self._send, name, args, kwargs, *more)
         reserves, prepares = options.pop(RESERVES_OPTION, None), options.pop(PREPARE_OPTION, False)
         task = options.get("task_type") or (None if reserves is None else self._app.tasks.get(name))
         if task is None or not hasattr(task, "coord_options"):
@@ -136,6 +138,11 @@ class Sender:
             return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
         call = publish(task, args, kwargs, options, functools.partial(send, **options))
         return complete(call) if isinstance(call, PreparedCall) and not prepares else call
+
+    def _send(self, *call: Any, **options: Any) -> Any:
+        if self._app.conf.get("coord_events_topic"):
+            options["headers"] = {**(options.get("headers") or {}), SENT_HEADER: f"{time.time():.3f}"}
+        return (self._patched or method_of_class(self._app, "send_task"))(*call, **options)
 
 
 def publish(task: "SingletonTask", args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
@@ -314,6 +321,7 @@ def _is_stopped(found: KeyTaken, reads: read_first.Reads) -> bool:
 
 
 def _answer_duplicate(task: "SingletonTask", key: str, task_id: str, holder_task_id: str) -> Any:
+    duplicates.add(task.coord_link, task.name, key, holder_task_id)
     if task.singleton.on_duplicate == "raise":
         raise DuplicateTask(key, holder_task_id or None, f"{task.name} was not sent")
     if holder_task_id == task.request.id and task.name not in _own_duplicates:

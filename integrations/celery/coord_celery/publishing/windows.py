@@ -76,14 +76,18 @@ class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
 _decode = msgspec.json.Decoder(Windows).decode
 
 
-def read(link: AppLink, path: str) -> tuple[int, Windows]:
-    """Return the version and the content.  A value that is missing or damaged has no windows."""
-    present = link.client().value(path).get()
+def decode(value: bytes) -> Windows:
+    """A damaged value has no windows."""
     try:
-        return (0, Windows()) if present is None else (present.version, _decode(present.value))
+        return _decode(value)
     except msgspec.MsgspecError:
-        assert present is not None
-        return present.version, Windows()
+        return Windows()
+
+
+def read(link: AppLink, path: str) -> tuple[int, Windows]:
+    """Return the version and the content.  A value that is missing has no windows."""
+    present = link.client().value(path).get()
+    return (0, Windows()) if present is None else (present.version, decode(present.value))
 
 
 def write(link: AppLink, path: str, version: int, windows: Windows) -> int | None:

@@ -208,6 +208,8 @@ def result_of(run: RunState, task_id: str) -> AlternativeResult | None:
         return None
     result = run.task.AsyncResult(task_id)
     state, value = result.state, result.result
+    if state in states.READY_STATES:
+        run.other_task_id = task_id
     if state == states.SUCCESS:
         return AlternativeResult(value)
     if state in states.EXCEPTION_STATES and isinstance(value, Exception) and state != states.RETRY:
@@ -223,6 +225,7 @@ def apply_policy(run: RunState, holder: Holder) -> AlternativeResult:
     Raises `SingletonConflict` ("fail"), and `Ignore` or `Retry` if the task runs later.
     """
     how = run.options.conflict
+    run.waits_for, run.other_task_id = run.lock_path, holder.task_id
     if not run.is_call:
         if holder.task_id is not None and holder.task_id == run.headers.get(JOINED_HEADER) and run.parked_header is None:
             return _join(run, holder.task_id)
@@ -368,6 +371,7 @@ def requeue(run: RunState, reason: Exception, *, pause_s: float | None = None) -
     task, request = run.task, run.request
     if run.is_call or (isinstance(reason, CoordUnavailable) and run.options.on_unavailable[1] == "fail"):
         raise reason
+    run.reason = getattr(reason, "reason", "") or str(reason)
     attempt = int((request.headers or {}).get(ATTEMPT_HEADER, 0)) + 1
     if pause_s is None:
         pause_s = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10)) * random.uniform(1, 1.5) - REQUEUE_S_MIN
@@ -389,6 +393,7 @@ def requeue(run: RunState, reason: Exception, *, pause_s: float | None = None) -
 def skip(run: RunState, why: str) -> AlternativeResult:
     """Return the result of a task that is skipped."""
     logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, why)
+    run.reason = why
     return AlternativeResult()
 
 

@@ -92,6 +92,7 @@ def _is_replaced(run: RunState, header: WindowHeader, found: Windows) -> bool:
 
 def _take_over(run: RunState, task_id: str) -> AlternativeResult:
     logger.info("Task %s[%s] does not run: task %s has run with newer arguments", run.task.name, run.task_id, task_id)
+    run.other_task_id, run.reason = task_id, "another task has run with newer arguments"
     if run.task.ignore_result or isinstance(run.task.backend, DisabledBackend):
         return AlternativeResult()
     result = result_of(run, task_id) if is_readable(run.task.backend) else None
@@ -101,4 +102,5 @@ def _take_over(run: RunState, task_id: str) -> AlternativeResult:
 def _drop(run: RunState) -> NoReturn:
     run.window = None
     logger.debug("Task %s[%s] does not run: a later call has replaced it", run.task.name, run.task_id)
-    raise Ignore("a later call has replaced it")
+    run.other_task_id, run.reason = run.task_id, "a later call has replaced it"
+    raise Ignore(run.reason)

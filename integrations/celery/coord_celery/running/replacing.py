@@ -99,4 +99,5 @@ def _drop(run: RunState, newest_task_id: str | None = None) -> AlternativeResult
     logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
     if newest_task_id == run.task_id or (run.grant is None and run.task_id in _holders(run)):
         raise Ignore("the result belongs to another message with this task id: a copy that runs, a retry or a newer call")
+    run.other_task_id, run.reason = newest_task_id, "a newer call has replaced it"
     return AlternativeResult()

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_celery.errors import CoordUnavailable, LockLost
+from coord_celery.events.details import Details
 from coord_celery.link import ProcessConnection
 from coord_celery.messages import (
     UNREPORTED_END,
@@ -20,7 +21,7 @@ from coord_celery.messages import (
     number_of,
     turn_keys,
 )
-from coord_celery.paths import parked_id, reservation_path
+from coord_celery.paths import KEY_BYTES_MAX, parked_id, reservation_path
 from coord_celery.publishing import replies, windows
 from coord_celery.publishing.reservation import abandon, now_or_later, withdraw, withdraw_number
 from coord_celery.running.copies import can_have_copies, is_delivered_again, message_lock_path, record_run, remembered_s
@@ -118,6 +119,10 @@ class RunState:
     #: The fencing token of a run that has ended with its lock.  Threads that it has left behind still use it, so that stores can
     #: refuse their writes.
     ended_with: int | None = None
+    #: For its last event: the lock or limit that was not free, the task that had it, and why this one was skipped or sent back.
+    waits_for: str = ""
+    other_task_id: str | None = None
+    reason: str = ""
     _is_identified: bool = field(default=False, init=False)
     #: Ends the calls of `_on_lock_broken`.
     _stop_listening: Callable[[], None] | None = field(default=None, init=False)
@@ -207,6 +212,18 @@ class RunState:
     def token(self) -> int | None:
         """The greatest token: it was given while the run had all its locks, so each later holder of one has a greater token."""
         return max((grant.token for grant in self.grants), default=self.ended_with)
+
+    def details(self) -> Details:
+        """Return what the last event of this message says beside Celery's fields."""
+        not_run = not self.has_started or bool(self.waits_for or self.reason)  # a workflow waits after the start of its starter
+        return Details(
+            key=self.key[:KEY_BYTES_MAX],
+            not_run=not_run,
+            comes_again=not_run and not self.is_finished,
+            waits_for=self.waits_for,
+            other=self.other_task_id or "",
+            reason=self.reason,
+        )
 
     def check(self) -> None:
         """Ask the cluster.  Raises `LockLost` if the lock is not held, and `CoordUnavailable` if the cluster does not answer."""
@@ -375,6 +392,8 @@ class RunStack(threading.local):
         self.late_ends: ExitStack | None = None
         #: Whether the plugin has raised `Ignore` for the message that the tracer handles.
         self.is_ignored = False
+        #: Of the message that the tracer has ended, if events are recorded.
+        self.details: Details | None = None
 
     def push(self, run: RunState) -> None:
         self.stack.append(run)

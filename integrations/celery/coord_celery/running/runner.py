@@ -32,7 +32,8 @@ from celery import _state, states
 from celery.exceptions import Ignore, Reject, Retry
 
 from coord_celery.errors import LockLost
-from coord_celery.messages import DELIVERY
+from coord_celery.events import details
+from coord_celery.messages import DELIVERY, RECORDED
 from coord_celery.publishing import replies
 from coord_celery.running import admission, ending, results
 from coord_celery.running.run_state import AlternativeResult, RunStack, RunState
@@ -108,7 +109,8 @@ def trace(tracer: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         _runs.late_ends = None
     if _runs.is_ignored and isinstance(outcome[0], ExceptionInfo) and outcome[0].type is Ignore:
         outcome[0].tb = None  # see `_start`
-    return outcome
+    found, _runs.details = _runs.details, None
+    return outcome if found is None else details.attach(outcome, found)
 
 
 def before_start(task: "GuardedTask", hook: Callable[[], object]) -> None:
@@ -305,6 +307,8 @@ def _end(run: RunState, state: str | None, result: Any = None) -> None:
     # Without a state, the process was told to exit.  The broker delivers the message again unless it is acknowledged.
     is_interrupted = state is None and not run.is_call
     comes_again = state == states.REJECTED or (is_interrupted and (run.task.acks_late or not run.has_started))
+    if run.request.get(RECORDED):
+        _runs.details = run.details()
     run.is_finished = run.is_finished and not comes_again
     if run.has_started and not is_interrupted and state not in (states.RETRY, states.REJECTED):
         run.cooldown_s = run.options.cooldown_s

@@ -96,6 +96,7 @@ def _when_full(run: RunState, path: str, lock: RunLock, line: Place | None) -> A
         raise SingletonConflict(path, None, "the task is a step of the workflow that has this lock, and would wait for itself")
     holders, how = _holders(lock), run.options.when_limit_is_full
     holder = holders[0] if holders else None
+    run.waits_for, run.other_task_id = path, holder
     is_conflict = how == "wait" or _is_conflict(run, holders)
     if run.is_call or (is_conflict and how != "wait"):
         if how == "skip":

@@ -38,6 +38,8 @@ class WorkerSession:
         self._shared_state = shared_state
         #: The worker's event loop, where it has one.
         self._hub = hub
+        #: Called with the client of each new session.  It must not block.
+        self.on_open: Callable[[Client], object] = lambda _: None
         #: None while there is no session.
         self._client: Client | None = None
         #: The session that the children use.  Their locks end with it.
@@ -120,6 +122,7 @@ class WorkerSession:
             session_id = self._session_id
             self._client = client
             self._trouble = ("", 0.0)
+            self.on_open(client)
             logger.info("session %d with coord is open: tasks that need a lock can run", session_id)
             self._wait_until_over(client)
             self._client = None

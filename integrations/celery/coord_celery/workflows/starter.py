@@ -142,6 +142,7 @@ def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **
     with _holding(run, name, on_conflict, hold) as holding:
         if holding is None:
             logger.info("Workflow %s[%s] skipped: its lock is held", name, run.task_id)
+            run.reason = "its lock is held"
             return None
         request = run.request
         mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
@@ -188,6 +189,7 @@ def _holding(run: RunState, path: str, on_conflict: str, hold_s: float) -> Itera
                 holder = link.client().lock(path)
                 found = holder.holder() or holder.closure()
                 label = None if found is None else found.owner.label
+                run.waits_for, run.other_task_id = path, label
                 if waits or not is_new or label == run.task_id:  # its own first run may have published nothing
                     _wait(run, path, label)
             else:

@@ -1,0 +1,124 @@
+"""`Plugin`: what the console learns from an integration, whose names and stored formats it does not know itself (ADR 87).
+
+Plugins are found by the entry-point group `coord.console`.  It is no public interface.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from starlette.routing import Route
+
+if TYPE_CHECKING:
+    from coord_core.console.visit import Visit
+
+_LEVELS = ("error", "warning", "notice")
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """A part of a page.  Its template gets the facts as `it`."""
+
+    template: str
+    facts: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class WorkProblem:
+    """Why some work does not run, for the first page."""
+
+    #: "error", "warning" or "notice".
+    level: str
+    #: Sentences without the last full stop, with commands in `backquotes`.
+    statement: str
+    to_do: str
+    #: Of the page that shows more.
+    link: str
+
+
+@dataclass(frozen=True, slots=True)
+class LockNotes:
+    """What a plugin adds to the page of a lock."""
+
+    #: By the label of a holder or waiter: the address of its page.
+    links: Mapping[str, str] = field(default_factory=dict)
+    sections: Sequence[Section] = ()
+
+
+class Plugin:
+    """Adds nothing.  Paths are with or without the client's namespace.  The async methods raise the errors of the client."""
+
+    routes: Sequence[Route] = ()
+    #: The folder of its templates.
+    templates: Path | None = None
+
+    def is_internal(self, path: str) -> bool:
+        """Whether only the plugin's own processes wait for this lock, so that its queue is no backlog."""
+        return False
+
+    def work_at(self, path: str) -> str:
+        """Return what a lock belongs to, such as "Celery task shop.report, key 7"; "" if the plugin does not know it."""
+        return ""
+
+    def owns_lot(self, lot: str) -> bool:
+        return False
+
+    def label_of(self, piece_id: str) -> str:
+        """Return what people call a piece in one of its parking lots."""
+        return piece_id
+
+    def key_in(self, lot: str, lock: str) -> str | None:
+        """Return the key under which work waits for a lock in one of its parking lots."""
+        return None
+
+    async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
+        return ()
+
+    async def work(self, visit: "Visit") -> Sequence[Section]:
+        """Return its parts of the page Work."""
+        return ()
+
+    async def search(self, visit: "Visit", text: str) -> Sequence[Section]:
+        return ()
+
+    async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
+        return LockNotes()
+
+
+class Plugins:
+    """Asks all plugins of one console."""
+
+    def __init__(self, *built_in: Plugin) -> None:
+        self.all: Sequence[Plugin] = (*(point.load()() for point in set(entry_points(group="coord.console"))), *built_in)
+
+    def is_internal(self, path: str) -> bool:
+        return any(plugin.is_internal(path) for plugin in self.all)
+
+    def work_at(self, path: str) -> str:
+        return next(filter(None, (plugin.work_at(path) for plugin in self.all)), "")
+
+    def of_lot(self, lot: str) -> Plugin | None:
+        return next((plugin for plugin in self.all if plugin.owns_lot(lot)), None)
+
+    def label_of(self, lot: str, piece_id: str) -> str:
+        plugin = self.of_lot(lot)
+        return piece_id if plugin is None else plugin.label_of(piece_id)
+
+    async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
+        """Return them, the worst first."""
+        found = await asyncio.gather(*(plugin.problems(visit) for plugin in self.all))
+        return sorted((each for own in found for each in own), key=lambda each: _LEVELS.index(each.level))
+
+    async def work(self, visit: "Visit") -> Sequence[Section]:
+        return [each for own in await asyncio.gather(*(plugin.work(visit) for plugin in self.all)) for each in own]
+
+    async def search(self, visit: "Visit", text: str) -> Sequence[Section]:
+        return [each for own in await asyncio.gather(*(plugin.search(visit, text) for plugin in self.all)) for each in own]
+
+    async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
+        found = await asyncio.gather(*(plugin.lock(visit, path, labels) for plugin in self.all))
+        links = {label: link for notes in found for label, link in notes.links.items()}
+        return LockNotes(links, [each for notes in found for each in notes.sections])

@@ -1,0 +1,107 @@
+"""`celery coord tasks`, `workers` and `why`: what the console shows of the app's tasks."""
+
+import json
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import click
+import msgspec
+from celery import Celery
+
+from coord_celery.beat.settings import BeatSettings
+from coord_celery.commands.table import table
+from coord_celery.monitoring.monitor import Monitor, Overview, matching
+from coord_celery.monitoring.projects import Projects
+from coord_celery.monitoring.states import State, TaskInfo
+from coord_celery.publishing.read_first import without_errors
+from coord_core import AsyncClient
+from coord_core.text import escaped, show_duration
+
+_T = TypeVar("_T")
+
+_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+
+
+def ask(app: Celery, read: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
+    """Call an async function of `monitoring` with the app's client."""
+    found: _T = without_errors(app.coord_link.client().gather(lambda client: [read(client)]))[0]
+    return found
+
+
+def _overview(app: Celery) -> Overview:
+    topic, beat = app.coord_link.settings.events_topic, BeatSettings.read(app).path
+    projects = Projects(schedules=() if beat.startswith("/celery/beat/") else (beat,), topics=(topic,) if topic else ())
+    found = ask(app, lambda client: Monitor().read(client, projects))
+    if found.is_cut:
+        click.echo("the cluster has more locks or keys than are read, so some tasks are missing", err=True)
+    return found
+
+
+@click.command()
+@click.argument("words", metavar="[WORD]...", nargs=-1)
+@click.option("--state", type=click.Choice([state.value for state in State]), help="Only tasks in this state.")
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of tasks.")
+@_json
+@click.pass_context
+def tasks(ctx: click.Context, words: tuple[str, ...], state: str | None, limit: int, as_json: bool) -> None:
+    """List tasks with their states, the latest first.
+
+    Each WORD is a part of a task's id, name, key, arguments, worker or exception.  Without coord_events_topic, only tasks are known
+    that hold a lock, are parked or have reserved a key.
+
+    \b
+    Example:
+      celery -A shop coord tasks shop.sync --state waiting
+    """
+    overview = _overview(ctx.obj.app)
+    found = [task for task in matching(overview.tasks, " ".join(words)) if state in (None, task.state)]
+    shown = found[:limit]
+    columns = ("task", "key", "id", "state", "since", "worker", "detail")
+    for line in (json.dumps(msgspec.to_builtins(task)) for task in shown) if as_json else table(columns, map(_row, shown)):
+        click.echo(line)
+    if len(found) > limit:
+        click.echo(f"these are {limit} of {len(found)}: use a greater --limit, or more words", err=True)
+    if overview.unnamed:
+        click.echo(f"{overview.unnamed} more tasks wait, whose ids are not known", err=True)
+
+
+@click.command()
+@_json
+@click.pass_context
+def workers(ctx: click.Context, as_json: bool) -> None:
+    """List the workers whose session with the cluster lives."""
+    rows = list[dict[str, object]]()
+    for worker in (worker for each in _overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
+        info = {} if worker.info is None else msgspec.structs.asdict(worker.info)
+        rows.append({"app": worker.app, "host": worker.owner.host.partition(" ")[0], "pid": worker.owner.pid, **info})
+    columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues")
+    cells = ([_cell(row.get(column)) for column in columns] for row in rows)
+    for line in map(json.dumps, rows) if as_json else table(columns, cells):
+        click.echo(line)
+
+
+@click.command()
+@click.pass_context
+def why(ctx: click.Context) -> None:
+    """Say why tasks do not run, and what to do.
+
+    It finds waiting tasks without a worker, schedules without a beat, blocked keys, full limits, lost and failing tasks, and event
+    handlers that are behind.
+    """
+    problems = _overview(ctx.obj.app).problems
+    for problem in problems:
+        click.echo(escaped(f"{problem.level}: {problem.statement}. {problem.to_do}."))
+    if not problems:
+        click.echo("no problem found")
+
+
+def _row(task: TaskInfo) -> list[str]:
+    since = show_duration(max(0.0, time.time() - task.since))
+    return [
+        _cell(each) for each in (task.name, task.key, task.id, task.state.value, since, task.worker, task.exception or task.detail)
+    ]
+
+
+def _cell(value: object) -> str:
+    return escaped(",".join(value) if isinstance(value, tuple) else str(value)) if value else "-"

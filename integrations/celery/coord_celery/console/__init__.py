@@ -1,0 +1,5 @@
+"""The console's pages about Celery's tasks.  They show what `monitoring` reads, and need the packages of the extra `console`.
+
+plugin.py   `CeleryPlugin`, which the console finds by its entry point: what it adds to the console's own pages
+pages.py    the pages of a task, of a kind of task, of a schedule, and the lists of tasks and workers
+"""

@@ -1,0 +1,250 @@
+"""The pages of a task, of a kind of task and of a schedule, and the lists of tasks and workers.
+
+In their addresses, `project` is the namespace of an app, below that of the console's URL.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from http import HTTPStatus
+from operator import attrgetter
+from typing import Any
+
+from starlette.routing import Route
+
+from coord_celery import paths
+from coord_celery.events.details import LimitInfo
+from coord_celery.monitoring.history import TIMELINE_MAX, TaskRecord, WholeEvent
+from coord_celery.monitoring.monitor import Monitor, Overview, matching
+from coord_celery.monitoring.namespace import RECENT_S, Namespace
+from coord_celery.monitoring.problems import Problem, waiting_by_gate
+from coord_celery.monitoring.projects import find_projects
+from coord_celery.monitoring.snapshot import Gate, listed
+from coord_celery.monitoring.states import State, TaskInfo
+from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
+from coord_celery.monitoring.timeline import timeline_of
+from coord_core import AsyncClient
+from coord_core.console.answers import PATIENCE_FIRST_S
+from coord_core.console.curves import Curve, curve_of
+from coord_core.console.rendering import count, short_duration
+from coord_core.console.visit import Page, Visit, page
+from coord_core.errors import NotFound
+
+#: Rows of the list of tasks, of a schedule, and of the smaller tables.
+_TASKS, _ENTRIES, _ROWS = 100, 200, 20
+#: Points of a curve.
+_PARTS = 48
+#: How long a page waits for the history while the console reads many events, in seconds.
+_HISTORY_S = 0.5
+
+_PAGES = {"task": ("/work/task", "id"), "kind": ("/work/kind", "name"), "state": ("/work/tasks", "state")}
+_PATHS = {"lock": "/locks/show", "schedule": "/work/beat", "topic": "/topics/show", "lot": "/work/parked"}
+
+
+def link_to(visit: Visit, problem: Problem) -> str:
+    if problem.about in _PAGES:
+        path, field = _PAGES[problem.about]
+        return visit.link(path, project=problem.namespace, **{field: problem.subject})
+    return visit.link(_PATHS[problem.about], name=problem.subject) if problem.subject else visit.link("/work/workers")
+
+
+def common(overview: Overview) -> dict[str, Any]:
+    """Return the facts that all templates have."""
+    return {"overview": overview, "states": tuple(State), "now": time.time()}
+
+
+@dataclass(frozen=True, slots=True)
+class LimitUse:
+    """A limit of a kind of task, and how full it is."""
+
+    info: LimitInfo
+    #: Its locks or semaphores that are in use, the fullest first, each with its key and the number of tasks that wait.
+    gates: Sequence[tuple[Gate, str, int]]
+
+
+class TaskPages:
+    """The pages of one console."""
+
+    def __init__(self) -> None:
+        self._monitor = Monitor()
+        views = {"tasks": self.tasks, "task": self.task, "kind": self.kind, "workers": self.workers, "beat": self.beat}
+        self.routes = [Route(f"/work/{name}", page(view)) for name, view in views.items()]
+
+    async def overview(self, visit: Visit, *, topic: str = "", first_s: float = PATIENCE_FIRST_S) -> Overview:
+        """`topic`: one with events that no worker names."""
+        projects = await visit.ask("celery projects", find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
+        projects = replace(projects, topics=(topic,) if topic else ())
+        return await visit.ask(("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_S), first_s=first_s)
+
+    async def tasks(self, visit: Visit) -> Page:
+        """List and search tasks."""
+        given = {name: visit.given(name).strip() for name in ("project", "name", "key", "worker", "find", "topic")}
+        overview, state = await self.overview(visit, topic=given["topic"]), visit.given("state")
+        found = overview.tasks
+        for field, wanted in (("namespace", given["project"]), *((name, given[name]) for name in ("name", "key", "worker"))):
+            # Tasks of the same name in other projects are other tasks.
+            if wanted or (field == "namespace" and given["name"]):
+                found = [task for task in found if getattr(task, field) == wanted]
+        found = matching(found, given["find"])
+        counts = Counter(task.state for task in found)
+        rows = [task for task in found if task.state == state] if state else found
+        start = int(skipped) if (skipped := visit.given("skip")).isdecimal() and len(skipped) < 10 else 0
+        facts = {
+            "given": given,
+            "state": state,
+            "counts": counts,
+            "tasks": rows[start : start + _TASKS],
+            "start": start,
+            "total": len(rows),
+        }
+        return Page("celery/tasks", {"it": common(overview) | facts}, refresh_s=3)
+
+    async def task(self, visit: Visit) -> Page:
+        overview, task_id, project = await self.overview(visit), visit.given("id"), visit.given("project")
+        places = [project] if project else [each.path for each in overview.namespaces]
+        task = next(filter(None, (overview.by_id.get((place, task_id)) for place in places)), None)
+        if task is None:
+            return Page("celery/no_task", {"it": common(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
+        found = _namespace(overview, task.namespace)
+        record, events = TaskRecord(task_id), list[WholeEvent]()
+        for topic, history in found.histories.items():
+            if task_id in history.tasks:
+                record = history.tasks[task_id]
+                events += await visit.ask(
+                    ("celery task", topic, task_id, tuple(record.offsets[-1:])),
+                    lambda client, topic=topic, history=history: history.events_of(client.topic(topic), task_id),  # type: ignore[misc]
+                    fresh_s=10.0,
+                )
+        facts = {
+            "task": task,
+            "record": record,
+            "timeline": timeline_of(events, found.path),
+            "is_cut": len(record.offsets) >= TIMELINE_MAX,
+            "has_history": bool(found.histories),
+            "parent": next((event.parent_id for event in events if event.parent_id), ""),
+            "result": next((str(event.result) for event in reversed(events) if event.type == "task-succeeded"), ""),
+            "failure": next((event for event in reversed(events) if event.traceback and not event.coord.comes_again), None),
+            "problems": [
+                each for each in overview.problems if (each.namespace, each.about, each.subject) == (found.path, "task", task_id)
+            ],
+            "has_workers": bool(found.snapshot.workers),
+        }
+        return Page("celery/task", {"it": common(overview) | facts}, refresh_s=3)
+
+    async def kind(self, visit: Visit) -> Page:
+        """Show all tasks of one name."""
+        overview, name, project = await self.overview(visit), visit.given("name"), visit.given("project")
+        tasks = overview.by_name.get((project, name), ())
+        if not tasks:
+            return Page("celery/no_task", {"it": common(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
+        found, summary = _namespace(overview, project), overview.summaries[project, name]
+        keys = {key: Summary.of(own) for key, own in grouped(tasks, attrgetter("key")).items() if key}
+        failed = [task for task in tasks if task.state is State.FAILED]
+        facts = {
+            "project": project,
+            "name": name,
+            "summary": summary,
+            "curves": _curves(tasks, summary),
+            "limits": await visit.ask(("celery limits", project, name), lambda client: _limits(client, found, name, tasks)),
+            "keys": sorted(keys.items(), key=lambda each: (-each[1].pending, -_seconds_of(each[1]), each[0]))[:_ROWS],
+            "keys_total": len(keys),
+            "exceptions": list(grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail).items())[:_ROWS],
+            "tasks": tasks[:_ROWS],
+        }
+        return Page("celery/kind", {"it": common(overview) | facts}, refresh_s=3)
+
+    async def workers(self, visit: Visit) -> Page:
+        overview = await self.overview(visit)
+        rows = [(each, worker) for each in overview.namespaces for worker in each.snapshot.workers]
+        facts = {
+            "workers": sorted(rows, key=lambda row: (row[0].path, row[1].app, row[1].info.name if row[1].info else "")),
+            "former": sorted(
+                ((each, worker) for each in overview.namespaces for worker in each.former_workers), key=lambda row: -row[1].last
+            )[:_TASKS],
+            "counts": Counter((task.namespace, task.worker, task.state) for task in overview.tasks),
+            # A name can be used again.  A task was lost when its worker was last seen.
+            "lost": Counter((task.namespace, task.worker, task.since) for task in overview.by_state.get(State.LOST, ())),
+            "held": Counter(
+                (task.namespace, task.worker) for task in overview.tasks if task.is_in_worker and task.state is not State.RUNNING
+            ),
+        }
+        return Page("celery/workers", {"it": common(overview) | facts}, refresh_s=3)
+
+    async def beat(self, visit: Visit) -> Page:
+        overview, name = await self.overview(visit), visit.given("name")
+        place = next(((each, own) for each in overview.namespaces for own in each.schedules if own.path == name), (None, None))
+        return Page(
+            "celery/beat", {"it": common(overview) | {"name": name, "project": place[0], "schedule": place[1], "rows": _ENTRIES}}
+        )
+
+
+def _namespace(overview: Overview, path: str) -> Namespace:
+    found = next((each for each in overview.namespaces if each.path == path), None)
+    if found is None:
+        raise NotFound(f"No Celery app uses the namespace {path or '/'}")
+    return found
+
+
+def _seconds_of(summary: Summary) -> float:
+    """Return how long a call takes from its due time to its end."""
+    return sum(spread.median for spread in (summary.waiting, summary.duration) if spread is not None)
+
+
+def _median(spread: Spread | None) -> float | None:
+    return None if spread is None else spread.median
+
+
+def _curves(tasks: Sequence[TaskInfo], total: Summary) -> Sequence[Curve]:
+    """Return the curves of the last day.  Their large numbers are those of all tasks, as elsewhere on the page."""
+    ended, end = [task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED)], time.time()
+    if not ended:
+        return ()
+    start = max(min(ended[-1].since, end - 600), end - RECENT_S)
+    parts = over_time((task for task in ended if task.since >= start), start, end, _PARTS)
+    width_s = (end - start) / _PARTS
+
+    def curve(title: str, unit: str, value_of: Callable[[Summary], float | None], shown: Callable[[Any], str]) -> Curve:
+        values = [((start + at * width_s) * 1000, value_of(part)) for at, part in enumerate(parts)]
+        value = value_of(total)
+        return replace(curve_of(title, unit, values, shown=shown), now="–" if value is None else shown(value))
+
+    return (
+        curve("Runs", "in all", attrgetter("runs"), count),
+        curve("Failures", "in all", lambda each: each.states[State.FAILED], count),
+        curve("Duration", "median", lambda each: _median(each.duration), short_duration),
+        curve("Waiting time", "median", lambda each: _median(each.waiting), short_duration),
+    )
+
+
+async def _limits(client: AsyncClient, found: Namespace, name: str, tasks: Sequence[TaskInfo]) -> Sequence[LimitUse]:
+    """Return the limits that the events name, and those that the tasks hold or wait for."""
+    waiting = {gate.path: number for gate, number, _ in waiting_by_gate(found)}
+    declared = {info.path: info for history in found.histories.values() for info in history.limits.get(name, ())}
+    own_prefix = found.path + paths.task_prefixes(name)[1]
+    gates = {path: gate for path, gate in found.snapshot.gates.items() if path.startswith(own_prefix)}
+    uses = [_use(declared.pop("", LimitInfo()), gates, waiting)] if gates or "" in declared else []
+    for path in {task.path for task in tasks if task.path and task.state is State.WAITING and paths.resource_at(task.path) is None}:
+        if not any(_is_below(path, found.path + root) for root in declared):
+            declared[path.removeprefix(found.path)] = LimitInfo(path.removeprefix(found.path))
+    for root, info in list(declared.items())[:_ROWS]:
+        rows = await listed(client, found.path + root, ("lock", "semaphore")) if root.startswith("/") else {}
+        gates = {path: Gate(path) for path in waiting} | {path: Gate.of(path, row) for path, row in rows.items()}
+        uses.append(
+            _use(
+                info, {path: gate for path, gate in gates.items() if _is_below(path, found.path + root)}, waiting, found.path + root
+            )
+        )
+    return uses
+
+
+def _use(info: LimitInfo, gates: dict[str, Gate], waiting: dict[str, int], root: str = "") -> LimitUse:
+    rows = [
+        (gate, resource.key if (resource := paths.resource_at(path)) else path[len(root) + 1 :], waiting.get(path, 0))
+        for path, gate in gates.items()
+    ]
+    return LimitUse(info, sorted(rows, key=lambda row: (-row[2], -row[0].taken, row[1]))[:_ROWS])
+
+
+def _is_below(path: str, root: str) -> bool:
+    return path == root or path.startswith(f"{root}/")

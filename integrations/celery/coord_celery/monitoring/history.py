@@ -1,0 +1,339 @@
+"""`History`: an index of the newest events of a topic, by task.  It is only a cache, and each update reads just the new events.
+
+It has what lists and statistics need.  The whole events of one task, with its result and traceback, are read again by their
+offsets.  Everybody who may use the topic can publish events, so all fields are checked and cut.
+"""
+
+import asyncio
+import contextlib
+import json
+import sys
+from collections.abc import Sequence
+from datetime import datetime
+from itertools import islice
+from time import time
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details, LimitInfo
+from coord_celery.events.records import GAP
+from coord_core.client.resources.topic import AsyncDistributedTopic
+from coord_core.protocol.topics import LATEST
+
+if TYPE_CHECKING:
+    from coord_celery.monitoring.states import TaskInfo
+
+#: A new index reads so many events.  It keeps so many tasks; those that have ended first are dropped first.
+EVENTS_MAX, TASKS_MAX = 300_000, 100_000
+#: Of a task, it keeps the first and the latest deliveries and events, and the ids of the latest duplicates.
+_DELIVERIES_MAX, TIMELINE_MAX, _DUPLICATES_MAX = 20, 100, 20
+_WORKERS_MAX = 10_000
+_TEXT_MAX = 300
+
+#: Events of one fetch.  They are indexed in some milliseconds.  An update always waits for so many.
+_BATCH = 2_000
+
+RECEIVED, STARTED = "task-received", "task-started"
+#: The types of events that end a delivery.
+_ENDS = frozenset(
+    {"task-succeeded", "task-failed", "task-retried", "task-rejected", "task-revoked", "task-cancelled", PARKED, IGNORED}
+)
+
+_NO_DETAILS = Details()
+
+
+class Event(msgspec.Struct, gc=False):
+    """The fields of an event that the index uses."""
+
+    type: str
+    uuid: str = ""
+    hostname: str = ""
+    pid: int = 0
+    worker_id: str = ""
+    timestamp: float = 0
+    record_id: tuple[str, str, int, str] = ("", "", 0, "")
+    name: str | None = None
+    args: Any = None
+    kwargs: Any = None
+    eta: str | None = None
+    runtime: float | None = None
+    exception: str | None = None
+    requeue: bool | None = None
+    expired: bool | None = None
+    count: int = 0
+    coord: Details = _NO_DETAILS
+
+
+class WholeEvent(Event, gc=False):
+    """With the fields that only the page of a task shows."""
+
+    result: Any = None
+    traceback: str | None = None
+    parent_id: str | None = None
+    root_id: str | None = None
+
+
+class SeenWorker(msgspec.Struct, gc=False):
+    """A worker that has recorded events."""
+
+    name: str
+    #: "": its release is older than 0.4.
+    id: str
+    pid: int
+    #: When the cluster got its last event.
+    last: float = 0
+    #: Its last `worker-online` or `worker-offline`.  With `--without-heartbeat` there is none.
+    status: str = ""
+    #: When it last dropped events.
+    gap: float = 0
+
+
+class Delivery(msgspec.Struct, gc=False):
+    """One delivery of a task's message to a worker.  A time is 0 if there is no such event."""
+
+    attempt: str
+    retries: int
+    worker: SeenWorker
+    #: Of its first event, and of its last one.
+    first: float
+    last: float
+    #: When the call was published or, with an ETA, due.
+    due: float = 0
+    started: float = 0
+    #: The type of the event that has ended it.
+    end: str = ""
+    runtime: float | None = None
+    exception: str = ""
+    #: Of `task-rejected`: the broker delivers it again.  Of `task-revoked`: it has expired.
+    flag: bool = False
+    acks_late: bool = False
+    locks: bool = False
+    #: Those of its end.
+    details: Details = _NO_DETAILS
+
+
+class TaskRecord(msgspec.Struct, gc=False):
+    """What the events say of one task id."""
+
+    id: str
+    name: str = ""
+    arguments: str = ""
+    key: str = ""
+    #: Of a beat.
+    entry: str = ""
+    deliveries: list[Delivery] = []
+    offsets: list[int] = []
+    #: Calls that were not sent or not run because of it, when the last one came, and the ids of those that have their own.
+    duplicates: int = 0
+    last_duplicate: float = 0
+    duplicate_ids: tuple[str, ...] = ()
+    #: Its state, once it has ended (`states.py`).  The next event resets it.
+    ended: "TaskInfo | None" = None
+
+
+_decode = msgspec.json.Decoder(Event).decode
+_decode_whole = msgspec.json.Decoder(WholeEvent).decode
+
+
+def _event_in(payload: bytes, decode: Any) -> Any:
+    """Return None if it is no event."""
+    try:
+        return decode(payload)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        pass
+    try:  # Python writes lone surrogates and NaN, which are no valid JSON
+        return decode(json.dumps(json.loads(payload, parse_constant=lambda _: None), ensure_ascii=False).encode(errors="replace"))
+    except (ValueError, RecursionError):
+        return None
+
+
+class History:
+    """The index of one topic.  Several clients can share it: each update checks that its client may read the topic."""
+
+    def __init__(self) -> None:
+        self._reading: asyncio.Task[None] | None = None
+        self._reset(0, 0)
+
+    def _reset(self, number: int, start: int) -> None:
+        #: By id, the one with the newest event last.
+        self.tasks: dict[str, TaskRecord] = {}
+        self.workers: dict[tuple[str, str, int], SeenWorker] = {}
+        #: By the name of the task, as last declared.
+        self.limits: dict[str, tuple[LimitInfo, ...]] = {}
+        #: Tasks that have ended before this time may be missing.  0: there is no event.
+        self.since = 0.0
+        self._number, self._next = number, start
+
+    async def update(self, topic: AsyncDistributedTopic, timeout: float | None) -> float:
+        """Read the new events.  If they are many, go on in the background after `timeout` seconds.
+
+        Returns which part of the events is read: 1 if the index is up to date.  Raises the errors of the topic.
+        """
+        state = await topic.fetch(LATEST, None, 1)
+        start = max(state.earliest, state.end - EVENTS_MAX)
+        if state.topic != self._number or self._next < start:  # otherwise tasks whose end is missing would seem to run
+            if self._reading is not None:
+                self._reading.cancel()
+            self._reading = None
+            self._reset(state.topic, start)
+        while self._next < state.end and self._number == state.topic:
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read(topic))
+                self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
+            reading = self._reading
+            await asyncio.wait([reading], timeout=timeout if state.end - self._next > _BATCH else None)
+            if not reading.done():
+                return min(0.99, (self._next - start) / (state.end - start))
+            if not reading.cancelled():
+                reading.result()
+        return 1.0
+
+    async def events_of(self, topic: AsyncDistributedTopic, task_id: str) -> Sequence[WholeEvent]:
+        """Return the events of a task that the topic still has, in the order of their times."""
+        offsets = list(self.tasks[task_id].offsets) if task_id in self.tasks else []
+        events = list[WholeEvent]()
+        for offset, fetched in zip(offsets, await asyncio.gather(*(topic.fetch(each, None, 1) for each in offsets)), strict=True):
+            for record in fetched.records:
+                if record.offset == offset and (event := _event_in(record.payload, _decode_whole)) is not None:
+                    event.timestamp = _time_of(event, time() - (fetched.time_ms - record.time_ms) / 1000)
+                    events.append(event)
+        # A batch whose answer was lost is on the topic twice.
+        return sorted(
+            {(each.type, each.record_id, each.timestamp): each for each in events}.values(), key=lambda each: each.timestamp
+        )
+
+    async def _read(self, topic: AsyncDistributedTopic) -> None:
+        while True:
+            fetched = await topic.fetch(self._next, None, _BATCH)
+            if fetched.topic != self._number:
+                self._reset(fetched.topic, fetched.earliest)
+                return
+            zero = time() - fetched.time_ms / 1000
+            for record in fetched.records:
+                if (event := _event_in(record.payload, _decode)) is not None:
+                    self.add(event, record.offset, zero + record.time_ms / 1000)
+            self._next = fetched.next
+            self._drop_oldest()
+            if fetched.next >= fetched.end:
+                return
+
+    def add(self, event: Event, offset: int, published: float) -> None:
+        kind, when = event.type, _time_of(event, published)
+        self.since = self.since or when
+        if kind == GAP:
+            for worker in self.workers.values():
+                if worker.name == event.hostname:
+                    worker.gap = when
+        elif kind in ("worker-online", "worker-offline"):
+            self._worker(event, published).status = kind
+        elif not 0 < len(event.uuid) <= _TEXT_MAX:
+            return
+        elif kind == DUPLICATE:
+            record = self._record(event, offset)
+            record.duplicates, record.last_duplicate = record.duplicates + max(0, event.count), when
+        elif kind in _ENDS or kind in (RECEIVED, STARTED):
+            record = self._record(event, offset)
+            self._add_to(record, self._delivery(record, event, when, published), event, when)
+
+    def _worker(self, event: Event, published: float) -> SeenWorker:
+        place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
+        worker = self.workers.get(place)
+        if worker is None:
+            worker = self.workers[place] = SeenWorker(place[1], place[0], event.pid)
+        worker.last = published
+        worker.pid = worker.pid or event.pid
+        return worker
+
+    def _record(self, event: Event, offset: int) -> TaskRecord:
+        record = self.tasks.pop(event.uuid) if event.uuid in self.tasks else TaskRecord(event.uuid)
+        self.tasks[event.uuid] = record
+        record.ended = None
+        if event.name:
+            record.name = sys.intern(event.name[:_TEXT_MAX])
+        if event.coord.key:
+            record.key = event.coord.key[:_TEXT_MAX]
+        record.offsets.append(offset)
+        if len(record.offsets) > TIMELINE_MAX:
+            del record.offsets[TIMELINE_MAX // 2]
+        return record
+
+    def _delivery(self, record: TaskRecord, event: Event, when: float, published: float) -> Delivery:
+        worker, (_, _, retries, attempt) = self._worker(event, published), event.record_id
+        for delivery in reversed(record.deliveries):
+            if delivery.attempt == attempt[:_TEXT_MAX] and delivery.worker is worker:
+                return delivery
+        record.deliveries.append(Delivery(attempt[:_TEXT_MAX], retries, worker, when, when))
+        if len(record.deliveries) > _DELIVERIES_MAX:
+            del record.deliveries[next((at for at, each in enumerate(record.deliveries) if at and each.end), 1)]
+        return record.deliveries[-1]
+
+    def _add_to(self, record: TaskRecord, delivery: Delivery, event: Event, when: float) -> None:
+        details = event.coord
+        if delivery.end:  # such as `task-rejected` after `task-failed`
+            return
+        delivery.last = when
+        if event.type == RECEIVED:
+            arguments = " ".join(str(each) for each in (event.args, event.kwargs) if each not in (None, "", "()", "[]", "{}"))
+            record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
+            delivery.acks_late, delivery.locks = details.acks_late, details.locks
+            delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
+            if details.limits and len(self.limits) < TASKS_MAX:
+                self.limits[record.name] = details.limits[:_DELIVERIES_MAX]
+        elif event.type == STARTED:
+            delivery.started = when
+        else:
+            delivery.end, delivery.details = sys.intern(event.type), _cut(details)
+            delivery.exception, delivery.flag = (event.exception or "")[:_TEXT_MAX], bool(event.requeue or event.expired)
+            delivery.runtime = event.runtime if event.runtime is not None and 0 <= event.runtime < _YEAR_S else None
+            self._note_duplicate(record, delivery)
+
+    def _note_duplicate(self, record: TaskRecord, delivery: Delivery) -> None:
+        """Count a message that was not run for the task that did its work."""
+        details = delivery.details
+        is_served = delivery.end in ("task-succeeded", IGNORED) or not details.waits_for
+        if not (details.not_run and details.other and is_served) or details.comes_again:
+            return
+        if details.waits_for and not details.waits_for.endswith("/lock"):
+            return  # a limit was full: its holder does other work
+        other = self.tasks.get(details.other)
+        if other is None:
+            other = self.tasks[details.other] = TaskRecord(details.other, record.name, key=record.key)
+        other.duplicates, other.last_duplicate, other.ended = other.duplicates + 1, delivery.last, None
+        if other is not record:
+            other.duplicate_ids = (*other.duplicate_ids, record.id)[-_DUPLICATES_MAX:]
+
+    def _drop_oldest(self) -> None:
+        if len(self.workers) > _WORKERS_MAX:
+            self.workers = dict(sorted(self.workers.items(), key=lambda item: item[1].last)[-_WORKERS_MAX // 2 :])
+        if (excess := len(self.tasks) - TASKS_MAX) <= 0:
+            return
+        ended = (record for record in self.tasks.values() if all(each.end for each in record.deliveries[-1:]))
+        for record in list(islice(ended, excess)):
+            del self.tasks[record.id]
+            self.since = max([self.since, *(each.last for each in record.deliveries)])
+        for task_id in list(islice(self.tasks, len(self.tasks) - TASKS_MAX)):
+            del self.tasks[task_id]
+
+
+_YEAR_S = 366 * 86_400.0
+
+
+def _time_of(event: Event, published: float) -> float:
+    """Return the worker's time of the event, if that is plausible.  The event may have waited in its buffer."""
+    return event.timestamp if published - _YEAR_S < event.timestamp < published + 3_600 else published
+
+
+def _eta_of(event: Event) -> float:
+    with contextlib.suppress(ValueError, OverflowError, OSError):
+        if event.eta:
+            return min(datetime.fromisoformat(event.eta).timestamp(), time() + 100 * _YEAR_S)
+    return 0
+
+
+def _cut(details: Details) -> Details:
+    """Return what the index keeps of the details of an end."""
+    if not details.not_run:
+        return _NO_DETAILS
+    texts = details.waits_for[:1_000], details.other[:_TEXT_MAX], details.reason[:_TEXT_MAX]
+    return Details(not_run=True, comes_again=details.comes_again, waits_for=texts[0], other=texts[1], reason=texts[2])

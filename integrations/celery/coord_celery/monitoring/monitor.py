@@ -1,0 +1,154 @@
+"""`Monitor`: reads the cluster and the events, and returns one `Overview` of the Celery apps that a client can see."""
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from operator import attrgetter
+
+from coord_celery.monitoring.history import History
+from coord_celery.monitoring.namespace import Handlers, Namespace
+from coord_celery.monitoring.problems import Problem, problems_of
+from coord_celery.monitoring.projects import Projects
+from coord_celery.monitoring.schedules import read_schedules
+from coord_celery.monitoring.snapshot import take_snapshot
+from coord_celery.monitoring.states import State, TaskInfo
+from coord_celery.monitoring.statistics import Summary, grouped
+from coord_core import AsyncClient, errors
+
+#: The topic of the documentation's examples.  It is found also while no worker runs.
+EVENTS_TOPIC = "/celery/events"
+#: How many topics a monitor has an index of.
+HISTORIES_MAX = 50
+
+#: A search also finds the words that pages use.
+_VERBS = {State.RUNNING: "running runs", State.WAITING: "waiting waits"}
+
+
+@dataclass(frozen=True)
+class Overview:
+    namespaces: Sequence[Namespace]
+    #: There are more namespaces, locks, reserved keys or parked keys than were read.
+    is_cut: bool
+
+    @cached_property
+    def tasks(self) -> Sequence[TaskInfo]:
+        """Those whose state has changed last come first."""
+        return sorted((task for each in self.namespaces for task in each.tasks), key=attrgetter("since"), reverse=True)
+
+    @cached_property
+    def by_name(self) -> Mapping[tuple[str, str], Sequence[TaskInfo]]:
+        """`tasks` by namespace and name."""
+        return grouped(self.tasks, attrgetter("namespace", "name"))
+
+    @cached_property
+    def by_state(self) -> Mapping[State, Sequence[TaskInfo]]:
+        return grouped(self.tasks, attrgetter("state"))
+
+    @property
+    def counts(self) -> Mapping[State, int]:
+        return {state: len(tasks) for state, tasks in self.by_state.items()}
+
+    @cached_property
+    def by_id(self) -> Mapping[tuple[str, str], TaskInfo]:
+        """`tasks` by namespace and id."""
+        return {(task.namespace, task.id): task for task in self.tasks}
+
+    @property
+    def since(self) -> float | None:
+        """From when on it has the tasks that have ended; None if there are no events."""
+        return min(
+            (history.since for each in self.namespaces for history in each.histories.values() if history.since), default=None
+        )
+
+    @property
+    def loaded(self) -> float:
+        """Which part of the events is read."""
+        return min((part for each in self.namespaces for part in each.loading.values()), default=1.0)
+
+    @property
+    def unnamed(self) -> int:
+        """How many more tasks wait, whose ids are not known."""
+        return sum(sum(each.unnamed.values()) for each in self.namespaces)
+
+    @cached_property
+    def summaries(self) -> Mapping[tuple[str, str], Summary]:
+        """By namespace and name."""
+        return {kind: Summary.of(tasks) for kind, tasks in self.by_name.items()}
+
+    @cached_property
+    def latest_of_entries(self) -> Mapping[tuple[str, str], TaskInfo]:
+        """The latest task of each entry of a beat, by namespace and entry."""
+        return {(task.namespace, task.entry): task for task in reversed(self.tasks) if task.entry}
+
+    @cached_property
+    def problems(self) -> Sequence[Problem]:
+        return problems_of(self.namespaces)
+
+
+def matching(tasks: Sequence[TaskInfo], text: str) -> Sequence[TaskInfo]:
+    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception."""
+    words = text.casefold().split()
+    if not words:
+        return tasks
+    texts = zip(tasks, map(_text_of, tasks), strict=True)
+    return [task for task, own in texts if words[0] in own and all(word in own for word in words)]
+
+
+def _text_of(task: TaskInfo) -> str:
+    state = _VERBS.get(task.state, task.state)
+    return " ".join((task.id, task.name, task.key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
+
+
+class Monitor:
+    """Keeps the index of each events topic from one `read` to the next.  Clients with different tokens can share it."""
+
+    def __init__(self) -> None:
+        #: By namespace and topic, each with the client's namespace.
+        self._histories = OrderedDict[tuple[str, str], History]()
+
+    async def read(self, client: AsyncClient, projects: Projects, timeout: float | None = None) -> Overview:
+        """Return what the client may see.  Raises the errors of the client.
+
+        `timeout`: how many seconds to wait for a history with many new events.  The next call finds more of it.
+        """
+        namespaces = await asyncio.gather(*(self._namespace(client, path, projects, timeout) for path in projects.namespaces))
+        is_cut = projects.is_cut or any(each.snapshot.is_cut for each in namespaces)
+        return Overview([each for each in namespaces if not each.is_empty], is_cut)
+
+    async def _namespace(self, client: AsyncClient, path: str, projects: Projects, timeout: float | None) -> Namespace:
+        snapshot, schedules = await asyncio.gather(take_snapshot(client, path), read_schedules(client, f"{path}/celery/beat/"))
+        for other in (other for other in projects.schedules if _namespace_of(other, projects) == path):
+            schedules += [each for each in await read_schedules(client, other) if each.path == other and each.entries]
+        found, base = Namespace(snapshot, schedules), client.url.namespace
+        topics = {path + EVENTS_TOPIC, *(topic for topic in projects.topics if _namespace_of(topic, projects) == path)}
+        topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
+        topics |= {topic.removeprefix(base) for namespace, topic in self._histories if namespace == base + path}
+        for topic in sorted(topics):
+            with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
+                await self._read_topic(client, topic, found, timeout)
+        found.add_tasks()
+        return found
+
+    async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:
+        topic, place = client.topic(path), (client.url.namespace + found.path, client.url.namespace + path)
+        if (status := await topic.info()) is None:
+            self._histories.pop(place, None)
+            return
+        history = self._histories.setdefault(place, History())
+        self._histories.move_to_end(place)
+        if len(self._histories) > HISTORIES_MAX:
+            self._histories.popitem(last=False)
+        for group in status.groups:
+            oldest = await topic.read(status.end - group.lag, 1) if group.lag else ()
+            found.handlers.append(Handlers(path, group, oldest[0].published_at.timestamp() if oldest else None))
+        if (part := await history.update(topic, timeout)) < 1:
+            found.loading[path] = part
+        else:
+            found.histories[path] = history
+
+
+def _namespace_of(path: str, projects: Projects) -> str:
+    return max((each for each in projects.namespaces if path.startswith(f"{each}/")), key=len, default="")

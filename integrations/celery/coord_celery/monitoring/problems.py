@@ -1,0 +1,237 @@
+"""Why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+from operator import attrgetter
+from typing import Literal
+
+from coord_celery.monitoring.namespace import RECENT_S, Namespace
+from coord_celery.monitoring.snapshot import Gate
+from coord_celery.monitoring.states import PENDING, State, TaskInfo
+from coord_celery.monitoring.statistics import grouped
+from coord_celery.paths import resource_at
+from coord_celery.publishing.sent_again import PAUSE_S
+from coord_core.text import command_line, show_duration
+
+Level = Literal["error", "warning", "notice"]
+_LEVELS = ("error", "warning", "notice")
+
+#: After so many seconds, a queued task, a handler or a task that keeps calls from being sent is late.
+LATE_S = 30.0
+#: A queue whose oldest task has waited for so many seconds is a warning.
+LONG_S = 300.0
+#: So many failures in a row are a problem at once.  Fewer are one if no task of that name has succeeded since, for `LATE_S`.
+FAILURES = 3
+#: For so many seconds, a worker that has died without a task is a problem.
+DIED_S = 3600.0
+#: Of each sort of problem in a namespace, so many are named.
+NAMED_MAX = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    level: Level
+    statement: str
+    to_do: str
+    namespace: str
+    #: What shows more: a task by its id, a kind of task by its name, a state, or a lock, schedule or topic by its path.
+    about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
+    subject: str = ""
+
+
+def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
+    """Return the problems, the worst first."""
+    found = list[Problem]()
+    for namespace in namespaces:
+        for check in (_no_worker, _schedules, _blocked_keys, _lost, _failures, _queues, _rates, _kept, _handlers):
+            found += sorted(check(namespace), key=lambda each: _LEVELS.index(each.level))[:NAMED_MAX]
+    return sorted(found, key=lambda each: _LEVELS.index(each.level))
+
+
+def _no_worker(found: Namespace) -> Iterator[Problem]:
+    snapshot = found.snapshot
+    if snapshot.workers and snapshot.has_dispatcher:
+        return
+    states = PENDING if not snapshot.workers else (State.WAITING,)
+    tasks = [task for task in found.tasks if task.state in states]
+    number = len(tasks) + sum(found.unnamed.values())
+    if number:
+        names = sorted({task.name for task in tasks if task.name})
+        which = f" ({', '.join(names[:3])}{', …' if len(names) > 3 else ''})" if names else ""
+        statement = (
+            f"{_count(number, 'task waits', 'tasks wait')}{which}, and no worker of {'its' if number == 1 else 'their'} app runs"
+        )
+        yield Problem("error", statement, "To run them, start a worker: `celery -A APP worker`", found.path, "workers")
+
+
+def _schedules(found: Namespace) -> Iterator[Problem]:
+    for schedule in found.schedules:
+        entries = [entry for entry in schedule.entries if entry.is_enabled]
+        overdue = [entry for entry in entries if entry.is_overdue and (schedule.leader is None or entry.is_open)]
+        late = ""
+        if overdue:
+            others = f", and {_count(len(overdue) - 1, 'other is', 'others are')} overdue, too" if len(overdue) > 1 else ""
+            late = f"{overdue[0].name} was due {_ago(overdue[0].next or 0)} ago{others}"
+        if schedule.leader is None and entries:
+            statement = f"No beat runs, so {_count(len(entries), 'periodic task is', 'periodic tasks are')} not published"
+            to_do = "Start one: `celery -A APP beat -S coord`"
+            yield Problem("error", f"{statement}: {late}" if late else statement, to_do, found.path, "schedule", schedule.path)
+        elif overdue:
+            to_do = "Check that it can reach the broker; its log says why it cannot publish"
+            yield Problem("error", f"The beat does not publish: {late}", to_do, found.path, "schedule", schedule.path)
+
+
+def _blocked_keys(found: Namespace) -> Iterator[Problem]:
+    late, stuck = time.time() - LATE_S, list[TaskInfo]()
+    for task in found.tasks:
+        is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
+        if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
+            stuck.append(task)
+        elif task.last_duplicate > time.time() - LONG_S and task.since < late and task.state in (State.RUNNING, *PENDING):
+            what = f"has run for {_ago(task.since)}" if task.state is State.RUNNING else f"is {task.state}"
+            calls = _count(task.duplicates, "call", "calls")
+            statement = f"{calls} of {_call(task)} did not run, because a task with this key {what}"
+            yield Problem("notice", statement, "If that task hangs, revoke it", found.path, "task", task.id)
+    for name, tasks in grouped(sorted(stuck, key=attrgetter("since")), attrgetter("name")).items():
+        task = tasks[0]
+        others = f", and {_count(len(tasks) - 1, 'other key is', 'other keys are')} blocked, too" if len(tasks) > 1 else ""
+        statement = (
+            f"`delay()` sends nothing for {_call(task)}: its task was queued {_ago(task.since)} ago, and no worker has it{others}"
+        )
+        command = command_line("celery -A APP coord queue clear", name, *([task.key] if task.key and len(tasks) == 1 else []))
+        to_do = (
+            f"Check that a worker consumes its queue. If the message is lost, a call {show_duration(PAUSE_S)} after its due time "
+            f"sends it again; `{command}` frees the key at once"
+        )
+        yield Problem("warning" if task.since < late else "notice", statement, to_do, found.path, "task", task.id)
+
+
+def _lost(found: Namespace) -> Iterator[Problem]:
+    now = time.time()
+    lost = grouped((task for task in found.tasks if task.state is State.LOST and task.since > now - RECENT_S), attrgetter("worker"))
+    for worker, tasks in lost.items():
+        last = max(task.since for task in tasks)
+        statement = (
+            f"{_count(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}, which was last seen {_ago(last)} ago"
+        )
+        to_do = "Check what they have done, and call them again. With `acks_late=True`, the broker delivers such a task again"
+        yield Problem("warning", statement, to_do, found.path, "state", State.LOST)
+    named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
+    for former in found.former_workers:
+        if former.id and former.status == "worker-online" and former.last > now - DIED_S and former.name not in named:
+            statement = f"The worker {former.name} is gone without a shutdown; it was last seen {_ago(former.last)} ago"
+            yield Problem("warning", statement, "Look at its log, and start it again", found.path, "workers")
+        named.add(former.name)
+
+
+def _failures(found: Namespace) -> Iterator[Problem]:
+    now = time.time()
+    names = {task.name for task in found.tasks if task.state is State.FAILED and task.since > now - RECENT_S}
+    ended = (task for task in found.tasks if task.name in names and task.state in (State.SUCCEEDED, State.FAILED))
+    for name, tasks in grouped(sorted(ended, key=attrgetter("since"), reverse=True), attrgetter("name")).items():
+        failed = list(takewhile(lambda task: task.state is State.FAILED, tasks))
+        if name and (len(failed) >= FAILURES or (failed and failed[0].since < now - LATE_S)):
+            what = f"has failed {len(failed):,} times in a row, for {_ago(failed[-1].since)}"
+            what = what if len(failed) > 1 else f"failed in its last run, {_ago(failed[0].since)} ago"
+            level: Level = "warning" if len(failed) >= FAILURES else "notice"
+            statement = f"{name} {what}: {(failed[0].exception or failed[0].detail)[:120].replace('`', chr(39))}"
+            yield Problem(level, statement, "Its page has the tracebacks", found.path, "kind", name)
+
+
+def waiting_by_gate(found: Namespace) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
+    """Return the queues, the longest first: a lock or limit, how many tasks wait, and those that are known, the oldest first."""
+    waiting = sorted((task for task in found.tasks if task.state is State.WAITING and task.path), key=attrgetter("since"))
+    groups = {path: list[TaskInfo]() for path in found.unnamed} | grouped(waiting, attrgetter("path"))
+    gates = [
+        (found.snapshot.gates.get(path) or Gate(path), len(tasks) + found.unnamed.get(path, 0), tasks)
+        for path, tasks in groups.items()
+    ]
+    return sorted(gates, key=lambda each: (-each[1], each[0].path))
+
+
+def gate_text(path: str, namespace: str) -> str:
+    """Return a lock or limit as people know it."""
+    resource = resource_at(path)
+    if resource is None:
+        return path.removeprefix(namespace)
+    return f"{resource.task} ({resource.key})" if resource.key else resource.task
+
+
+def _queues(found: Namespace) -> Iterator[Problem]:
+    if not found.snapshot.has_dispatcher:
+        return  # `_no_worker` has the reason
+    for gate, number, tasks in waiting_by_gate(found):
+        name, is_lock = gate_text(gate.path, found.path), gate.limit <= 1 and not gate.path.endswith("/permits")
+        waiting = _count(number, "task waits", "tasks wait") + (f", the oldest for {_ago(tasks[0].since)}" if tasks else "")
+        if gate.closed_until is not None:
+            what = f"The lock of {name} is closed for {show_duration(max(0.0, gate.closed_until - time.time()))} more"
+            to_do = "This is its cooldown, or its holder has died. It opens by itself"
+        elif gate.taken < max(1, gate.limit):
+            what = f"A task whose turn it is at {name} has not reached a worker yet"
+            to_do = "Workers are busy, or none consumes its queue. If the message is lost, the next task follows by itself"
+        elif is_lock:
+            what, to_do = f"The lock of {name} is held", "If its holder hangs, revoke it or break the lock"
+        else:
+            what, to_do = (
+                f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
+                "Raise the limit, or make the tasks shorter",
+            )
+        is_long = bool(tasks) and tasks[0].since < time.time() - LONG_S
+        yield Problem("warning" if is_long else "notice", f"{what}: {waiting}", to_do, found.path, "lock", gate.path)
+
+
+def _rates(found: Namespace) -> Iterator[Problem]:
+    """Tasks that workers have sent back to the broker."""
+    waiting = (task for task in found.tasks if task.state is State.WAITING and not task.path)
+    for (name, reason), tasks in grouped(waiting, attrgetter("name", "detail")).items():
+        to_do = "They start as fast as the rate allows" if "rate_limit" in reason else "Workers try them again by themselves"
+        statement = f"{_count(len(tasks), 'task', 'tasks')} of {name} cannot start yet: {reason.replace('`', chr(39))}"
+        yield Problem("notice", statement, to_do, found.path, "kind", name)
+
+
+def _kept(found: Namespace) -> Iterator[Problem]:
+    for lot in found.snapshot.lots:
+        number, to_do = _count(lot.pieces, "waiting task", "waiting tasks"), "See `celery -A APP coord refused ls`"
+        if lot.pieces and lot.path.endswith("/refused"):
+            yield Problem(
+                "warning",
+                f"Workers have refused {number}: not signed, damaged or undeliverable",
+                to_do,
+                found.path,
+                "lot",
+                lot.path,
+            )
+        elif lot.pieces and not lot.path.endswith("/waiting"):
+            yield Problem(
+                "warning", f"Another project with this app's name has {number}, and no worker", to_do, found.path, "lot", lot.path
+            )
+
+
+def _handlers(found: Namespace) -> Iterator[Problem]:
+    for each in found.handlers:
+        group = each.group
+        if each.behind_since is None or (group.owner is not None and each.behind_since > time.time() - LATE_S):
+            continue
+        statement = (
+            f"The event handlers of {group.name} are {_count(group.lag, 'event', 'events')} and {_ago(each.behind_since)} behind"
+        )
+        if group.owner is None:
+            statement += ", and no process runs them"
+            to_do = f"Start one: `{command_line('celery -A APP coord events', group.name)}`"
+        else:
+            to_do = f"A handler is slow, or fails: see the log of process {group.owner.pid} on {group.owner.host.partition(' ')[0]}"
+        yield Problem("warning", statement, to_do, found.path, "topic", each.topic)
+
+
+def _call(task: TaskInfo) -> str:
+    return f"{task.name} ({task.key})" if task.key else task.name
+
+
+def _count(number: int, one: str, many: str) -> str:
+    return f"{number:,} {one if number == 1 else many}"
+
+
+def _ago(when: float) -> str:
+    return show_duration(max(0.0, round(time.time() - when)))

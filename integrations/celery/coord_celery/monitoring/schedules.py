@@ -1,0 +1,117 @@
+"""The periodic tasks that `celery beat -S coord` publishes, and when they are due next.
+
+The cluster has their progress also while no beat runs.  It does not have `beat_schedule`, so it does not know which task an entry
+publishes, and that an entry was removed there shows only when its due time passes.
+"""
+
+import asyncio
+import contextlib
+import re
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from coord_celery.beat.due_times import EntryProgress
+from coord_celery.beat.rules import next_due_ms
+from coord_celery.beat.sharded_map import Row, rows_in
+from coord_celery.beat.stored_progress import supersedes
+from coord_celery.monitoring.snapshot import listed, values_at
+from coord_core import AsyncClient
+from coord_core.protocol.base import Owner
+from coord_core.text import show_duration
+
+#: An entry is overdue so many seconds after its due time.
+OVERDUE_S = 60.0
+
+_SHARD = re.compile(r"(.+)/(?:entries|(progress)(?:/layer-(\d+))?)/\d\d?")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    name: str
+    #: Such as "every 1 min" and "crontab 0 4 * * *".
+    rule: str
+    zone: str
+    runs: int
+    last: float | None
+    #: None: it is disabled, has ended, or has a schedule that only its app can calculate.
+    next: float | None
+    is_enabled: bool = True
+    #: A beat has started to publish its task, and has not finished.
+    is_open: bool = False
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.next is not None and self.next < time.time() - OVERDUE_S
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    #: Of its election.
+    path: str
+    #: The beat that leads.
+    leader: Owner | None
+    standing_by: int
+    #: The next one first.
+    entries: Sequence[Entry]
+
+
+async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
+    """Return the schedules whose path starts with `prefix`."""
+    rows = await listed(client, prefix, ("value", "election"))
+    values = await values_at(client, [path for path, row in rows.items() if row.kind == "value" and _SHARD.fullmatch(path)])
+    # Thousands of entries take seconds.  Meanwhile, a console has to renew leases.
+    entries = await asyncio.to_thread(_entries_in, {path: value.value for path, value in values.items()}) if values else {}
+    found = []
+    for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
+        row = rows.get(path)
+        leader, standing_by = (None, 0) if row is None or row.holder is None else (row.holder.owner, row.waiters_total)
+        found.append(Schedule(path, leader, standing_by, entries.get(path, ())))
+    return found
+
+
+def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
+    progress, disabled = dict[tuple[str, str], EntryProgress](), set[tuple[str, str]]()
+    matches = [found for path in shards if (found := _SHARD.fullmatch(path))]
+    for found in sorted(matches, key=lambda found: int(found[3] or 0)):
+        for name, row in _rows(shards[found[0]]).items():
+            place = found[1], name
+            if not found[2] and row.get("enabled") is False:
+                disabled.add(place)
+            elif found[2]:
+                with contextlib.suppress(msgspec.ValidationError):
+                    if supersedes(own := EntryProgress.from_row(row), progress.get(place)):
+                        progress[place] = own
+    entries = dict[str, list[Entry]]()
+    for (path, name), own in progress.items():
+        entries.setdefault(path, []).append(_entry(name, own, is_enabled=(path, name) not in disabled))
+    for each in entries.values():
+        each.sort(key=lambda entry: (entry.next is None, entry.next, entry.name))
+    return entries
+
+
+def _rows(content: bytes) -> Mapping[str, Row]:
+    try:
+        return rows_in(content)
+    except ValueError:  # beats log it
+        return {}
+
+
+def _entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
+    rule = progress.rule.rpartition(" since ")[0]
+    next_ms = (min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)) if is_enabled else None
+    times = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
+    return Entry(
+        name, _readable(rule), progress.detail, progress.runs, next(times), next(times), is_enabled, bool(progress.open_ms)
+    )
+
+
+def _readable(rule: str) -> str:
+    """Return `every 60` with its unit, and other rules as they are."""
+    kind, _, text = rule.partition(" ")
+    try:
+        return f"every {show_duration(float(text))}" if kind == "every" else rule
+    except (ValueError, OverflowError):
+        return rule

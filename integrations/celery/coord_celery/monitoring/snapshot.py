@@ -1,0 +1,270 @@
+"""What the cluster has for the Celery apps of one namespace: workers, holders of locks, parked tasks and reserved keys.
+
+The parts are read one after the other.  So a task that moves meanwhile can be in two of them, or in none.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
+from urllib.parse import unquote
+
+from coord_celery import paths, revoked
+from coord_celery.paths import TaskResource
+from coord_celery.project import Project
+from coord_celery.publishing import windows
+from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
+from coord_core import AsyncClient, Versioned, errors
+from coord_core.client.resources.parking import ParkedKeyStatus, ParkingStatus
+from coord_core.protocol.base import Owner
+from coord_core.protocol.locks import ListedLock, LockParty
+from coord_core.protocol.parking import PIECES_NAMED_MAX
+from coord_core.protocol.semaphores import SemaphoreParty
+
+#: How many locks, reserved keys, and keys with parked tasks are read, of each.
+READ_MAX = 5_000
+#: How many parked tasks are named, those of the longest queues first.  Further ones are only counted.
+PARKED_MAX = 50_000
+#: How many calls wait for the cluster at a time.
+_AT_ONCE = 500
+
+_GATES = ("lock", "semaphore")
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A worker whose session lives."""
+
+    app: str
+    owner: Owner
+    #: None: its release is older than 0.4, and does not join the group of workers.
+    info: WorkerInfo | None = None
+    since: float | None = None
+
+
+@dataclass(slots=True)
+class Gate:
+    """A lock or semaphore that tasks hold or wait for."""
+
+    path: str
+    #: 0: nobody holds it, so the cluster does not know.
+    limit: int = 0
+    taken: int = 0
+    #: The label of its oldest holder.
+    holder: str = ""
+    #: When a lock that nobody holds opens again, such as after a cooldown.
+    closed_until: float | None = None
+    #: Parked tasks that the snapshot does not name: they are far behind, or their turn has come and no worker sends them.
+    unnamed: int = 0
+    #: Parked tasks whose turn has come, and that have not taken it yet.
+    called: int = 0
+
+    @classmethod
+    def of(cls, path: str, row: ListedLock) -> "Gate":
+        closed_until = None if row.closed is None else time.time() + row.closed.left_ms / 1000
+        return cls(path, row.limit, row.taken, "" if row.holder is None else row.holder.owner.label, closed_until)
+
+
+@dataclass(frozen=True, slots=True)
+class Holding:
+    path: str
+    since: float
+    owner: Owner
+
+
+@dataclass(frozen=True, slots=True)
+class Parked:
+    #: Of the lock or semaphore.
+    path: str
+    since: float
+    #: 0: it is next.
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reserved:
+    """A key that is reserved for a queued task, or the window of a debounced one."""
+
+    path: str
+    version: int
+    resource: TaskResource
+    queued: QueuedTask
+
+
+@dataclass(slots=True)
+class Snapshot:
+    namespace: str
+    #: When the first part was read.
+    taken_at: float
+    workers: list[Worker] = field(default_factory=list)
+    #: An app has more workers than its group can list.
+    has_more_workers: bool = False
+    gates: dict[str, Gate] = field(default_factory=dict)
+    #: These three by task id.
+    holdings: dict[str, Holding] = field(default_factory=dict)
+    parked: dict[str, Parked] = field(default_factory=dict)
+    reserved: dict[str, Reserved] = field(default_factory=dict)
+    #: Those of waiting tasks, and of tasks that were refused or put aside (`waiting/refused.py`).
+    lots: list[ParkingStatus] = field(default_factory=list)
+    #: The records of revoked tasks, by `revoked.record_path`.
+    revocations: dict[str, Versioned] = field(default_factory=dict)
+    #: There is more than `READ_MAX` of something.
+    is_cut: bool = False
+
+    def is_revoked(self, task_id: str) -> bool:
+        if not self.revocations:
+            return False
+        return revoked.will_not_serve(self.revocations.get(revoked.record_path(task_id)), task_id, has_started=False)
+
+    @property
+    def has_dispatcher(self) -> bool:
+        """Whether a worker sends the parked tasks whose turn has come."""
+        return not any(lot.keys_total and lot.consumer is None for lot in self.lots if lot.path.endswith("/waiting"))
+
+
+async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
+    """Raises the errors of the client."""
+    found = Snapshot(namespace, time.time())
+    # In the order in which a task passes through them.
+    await _read_reserved(client, found)
+    of_apps = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group"), found)
+    for path in (path for path, row in of_apps.items() if row.kind == "parking"):
+        await _read_lot(client, path, found)
+    await _read_gates(client, found)
+    await _read_workers(client, [path for path, row in of_apps.items() if row.kind == "group"], found)
+    if found.parked or found.reserved or found.workers:
+        values = await values_at(client, list(await listed(client, f"{namespace}{revoked.ROOT}/", ("value",), found)))
+        found.revocations = {path.removeprefix(namespace): value for path, value in values.items()}
+    return found
+
+
+async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapshot: Snapshot | None = None) -> dict[str, ListedLock]:
+    """Return up to `READ_MAX` resources by their paths, and note in the snapshot if there are more."""
+    listing = await client.list_locks(prefix, limit=READ_MAX, kinds=kinds)
+    if snapshot is not None and listing.next is not None:
+        snapshot.is_cut = True
+    return {row.path.removeprefix(client.url.namespace): row for row in listing.rows}
+
+
+async def values_at(client: AsyncClient, places: Sequence[str]) -> dict[str, Versioned]:
+    """Return the values that still exist."""
+    found = dict[str, Versioned]()
+    for start in range(0, len(places), _AT_ONCE):
+        part = places[start : start + _AT_ONCE]
+        values = await asyncio.gather(*(client.value(path).get() for path in part))
+        found |= {path: value for path, value in zip(part, values, strict=True) if value is not None}
+    return found
+
+
+async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Reserved]:
+    """Yield the keys below a prefix that are reserved for a task that will run, in the order of their paths."""
+    after, is_first = None, True
+    while is_first or after is not None:
+        listing = await client.list_locks(prefix, limit=_AT_ONCE, after=after, kinds=("value",))
+        after, is_first = listing.next, False
+        for path, value in (await values_at(client, [row.path.removeprefix(client.url.namespace) for row in listing.rows])).items():
+            if (resource := paths.resource_at(path)) is not None:
+                for queued in _queued_in(resource, value.value):
+                    yield Reserved(path, value.version, resource, queued)
+
+
+def _queued_in(resource: TaskResource, value: bytes) -> list[QueuedTask]:
+    if resource.part == "windows":
+        found = windows.decode(value)
+        return [QueuedTask(each.task_id, Project.parse(found.project), each.since, each.due) for each in found.pending]
+    queued = QueuedTask.decode(value) if resource.part == "queued" else None
+    return [] if queued is None or queued.has_ended() else [queued]
+
+
+async def _read_reserved(client: AsyncClient, found: Snapshot) -> None:
+    async with contextlib.aclosing(reserved_keys(client, found.namespace + paths.reservations_prefix(None))) as keys:
+        async for each in keys:
+            if len(found.reserved) == READ_MAX:
+                found.is_cut = True
+                return
+            found.reserved[each.queued.task_id] = each
+
+
+async def _read_lot(client: AsyncClient, path: str, found: Snapshot) -> None:
+    lot = client.parking(path)
+    if (status := await lot.info(PIECES_NAMED_MAX)) is None:
+        return
+    found.lots.append(status)
+    if not path.endswith("/waiting"):
+        return
+    keys, part = list(status.keys), status.keys
+    while part and len(keys) < min(status.keys_total, READ_MAX):
+        more = await lot.info(PIECES_NAMED_MAX, keys[-1].key)
+        keys += (part := () if more is None else more.keys)
+    found.is_cut |= status.keys_total > READ_MAX
+    room, wanted = PARKED_MAX, list[tuple[ParkedKeyStatus, int]]()
+    for key in sorted(keys, key=lambda key: -key.waiting):
+        wanted.append((key, min(key.waiting, PIECES_NAMED_MAX, room)))
+        room -= wanted[-1][1]
+
+    async def read(key: ParkedKeyStatus, most: int) -> None:
+        lock = key.lock.removeprefix(client.url.namespace)
+        gate = found.gates.setdefault(lock, Gate(lock))
+        gate.unnamed += key.waiting - most + (key.called if status.consumer is None else 0)
+        gate.called += key.called
+        pieces = await lot.waiting(key.key, most) if most else ()
+        for position, piece in enumerate(each for each in pieces if not paths.is_spare(each.id)):
+            found.parked.setdefault(paths.task_id_of(piece.id), Parked(lock, time.time() - piece.since, position))
+
+    for start in range(0, len(wanted), _AT_ONCE):
+        await asyncio.gather(*(read(*each) for each in wanted[start : start + _AT_ONCE]))
+
+
+async def _read_gates(client: AsyncClient, found: Snapshot) -> None:
+    """Read the locks of tasks, and the shared limits that tasks wait for."""
+    rows = dict[str, ListedLock]()
+    for root in (paths.ROOT, paths.LIMITED_ROOT, paths.APPS):
+        rows |= await listed(client, f"{found.namespace}{root}/", _GATES, found)
+    for path, row in rows.items():
+        if path.endswith("/porter") and paths.is_internal(path):
+            await _read_older_workers(client, path, found)
+        elif row.holder is not None:
+            parties = [row.holder] if row.taken == 1 else await _holders(client, path)
+            for party in parties:
+                found.holdings.setdefault(party.owner.label, Holding(path, time.time() - party.since_ms / 1000, party.owner))
+    found.holdings.pop("", None)
+    shared = [path for path in found.gates if paths.resource_at(path) is None][:_AT_ONCE]
+    for listing in await asyncio.gather(*(client.list_locks(path, limit=1, kinds=_GATES) for path in shared)):
+        rows |= {path: row for row in listing.rows if (path := row.path.removeprefix(client.url.namespace)) in found.gates}
+    for path, row in rows.items():
+        if not paths.is_internal(path):
+            gate, parked = Gate.of(path, row), found.gates.get(path) or Gate(path)
+            gate.unnamed, gate.called = parked.unnamed, parked.called
+            found.gates[path] = gate
+
+
+async def _holders(client: AsyncClient, path: str) -> Sequence[LockParty | SemaphoreParty]:
+    try:
+        return (await client.semaphore(path, 1).state(1_000, 0)).holders
+    except errors.WrongType:  # it has just become something else
+        return ()
+
+
+async def _read_older_workers(client: AsyncClient, path: str, found: Snapshot) -> None:
+    """Workers of all releases hold this lock, or stand by in its queue."""
+    state = await client.lock_state(path, WORKERS_MAX)
+    found.workers += (Worker(_app_of(path), party.owner) for party in (state.holder, *state.waiters) if party is not None)
+
+
+async def _read_workers(client: AsyncClient, groups: Sequence[str], found: Snapshot) -> None:
+    workers = {(worker.app, worker.owner.host, worker.owner.pid): worker for worker in found.workers}
+    named = dict[str, Worker]()
+    for path in (path for path in groups if path.endswith("/workers")):
+        members = await client.group(path).members()
+        found.has_more_workers |= len(members) >= WORKERS_MAX
+        for member in members:
+            if (info := WorkerInfo.decode(member.metadata)) is not None:
+                named[info.id] = Worker(_app_of(path), member.owner, info, time.time() - member.since_ms / 1000)
+                workers.pop((_app_of(path), member.owner.host, member.owner.pid), None)
+    found.workers = [*named.values(), *workers.values()]
+
+
+def _app_of(path: str) -> str:
+    return unquote(path.split("/")[-2])

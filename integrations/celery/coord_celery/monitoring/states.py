@@ -1,0 +1,294 @@
+"""The state of each task.  The first line that applies decides:
+
+    it holds a lock or a permit                             running
+    a worker whose session lives has started it             running, unless it was parked or has yet to get its lock
+    the cluster has parked it                               waiting
+    its latest delivery has ended it                        succeeded, failed, skipped, revoked, ignored
+    ... has retried it, or sent it back to the broker       retrying, waiting, queued
+    ... is in a worker whose session lives                  queued
+    ... was started by a worker whose session has ended     lost
+    its key is reserved                                     queued
+
+The cluster is read before the events.  So what it says does not count for a task that has ended since.
+"""
+
+import re
+import time
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+
+import msgspec
+
+from coord_celery.events.details import IGNORED, PARKED
+from coord_celery.monitoring.history import Delivery, SeenWorker, TaskRecord
+from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.paths import resource_at
+
+#: A worker that is no member of its group is gone if it has recorded nothing for so many seconds.  Before, it may be joining.
+JOINING_S = 3.0
+#: A task that needs a lock and does not hold one counts as running after so many seconds: an operator may have broken its lock.
+ADMISSION_S = 5.0
+
+#: How workers of releases before 0.4 say that they have sent a task back to the broker.
+_SENT_BACK = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
+
+
+class State(StrEnum):
+    RUNNING = "running"
+    WAITING = "waiting"
+    QUEUED = "queued"
+    RETRYING = "retrying"
+    LOST = "lost"
+    FAILED = "failed"
+    SUCCEEDED = "succeeded"
+    SKIPPED = "skipped"
+    REVOKED = "revoked"
+    IGNORED = "ignored"
+    UNKNOWN = "unknown"
+
+
+#: Those of tasks that are still to run.
+PENDING = (State.WAITING, State.QUEUED, State.RETRYING)
+
+
+class TaskInfo(msgspec.Struct, gc=False):
+    """One task, as it is now."""
+
+    namespace: str
+    id: str
+    #: "": only its id is known.
+    name: str = ""
+    key: str = ""
+    arguments: str = ""
+    state: State = State.UNKNOWN
+    since: float = 0
+    #: More about its state, as the end of a sentence.
+    detail: str = ""
+    #: The worker that has it, or had it last.
+    worker: str = ""
+    #: Whether that worker has it now.
+    is_in_worker: bool = False
+    #: The lock or limit that it holds or waits for, and the task in its way.
+    path: str = ""
+    other: str = ""
+    #: When it is due, if it has not started.
+    due: float = 0
+    #: Whether further calls with its key are not sent.
+    has_key: bool = False
+    runtime: float | None = None
+    #: Seconds from its call or ETA to its start.
+    waited: float | None = None
+    retries: int = 0
+    duplicates: int = 0
+    last_duplicate: float = 0
+    exception: str = ""
+    #: The entry of a beat that has published it.
+    entry: str = ""
+
+
+class Liveness:
+    """Says whether the session of a worker lives."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._ids = {worker.info.id for worker in snapshot.workers if worker.info is not None}
+        self._older_pids = {worker.owner.pid for worker in snapshot.workers if worker.info is None}
+
+    def is_alive(self, worker: SeenWorker) -> bool:
+        if worker.id in self._ids or (not worker.id and worker.pid in self._older_pids):
+            return True
+        is_joining = worker.last > self._snapshot.taken_at - JOINING_S
+        return worker.status != "worker-offline" and (is_joining or self._snapshot.has_more_workers)
+
+
+def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord]) -> Iterator[TaskInfo]:
+    """Yield each task of which the cluster or the events know.  The caller must not change them."""
+    in_cluster = snapshot.holdings.keys() | snapshot.parked.keys() | snapshot.reserved.keys()
+    liveness = Liveness(snapshot)
+    for record in records.values():
+        if record.ended is not None and record.id not in in_cluster:
+            yield record.ended
+        elif record.deliveries or record.id in in_cluster:
+            yield _task(snapshot, liveness, record)
+    for task_id in in_cluster - records.keys():
+        yield _task(snapshot, liveness, TaskRecord(task_id))
+
+
+def _task(snapshot: Snapshot, liveness: Liveness, record: TaskRecord) -> TaskInfo:
+    task = TaskInfo(snapshot.namespace, record.id, record.name, record.key, record.arguments, entry=record.entry)
+    task.duplicates, task.last_duplicate = record.duplicates, record.last_duplicate
+    holding, parked, reserved = snapshot.holdings.get(task.id), snapshot.parked.get(task.id), snapshot.reserved.get(task.id)
+    latest = _latest(record, liveness)
+    if latest is not None:
+        _from_events(task, record, latest, snapshot, liveness)
+    ended = task.since if latest is not None and _is_final(latest) else 0
+    for resource in filter(None, (resource_at(each.path) for each in (holding, parked, reserved) if each is not None)):
+        task.name, task.key = task.name or resource.task, task.key or resource.key
+    # The lock of a task that has just been retried or parked was held only until then.
+    if holding is not None and holding.since > (latest.last if latest is not None and latest.end else 0):
+        _set(task, State.RUNNING, holding.since, path=holding.path if resource_at(holding.path) else "")
+        task.worker, task.is_in_worker = task.worker or _name_of_worker(snapshot, holding.owner.host), True
+    elif parked is not None and parked.since > ended:
+        holder = snapshot.gates[parked.path].holder
+        _set(
+            task, State.WAITING, parked.since, f"{parked.position:,} ahead of it" if parked.position else "it is next", parked.path
+        )
+        task.other, task.is_in_worker = holder if holder != task.id else "", False
+    elif reserved is not None and (task.state is State.UNKNOWN or reserved.queued.since > ended > 0):
+        queued = reserved.queued
+        _set(task, State.RETRYING if queued.is_retry else State.QUEUED, queued.since or snapshot.taken_at, "no worker has it yet")
+        gate = snapshot.gates.get(f"{reserved.path.rpartition('/')[0]}/lock")
+        if gate is not None and gate.unnamed:
+            _set(task, State.WAITING, task.since, path=gate.path)
+    elif ended:
+        record.ended = task
+    if task.state in PENDING:
+        task.has_key = reserved is not None and reserved.resource.part == "queued"
+        task.due = task.due if reserved is None else reserved.queued.due
+        if snapshot.is_revoked(task.id):
+            _set(task, State.REVOKED, task.since, "a worker drops its message when it gets it")
+    return task
+
+
+def _set(task: TaskInfo, state: State, since: float, detail: str = "", path: str = "") -> None:
+    task.state, task.since, task.detail, task.path = state, since, detail, path
+    task.runtime, task.other = None, ""
+
+
+def _name_of_worker(snapshot: Snapshot, host: str) -> str:
+    """Without events, only the machine is known: the holder is a pool process."""
+    names = [worker.info.name for worker in snapshot.workers if worker.info is not None and worker.owner.host == host]
+    return names[0] if len(names) == 1 else host.partition(" ")[0]
+
+
+def _latest(record: TaskRecord, liveness: Liveness) -> Delivery | None:
+    """Return the delivery that decides.  Workers record side by side, so the order of the topic does not say which one it is."""
+    if len(record.deliveries) <= 1:
+        return next(iter(record.deliveries), None)
+
+    def rank(delivery: Delivery) -> tuple[int, float]:
+        if _is_dropped(delivery):
+            return 0, delivery.first
+        if not delivery.end and delivery.started > delivery.worker.gap and liveness.is_alive(delivery.worker):
+            return 2, -delivery.started
+        return 1, delivery.last if _is_final(delivery) else delivery.first
+
+    return max(record.deliveries, key=rank)
+
+
+def _is_dropped(delivery: Delivery) -> bool:
+    """Whether it was a copy, or a call that a later one with the same id has replaced."""
+    return delivery.end == IGNORED and delivery.details.not_run and not delivery.details.comes_again
+
+
+def _is_final(delivery: Delivery) -> bool:
+    """Whether no further message of the task follows."""
+    if delivery.details.comes_again or delivery.end in ("", PARKED, "task-retried"):
+        return False
+    if delivery.end == "task-cancelled":
+        return not delivery.acks_late
+    if delivery.end == IGNORED:
+        return not _is_dropped(delivery) and "Replaced by" not in delivery.exception
+    return not (delivery.end == "task-rejected" and delivery.flag)
+
+
+def _from_events(task: TaskInfo, record: TaskRecord, latest: Delivery, snapshot: Snapshot, liveness: Liveness) -> None:
+    task.worker, task.retries = latest.worker.name, latest.retries
+    if _is_final(latest):
+        _from_end(task, latest)
+    elif latest.end:
+        _from_pause(task, latest, snapshot)
+    else:
+        _from_worker(task, record, latest, snapshot, liveness.is_alive(latest.worker))
+    if latest.started and not latest.details.not_run:
+        due = min(
+            (each.due for each in record.deliveries if each.due and each.retries == latest.retries and _follows(latest, each)),
+            default=0,
+        )
+        task.waited = max(0.0, latest.started - due) if due else None
+
+
+def _follows(latest: Delivery, earlier: Delivery) -> bool:
+    """Whether both belong to one call.  A caller can use an id again, and the calls of a debounced task share one."""
+    return earlier is latest or not (_is_final(earlier) or _is_dropped(earlier))
+
+
+def _from_end(task: TaskInfo, end: Delivery) -> None:
+    details, path = end.details, end.details.waits_for and task.namespace + end.details.waits_for
+    match end.end:
+        case "task-succeeded" if details.not_run:
+            _set(task, State.SKIPPED, end.last, details.reason or "it has the result of another task", path)
+        case "task-succeeded":
+            _set(task, State.SUCCEEDED, end.last)
+        case "task-revoked":
+            _set(task, State.REVOKED, end.last, "it has expired" if end.flag else "")
+        case "task-cancelled":
+            _set(task, State.LOST, end.last, "its worker has stopped it")
+        case "task-rejected":
+            _set(task, State.FAILED, end.last, "its worker has rejected the message")
+        case "task-failed":
+            _set(task, State.FAILED, end.last, path=path)
+        case _:
+            _set(task, State.IGNORED if end.exception.startswith("Ignore") else State.FAILED, end.last)
+    task.other, task.exception = details.other, end.exception
+    if end.started and not details.not_run:
+        task.runtime = max(0.0, end.last - end.started) if end.runtime is None else end.runtime
+
+
+def _from_pause(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None:
+    """The delivery has ended, and another one follows."""
+    details, older = end.details, _SENT_BACK.fullmatch(end.exception)
+    if end.end == PARKED:
+        _from_parking(task, end, snapshot)
+    elif details.comes_again or (older and end.end == "task-retried"):
+        _set(task, State.WAITING, end.last, details.reason or (older[1] if older else ""))
+    elif end.end == "task-retried":
+        _set(task, State.RETRYING, end.last)
+        task.exception, task.retries = end.exception, end.retries + 1
+    elif _is_dropped(end):
+        _set(task, State.UNKNOWN, end.last, "a worker has dropped a message of it, because another one does the work")
+    else:
+        _set(
+            task,
+            State.QUEUED,
+            end.last,
+            "it has replaced itself" if end.end == IGNORED else "its message has gone back to the broker",
+        )
+
+
+def _from_parking(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None:
+    """The snapshot may not name it: it is far behind, was parked since, or its turn has come."""
+    path = snapshot.namespace + end.details.waits_for
+    gate = snapshot.gates.get(path)
+    if end.last > snapshot.taken_at or (gate is not None and gate.unnamed) or (gate is None and snapshot.is_cut):
+        _set(task, State.WAITING, end.last, "" if snapshot.has_dispatcher else "no worker sends it", path)
+    elif gate is not None and gate.called:
+        _set(task, State.QUEUED, end.last, "its turn has come, and the broker has its message", path)
+    else:
+        _set(task, State.UNKNOWN, end.last, "it is not parked any more: its message is behind a backlog, or was dropped")
+
+
+def _from_worker(task: TaskInfo, record: TaskRecord, latest: Delivery, snapshot: Snapshot, is_alive: bool) -> None:
+    """The delivery has no end."""
+    if latest.last <= latest.worker.gap:
+        _set(task, State.UNKNOWN, latest.last, "its worker has dropped events since")
+    elif not is_alive and not latest.started:
+        _set(task, State.QUEUED, latest.last, "its worker is gone, and the broker delivers it again")
+    elif not is_alive:
+        _set(
+            task, State.LOST, latest.worker.last, "the broker delivers it again" if latest.acks_late else "its end was not recorded"
+        )
+    elif not latest.started:
+        earlier = [each for each in record.deliveries if each.end and each.first <= latest.first and not _is_dropped(each)]
+        before = max(earlier, key=lambda each: each.first, default=None)
+        if before is not None and before.end == "task-retried":
+            _from_pause(task, before, snapshot)
+        else:
+            _set(task, State.QUEUED, latest.first, "its worker has no free process" if latest.due <= time.time() else "")
+        task.is_in_worker, task.due = True, latest.due
+    elif latest.locks and latest.started > snapshot.taken_at - ADMISSION_S and not snapshot.is_cut:
+        _set(task, State.QUEUED, latest.first, "its worker asks for its lock")
+        task.is_in_worker = True
+    else:
+        _set(task, State.RUNNING, latest.started)
+        task.is_in_worker = True

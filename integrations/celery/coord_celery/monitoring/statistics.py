@@ -1,0 +1,64 @@
+"""Numbers of tasks.  All are counted from the same list of tasks, so they agree with it and with each other."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from coord_celery.monitoring.states import PENDING, State, TaskInfo
+
+_K = TypeVar("_K", bound=Hashable)
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """Of durations, in seconds."""
+
+    median: float
+    #: 95 of 100 are not longer.
+    p95: float
+
+    @classmethod
+    def of(cls, seconds: Iterable[float | None]) -> "Spread | None":
+        known = sorted(each for each in seconds if each is not None)
+        return cls(known[(len(known) - 1) // 2], known[len(known) * 95 // 100]) if known else None
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """Of some tasks."""
+
+    states: Counter[State]
+    duration: Spread | None
+    #: From the call or the ETA to the start.
+    waiting: Spread | None
+
+    @classmethod
+    def of(cls, tasks: Sequence[TaskInfo]) -> "Summary":
+        states = Counter(task.state for task in tasks)
+        return cls(states, Spread.of(task.runtime for task in tasks), Spread.of(task.waited for task in tasks))
+
+    @property
+    def pending(self) -> int:
+        return sum(self.states[state] for state in PENDING)
+
+    @property
+    def runs(self) -> int:
+        """Tasks that have succeeded or failed."""
+        return self.states[State.SUCCEEDED] + self.states[State.FAILED]
+
+
+def grouped(tasks: Iterable[TaskInfo], key: Callable[[TaskInfo], _K]) -> dict[_K, list[TaskInfo]]:
+    """Return the tasks by a key.  They keep their order."""
+    groups = defaultdict[_K, list[TaskInfo]](list)
+    for task in tasks:
+        groups[key(task)].append(task)
+    return dict(groups)
+
+
+def over_time(tasks: Iterable[TaskInfo], start: float, end: float, parts: int) -> list[Summary]:
+    """Return a summary of the tasks that have succeeded or failed in each of so many equal parts of a period."""
+    width = max(end - start, 1.0) / parts
+    ended = (task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED))
+    groups = grouped(ended, lambda task: min(parts - 1, max(0, int((task.since - start) / width))))
+    return [Summary.of(groups.get(part, ())) for part in range(parts)]

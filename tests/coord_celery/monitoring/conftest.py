@@ -1,0 +1,79 @@
+import asyncio
+import json
+import re
+import threading
+from html import unescape
+from pathlib import Path
+
+import pytest
+
+from coord_core.console.app import create_app
+from tests.cli.running import written
+from tests.console.browser import Browser
+
+
+class Console:
+    """A console in a thread of its own.  Each page is read anew, but the index of the events stays."""
+
+    def __init__(self, url):
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever)
+        self._thread.start()
+        self._app = create_app(url)
+
+    def get(self, path):
+        async def get():
+            self._app.state.answers.expire()
+            self._app.state.recent.clear()
+            return await Browser(self._app).get(path)
+
+        return self._run(get())
+
+    def states(self, query=""):
+        """Return the state of each task in the list, by id."""
+        return states_in(self.get(f"/work/tasks?{query}"))
+
+    def close(self):
+        self._run(self._app.state.answers.close())
+        self._run(self._app.state.clients.close())
+        self._run(self._loop.shutdown_default_executor())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def _run(self, call):
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
+
+
+def states_in(page):
+    return {unescape(id): state for id, state in re.findall(r'data-key="\S* (\S+)" data-state="(\w+)"', page.html)}
+
+
+@pytest.fixture
+def consoles():
+    """Return a function that opens a console."""
+    opened = []
+    yield lambda url: opened.append(Console(url)) or opened[-1]
+    for console in opened:
+        console.close()
+
+
+@pytest.fixture
+def desk(make_shop):
+    """A shop with the tasks of `tasks.py` that records events, and whose sessions end soon."""
+    settings = json.dumps({"coord_events_topic": "/celery/events", "worker_prefetch_multiplier": 2})
+    return make_shop(ttl="5", margin="1", SHOP_MONITORED="1", SHOP_SETTINGS=settings)
+
+
+@pytest.fixture
+def console(desk, cluster, consoles):
+    return consoles(f"{cluster.url.rstrip('/')}/{desk.environment['SHOP_NAMESPACE']}")
+
+
+def last_lines(shop):
+    """Return the last line that each task has logged."""
+    return {line["task_id"]: line for line in written(Path(shop.environment["SHOP_LOG"]))}
+
+
+def end(shop, task_id, outcome):
+    Path(last_lines(shop)[task_id]["gate"]).write_text(outcome)

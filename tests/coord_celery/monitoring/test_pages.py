@@ -1,0 +1,309 @@
+"""The pages about Celery, for a cluster whose locks, keys and events are set by the test."""
+
+import asyncio
+import json
+import re
+import time
+import uuid
+from urllib.parse import urlencode
+
+import msgspec
+import pytest
+from coord_celery.events.records import encode, in_batches
+from coord_celery.monitoring import history
+from coord_celery.paths import app_path, lock_path, parked_id, permits_path, reservation_path, resource_at, spare_id
+from coord_celery.project import Project
+from coord_celery.publishing.reservation import QueuedTask
+from coord_celery.worker.membership import WorkerInfo
+from hypothesis import given
+from hypothesis import strategies as st
+
+import coord_core
+from tests.coord_celery.monitoring.conftest import states_in
+from tests.coord_celery.waiting import until
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+LOCK, LOT = lock_path("shop.sync", "7"), app_path("shop", "waiting")
+
+
+class Stage:
+    """Does in one namespace what workers would."""
+
+    def __init__(self, client):
+        self.client, self._kept = client, []
+
+    def worker(self, id="w1", *, dispatches=True):
+        info = WorkerInfo(id, f"celery@{id}", "prefork", 2, "/celery/events", ("celery",))
+        self._kept.append(self.client.group(app_path("shop", "workers")).join(msgspec.json.encode(info)))
+        if dispatches:
+            self._kept.append(self.client.parking(LOT).consume().__enter__())
+            self._kept[-1].start()
+
+    def hold(self, task_id, path=LOCK):
+        self._kept.append(self.client.lock(path, label=task_id))
+        self._kept[-1].acquire()
+
+    def park(self, *ids, path=LOCK):
+        self.client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
+
+    def reserve(self, task_id, key="7", ago=0):
+        then = time.time() - ago
+        self.client.value(reservation_path("shop.sync", key)).set(QueuedTask(task_id, Project(), then, then, then + 999).encode())
+
+    def publish(self, *deliveries):
+        for batch in in_batches(encode(event) for events in deliveries for event in events):
+            self.client.topic("/celery/events").publish_all(batch)
+
+
+def delivery(task_id, *kinds, worker="w1", ago=60, retries=0, name="shop.sync", **last):
+    """Return the events of one delivery, a millisecond apart.  The last one has more fields."""
+    attempt, events = uuid.uuid4().hex, []
+    for number, kind in enumerate(("received", *kinds)):
+        kind = kind if "-" in kind else f"task-{kind}"
+        own = {"type": kind, "uuid": task_id, "record_id": [task_id, kind, retries, attempt], "name": name, "pid": 1}
+        events.append(own | {"hostname": f"celery@{worker}", "worker_id": worker, "timestamp": time.time() - ago + number / 1000})
+    events[-1] |= last
+    return events
+
+
+def parked(task_id, **more):
+    return delivery(task_id, "started", "coord-parked", coord={"not_run": True, "comes_again": True, "waits_for": LOCK}, **more)
+
+
+@pytest.fixture(autouse=True)
+def _no_time_to_join(monkeypatch):
+    monkeypatch.setattr("coord_celery.monitoring.states.JOINING_S", -60)
+
+
+@pytest.fixture
+def url(cluster):
+    return f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}"
+
+
+@pytest.fixture(params=["", "/shop"])
+def project(request):
+    """The namespace of the app below that of the console."""
+    return request.param
+
+
+@pytest.fixture
+def stage(url, project):
+    with coord_core.connect(f"{url}{project}?ttl=60s&timeout=60s") as client:
+        yield Stage(client)
+
+
+@pytest.fixture
+def console(consoles, url):
+    return consoles(url)
+
+
+in_one_namespace = pytest.mark.parametrize("project", ["/shop"])
+
+
+@given(st.text(min_size=1, max_size=6), st.text(max_size=8).filter(lambda key: key != "*"))
+def test_path_gives_task_and_key_back(task, key):
+    for path, part in (
+        (lock_path(task, key), "lock"),
+        (permits_path(task, key), "permits"),
+        (reservation_path(task, key), "queued"),
+    ):
+        assert resource_at(f"/shop{path}") == ("/shop", task, key, part)
+
+
+def test_state_of_each_history(stage, console):
+    dropped = {"exception": "Ignore('a copy has run')", "coord": {"not_run": True}}
+    sent_back = {"coord": {"not_run": True, "comes_again": True, "reason": "rate_limit is reached"}}
+    stories = {
+        "running": [delivery("running", "started")],
+        "running-with-copy": [delivery("running-with-copy", "started"), parked("running-with-copy", ago=50)],
+        "queued-prefetched": [delivery("queued-prefetched")],
+        "queued-on-dead-worker": [delivery("queued-on-dead-worker", worker="dead")],
+        "queued-rejected": [delivery("queued-rejected", "started", "rejected", requeue=True)],
+        "queued-replaced": [delivery("queued-replaced", "started", "coord-ignored", exception="Ignore('Replaced by new task')")],
+        "queued-same-id": [delivery("queued-same-id", "started", "succeeded"), delivery("queued-same-id", ago=5)],
+        "lost": [delivery("lost", "started", worker="dead")],
+        "lost-cancelled": [delivery("lost-cancelled", "started", "cancelled")],
+        "succeeded-redelivered": [
+            delivery("succeeded-redelivered", "started", worker="dead"),
+            delivery("succeeded-redelivered", "started", "succeeded", ago=9),
+        ],
+        "succeeded-overtaken": [  # the worker of the first attempt records late
+            delivery("succeeded-overtaken", "started", "succeeded", retries=1, ago=50),
+            delivery("succeeded-overtaken", "started", "retried", worker="dead"),
+        ],
+        "succeeded-with-copy": [
+            delivery("succeeded-with-copy", "started", "succeeded"),
+            delivery("succeeded-with-copy", "started", "coord-ignored", ago=5, **dropped),
+        ],
+        "succeeded-twice-recorded": [delivery("succeeded-twice-recorded", "started", "succeeded") * 2],
+        "failed-rejected": [delivery("failed-rejected", "started", "failed", "rejected")],
+        "failed-surrogate": [delivery("failed-surrogate", "started", "failed", exception="OSError('\udc80')", traceback="\udc80")],
+        "retrying": [delivery("retrying", "started", "retried"), delivery("retrying", retries=1, ago=50)],
+        "waiting-rate": [delivery("waiting-rate", "started", "retried", **sent_back), delivery("waiting-rate", ago=50)],
+        "skipped": [delivery("skipped", "started", "succeeded", coord={"not_run": True, "reason": "a task already waits"})],
+        "revoked": [delivery("revoked", "revoked", expired=True)],
+        "ignored": [delivery("ignored", "started", "coord-ignored", exception="Ignore()")],
+        "unknown-dropped": [parked("unknown-dropped")],
+        "unknown-gap": [
+            delivery("unknown-gap", "started", worker="w2"),
+            [{"type": "coord-gap", "hostname": "celery@w2", "timestamp": time.time() - 5, "lost": 3}],
+        ],
+    }
+    stage.worker()
+    stage.worker("w2", dispatches=False)
+    stage.publish(*(events for story in stories.values() for events in story))
+    assert console.states() == {name: name.partition("-")[0] for name in stories}
+    for name in stories:
+        page = console.get(f"/work/task?id={name}")
+        assert (page.status, f'data-state="{name.partition("-")[0]}"' in page.html) == (200, True)
+
+
+@in_one_namespace
+def test_tasks_of_older_workers_run_while_the_worker_stands_by(stage, console):
+    stage.hold("", app_path("shop", "porter"))
+    pid = stage.client.lock(app_path("shop", "porter")).holder().owner.pid
+    stage.publish(*([{**each, "worker_id": "", "pid": pid + more} for each in delivery(f"t{more}", "started")] for more in (0, 1)))
+    assert console.states() == {"t0": "running", "t1": "lost"}
+    assert "older than 0.4" in console.get("/work/workers").text
+
+
+@in_one_namespace
+def test_long_queue_is_counted_whole_with_and_without_events(stage, console):
+    """The cluster names only the first 1,000 tasks of a key."""
+    ids = [f"t{number}" for number in range(1_030)]
+    stage.worker()
+    stage.hold("first")
+    stage.park(*ids)
+    for has_events in (False, True):
+        if has_events:
+            stage.publish(delivery("first", "started"), *map(parked, ids))
+        work = console.get("/work").text
+        assert "is held: 1,030 tasks wait" in work
+        assert ("1 running 1 030 waiting" if has_events else "30 more tasks wait") in work
+        assert console.states("find=runs") == {"first": "running"}
+
+
+def test_first_page_says_why_tasks_do_not_run(stage, console, project):
+    stage.reserve("blocking", ago=100)
+    stage.park("parked-1", "parked-2", path=lock_path("shop.mail", ""))
+    row = {"rule": "every 3600 since 0", "until_ms": round(time.time() - 9_000) * 1000, "runs": 12}
+    stage.client.value("/celery/beat/shop/progress/3").set(json.dumps({"nightly": row, "off": row}).encode())
+    stage.client.value("/celery/beat/shop/entries/3").set(json.dumps({"off": {"enabled": False}}).encode())
+    stage.publish(
+        delivery("gone", "started", worker="dead"), *(delivery(f"f{n}", "started", "failed", exception="Oops()") for n in "123")
+    )
+    stage.client.topic("/celery/events").seek("billing", "earliest")
+    page = console.get("/")
+    for expected in (
+        "3 tasks wait (shop.mail, shop.sync), and no worker of their app runs",
+        "No beat runs, so 1 periodic task is not published: nightly was due 1 h 30 m ago",
+        "delay() sends nothing for shop.sync (7)",
+        "celery -A APP coord queue clear shop.sync 7",
+        "1 task was lost with the worker celery@dead",
+        "shop.sync has failed 3 times in a row",
+        "The event handlers of billing are 11 events",
+    ):
+        assert expected in page.text
+    assert "Nobody waits" not in page.text
+    for link in re.findall(r'<div><a href="([^"]+)"', page.html):
+        assert console.get(link.replace("&amp;", "&")).status == 200
+    assert "blocking" in console.get("/locks/show?" + urlencode({"name": project + LOCK})).text
+    assert states_in(console.get("/locks?q=blocking")) == {"blocking": "queued"}
+
+
+@in_one_namespace
+def test_healthy_app_has_no_problem_and_no_queue(stage, console):
+    """Workers stand by in the queue of a lock, and a skipped call leaves a spare."""
+    stage.worker()
+    stage.hold("", app_path("shop", "porter"))
+    stage.reserve("just-sent")
+    stage.publish(delivery("done", "started", "succeeded"))
+    stage.client.gather(lambda each: [_stand_by(each)])
+    first = console.get("/").text
+    assert ("Nobody waits for a lock" in first, "waits or fails" in first) == (True, False)
+    assert "porter" not in console.get("/locks").text
+    stage.hold("first")
+    stage.park(parked_id("second", 2, 0), spare_id("second"))
+    assert "is held: 1 task waits" in console.get("/").text
+    assert console.states("state=waiting") == {"second": "waiting"}
+
+
+async def _stand_by(client):
+    porter = client.lock(app_path("shop", "porter"))
+    _stand_by.waiting = asyncio.create_task(porter.acquire())
+    _stand_by.waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
+    while not await porter.waiters():  # noqa: ASYNC110 - the cluster has no event for it
+        await asyncio.sleep(0.01)
+
+
+@in_one_namespace
+def test_tasks_with_one_name_in_two_projects_stay_apart(stage, console, url):
+    with coord_core.connect(f"{url}/billing") as client:
+        Stage(client).publish(delivery("same", "started", "failed"))
+    stage.publish(delivery("same", "started", "succeeded"))
+    assert console.states("project=/shop&name=shop.sync") == {"same": "succeeded"}
+    assert "1 failed" in console.get("/work/kind?project=/billing&name=shop.sync").text
+    assert 'data-state="failed"' in console.get("/work/task?project=/billing&id=same").html
+
+
+@in_one_namespace
+def test_history_is_bounded_and_keeps_tasks_that_have_not_ended(stage, console, monkeypatch):
+    monkeypatch.setattr(history, "TASKS_MAX", 10)
+    stage.worker()
+    stage.publish(delivery("long", "started"), *(delivery(f"t{number}", "started", "succeeded") for number in range(30)))
+    assert console.states().keys() == {"long", *(f"t{number}" for number in range(21, 30))}
+    stage.client.topic("/celery/events").delete()
+    stage.publish(delivery("new", "started", "succeeded"))
+    assert console.states() == {"new": "succeeded"}
+
+
+@in_one_namespace
+def test_history_is_not_used_until_it_is_read(stage, console, monkeypatch):
+    """Otherwise tasks whose end is not read yet would be shown as lost."""
+    monkeypatch.setattr(history, "_BATCH", 2)
+    monkeypatch.setattr("coord_celery.console.pages._HISTORY_S", 0)
+    stage.publish(*(delivery(f"t{number}", "started", "succeeded") for number in range(50)))
+    assert "The console has read" in (first := console.get("/work/tasks")).text
+    assert states_in(first) == {}
+    assert set(until(console.states, "it is read").values()) == {"succeeded"}
+
+
+@in_one_namespace
+def test_strange_events_and_addresses_break_no_page(stage, console):
+    odd = [None, -1, 1e308, "x" * 5_000, "<script>\u202e", [], {"a": 1}, True, float("nan"), "9999-12-31T23:59:59+00:00"]
+    fields = (
+        "timestamp",
+        "runtime",
+        "eta",
+        "name",
+        "args",
+        "exception",
+        "traceback",
+        "result",
+        "hostname",
+        "pid",
+        "record_id",
+        "coord",
+    )
+    cases = [{name: value} for name in fields for value in odd]
+    cases += [{"coord": {name: value}} for name in ("sent", "key", "waits_for", "other", "limits") for value in odd]
+    cases += [{"coord": {"limits": [{"path": path, "limit": -1}]}} for path in ("x", "/a//b", "/\n")]
+    for number, case in enumerate(cases):
+        stage.publish([event | case for event in delivery(f"t{number}", "started", "failed")[: number % 3 + 1]])
+    stage.client.topic("/celery/events").publish_all([coord_core.OutgoingMessage(each) for each in (b"", b"\xff", b"[" * 9_999)])
+    paths = ["/", "/work", "/work/workers", "/work/kind?project=/shop&name=shop.sync", "/work/tasks?skip=100", "/locks?q=t1"]
+    for path in paths + [f"/work/task?id=t{number}" for number in range(0, len(cases), 4)]:
+        page = console.get(path)
+        assert page.status in ((200, 404) if "id=" in path else (200,)), path
+        assert "<script>" not in page.html
+    for query in ("tasks?skip=-1", "tasks?skip=%C2%B2", "tasks?topic=x", "tasks?state=x", "task", "kind?name=x", "beat?name=//"):
+        assert console.get(f"/work/{query}").status in (200, 404), query
+
+
+def test_duplicates_are_recorded_without_a_worker(app, declare, consoles):
+    app.conf.coord_events_topic = "/celery/events"
+    task, console = declare(), consoles(app.conf.coord_url)
+    (task_id,) = {task.delay(7).id for _ in range(4)}
+    until(lambda: "stood for3 calls" in console.get(f"/work/task?id={task_id}").text, "the duplicates", pause=0.1)
+    assert "delay() sends nothing for sync (account=7)" in console.get("/").text

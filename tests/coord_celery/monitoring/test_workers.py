@@ -1,0 +1,80 @@
+"""What the console and `celery coord` say of real tasks and workers."""
+
+import json
+from urllib.parse import quote
+
+import pytest
+
+from tests.coord_celery.monitoring.conftest import end, last_lines
+from tests.coord_celery.test_commands import invoke
+from tests.coord_celery.waiting import until
+
+pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
+
+
+def start(desk, kind, key=7):
+    task_id = desk.app.tasks[f"monitored.{kind}"].delay(key).id
+    until(lambda: task_id in last_lines(desk), "the task runs")
+    return task_id
+
+
+def page_with(console, path, *texts):
+    pages = []
+
+    def has_all():
+        pages.append(console.get(path))
+        return all(text in pages[-1].text for text in texts)
+
+    try:
+        until(has_all, f"{path} has {texts}", pause=0.1)
+    except AssertionError as error:
+        raise AssertionError(f"{error}: {pages[-1:] and pages[-1].text}") from error
+    return pages[-1]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_pages_tell_the_story_of_each_task(desk, console, pool):
+    worker = desk.start_worker("-c", "5", "-P", pool)
+    first = start(desk, "in_turn")
+    second = desk.app.tasks["monitored.in_turn"].delay(7)
+    desk.wait_parked(second)
+    page_with(console, f"/work/task?id={second.id}", "Waits for its lock", "it is next", f"Held by{first}", "Parked")
+    lock = console.get(f"/locks/show?name={quote('/celery/singleton/monitored.in_turn/key=7/lock')}")
+    assert f"Task {first} has had it" in lock.text
+    assert f'href="/work/task?id={second.id}"' in lock.html
+    page_with(console, "/", "The lock of monitored.in_turn (key=7) is held: 1 task waits")
+    page_with(console, "/work/workers", f"{worker.name}@localhost", f"5 × {pool.removesuffix('s')}")
+
+    end(desk, first, "succeeded")
+    until(lambda: second.id in last_lines(desk), "its turn comes")
+    end(desk, second.id, "retrying")
+    until(lambda: last_lines(desk)[second.id]["gate"].endswith(".1.gate"), "its retry runs")
+    end(desk, second.id, "failed")
+    steps = (
+        "Published",
+        "Received",
+        f"behind {first[:8]}",
+        "Started",
+        "Retried: ConnectionError",
+        "Received, retry 1",
+        "Failed: V",
+    )
+    page = page_with(console, f"/work/task?id={second.id}", "no such key: 7", "Traceback", "Keykey=7", "Retries1", *steps)
+    timeline = page.text.partition("Timeline")[2]
+    assert sorted(steps, key=timeline.index) == list(steps)
+    page_with(console, "/work/kind?name=monitored.in_turn", "1 failed 1 succeeded", "ValueError('no such key: 7')", "key=7")
+
+    holder = start(desk, "skipping")
+    skipped = desk.app.tasks["monitored.skipping"].delay(7).id
+    page_with(console, f"/work/task?id={skipped}", "Skipped", f"Task in its way{holder}")
+    page_with(console, f"/work/task?id={holder}", "Duplicates that it stood for1 call", skipped[:8])
+
+    sharing = [start(desk, "sharing", key) for key in range(2)]
+    desk.wait_parked(desk.app.tasks["monitored.sharing"].delay(3))
+    page_with(console, "/work/kind?name=monitored.sharing", "2 running 1 waiting", "/crm", "2 of 2 full")
+    assert f'href="/work/task?id={sharing[1]}"' in console.get("/locks/show?name=/crm").html
+    assert "The limit of /crm is full, 2 of 2: 1 task waits" in invoke(desk.app, "why")[1]
+    listed = [json.loads(line) for line in invoke(desk.app, "tasks", "--json")[1].splitlines()]
+    assert {task["id"]: task["state"] for task in listed} == console.states()
+    assert worker.name in invoke(desk.app, "workers")[1]
+    assert second.id in invoke(desk.app, "tasks", "ValueError", "--state", "failed")[1]
