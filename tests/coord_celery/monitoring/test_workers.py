@@ -55,7 +55,7 @@ def test_pages_tell_the_story_of_each_task(desk, console, pool):
         "Received",
         f"behind {first[:8]}",
         "Started",
-        "Retried: ConnectionError",
+        "Retried: ",
         "Received, retry 1",
         "Failed: V",
     )

@@ -122,7 +122,7 @@ class TaskPages:
             "timeline": timeline_of(events, found.path),
             "is_cut": len(record.offsets) >= TIMELINE_MAX,
             "has_history": bool(found.histories),
-            "parent": next((event.parent_id for event in events if event.parent_id), ""),
+            "parent": next((event.parent_id for event in events if event.parent_id not in (None, task_id)), ""),
             "result": next((str(event.result) for event in reversed(events) if event.type == "task-succeeded"), ""),
             "failure": next((event for event in reversed(events) if event.traceback and not event.coord.comes_again), None),
             "problems": [
