@@ -14,6 +14,8 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coord_core.config.values import is_loopback
+from coord_core.console.api.problems import response_of
+from coord_core.errors import PermissionDenied
 
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
@@ -51,7 +53,9 @@ class Protection:
             await send(message)
 
         if refusal := await self._refusal(scope["method"], Headers(scope=scope)):
-            await PlainTextResponse(f"{refusal}\n", 403)(scope, receive, send_safely)
+            is_api = "/api/v1/" in scope["path"]  # It may have a root path before it.
+            response = response_of(PermissionDenied(refusal)) if is_api else PlainTextResponse(f"{refusal}\n", 403)
+            await response(scope, receive, send_safely)
             return
         await self._app(scope, receive, send_safely)
 

@@ -5,7 +5,8 @@ may do.  The cookies of browsers don't count here.
 
 - `leases`: why two programs never believe at the same time that they hold a lock, and how they take, renew and end leases.
 - `holding`: locks, semaphores, read-write locks, elections.  `storing`: values, counters, rate limiters.  `topics`: messages.
-- `endpoints`: checks requests.  `problems`: errors.  `openapi`: describes all of it to programs, at /api/v1/openapi.json.
+- `endpoints` and `conditions`: check requests.  `problems`: errors.
+- `openapi`: describes all of it to programs, at /api/v1/openapi.json.
 
 To add a method, add an `Endpoint` to the `RESOURCES` of one of these files.
 """
@@ -23,7 +24,7 @@ from starlette.types import Receive, Scope, Send
 from coord_core import __version__
 from coord_core.console.api import holding, storing, topics
 from coord_core.console.api.openapi import describe
-from coord_core.console.api.problems import UnknownPath, response_of
+from coord_core.console.api.problems import UnknownMethod, UnknownPath, response_of
 
 _RESOURCES = {**holding.RESOURCES, **storing.RESOURCES, **topics.RESOURCES}
 
@@ -38,10 +39,14 @@ async def _describe(request: Request) -> Response:
 
 
 class _Unknown:
-    """Answers at all other addresses."""
+    """Answers all other requests."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        error = UnknownPath(f"the API has no address {scope['path']}; /api/v1/openapi.json describes it")
+        error = (
+            UnknownMethod(scope["method"], ("GET", "HEAD"))
+            if scope["path_params"]["path"] == "openapi.json"
+            else UnknownPath(f"the API has no address {scope['path']}; /api/v1/openapi.json describes it")
+        )
         await response_of(error)(scope, receive, send)
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -20,9 +20,12 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from coord_core.client.client import AsyncClient
+from coord_core.console.api.conditions import Conditions, conditions_of, etag
 from coord_core.console.api.leases import HangUp, clock
 from coord_core.console.api.problems import (
     BadRequest,
+    Changed,
+    InternalError,
     TooLarge,
     TooManyWaiting,
     UnknownMethod,
@@ -38,7 +41,7 @@ KEY_HEADER = "Idempotency-Key"
 KEY_LENGTH_MAX = 255
 KEY_FORM = re.compile(f"[!-~]{{1,{KEY_LENGTH_MAX}}}")
 #: The options that are durations.  Handlers get them in seconds.
-_DURATIONS = frozenset({"ttl", "wait"})
+DURATIONS = frozenset({"ttl", "wait"})
 
 OptionsT = TypeVar("OptionsT", bound="Options")
 
@@ -47,15 +50,33 @@ class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     """The options in the URL of a request."""
 
 
+@runtime_checkable
+class Versioned(Protocol):
+    """An answer with an ETag."""
+
+    @property
+    def version(self) -> int: ...
+
+
 class Call(Generic[OptionsT]):
     """One request."""
 
-    def __init__(self, request: Request, client: AsyncClient, name: str, options: OptionsT, body: bytes, started_s: float) -> None:
+    def __init__(
+        self,
+        request: Request,
+        client: AsyncClient,
+        name: str,
+        options: OptionsT,
+        conditions: Conditions,
+        body: bytes,
+        started_s: float,
+    ) -> None:
         self._request = request
         self.client = client
         #: What the request is about, such as "/jobs/nightly".
         self.name = name
         self.options = options
+        self.conditions = conditions
         self.body = body
         #: When the console got the request.
         self.started_s = started_s
@@ -149,6 +170,8 @@ class Endpoint(NamedTuple):
     description: str = ""
     #: The endpoints that take the `lease` of the answer.
     followed_by: Sequence[str] = ()
+    #: Whether it takes If-Match and If-None-Match.  The handler of a change must check them in the same entry as the change.
+    takes_conditions: bool = False
 
 
 class Resource:
@@ -166,22 +189,35 @@ class Resource:
             return
         except CoordError as error:
             response = response_of(error)
+        except Exception:
+            failure = InternalError("the console has failed, so the request may or may not have been done.  Its log says why")
+            await response_of(failure)(scope, receive, send)
+            raise
         await response(scope, receive, send)
 
     async def _answer(self, request: Request, started_s: float) -> Response:
-        endpoint = self.endpoints.get(request.method)
+        # The server leaves out the body of an answer to HEAD.
+        endpoint = self.endpoints.get("GET" if request.method == "HEAD" else request.method)
         if endpoint is None:
-            methods = ", ".join(self.endpoints)
-            raise UnknownMethod(f"this address has no method {request.method}; use {methods}", headers={"Allow": methods})
+            raise UnknownMethod(request.method, [*self.endpoints, *(["HEAD"] if "GET" in self.endpoints else [])])
+        reads = endpoint.method == "GET"
         token = _token_of(request.headers)
         name, options, body = _name_of(request), _options_of(request, endpoint.options), await _body_of(request, endpoint.body)
         if not KEY_FORM.fullmatch(request.headers.get(KEY_HEADER, "-")):
             raise BadRequest(f"{KEY_HEADER} must have 1 to {KEY_LENGTH_MAX} visible ASCII characters; a random UUID will do")
+        conditions = conditions_of(request.headers, options.__struct_fields__, has_etag=endpoint.takes_conditions, reads=reads)
         client = await request.app.state.clients.of(token)
-        answer = await endpoint.handler(Call(request, client, name, options, body, started_s))
+        answer = await endpoint.handler(Call(request, client, name, options, conditions, body, started_s))
         if answer is None:
             return Response(status_code=HTTPStatus.NO_CONTENT)
-        return Response(msgspec.json.encode(answer), media_type="application/json")
+        if not (endpoint.takes_conditions and isinstance(answer, Versioned)):
+            return Response(msgspec.json.encode(answer), media_type="application/json")
+        headers = {"ETag": etag(answer.version)}
+        if reads and not conditions.is_match_true(answer.version):
+            raise Changed(f"the value {name} has version {answer.version} now.  To read it, leave out If-Match")
+        if reads and not conditions.is_none_match_true(answer.version):
+            return Response(status_code=HTTPStatus.NOT_MODIFIED, headers=headers)
+        return Response(msgspec.json.encode(answer), headers=headers, media_type="application/json")
 
 
 def _token_of(headers: Headers) -> str:
@@ -208,26 +244,33 @@ def _options_of(request: Request, kind: type[OptionsT]) -> OptionsT:
     options = dict(given)
     if len(options) < len(given):
         raise BadRequest("an option occurs twice in the URL")
-    for name in _DURATIONS & options.keys():
+    for name in DURATIONS & options.keys():
         with suppress(ValueError):  # it may still be a number, such as 1e3
             options[name] = repr(parse_duration(options[name]))
     try:
-        return msgspec.convert(options, kind, strict=False)
+        converted = msgspec.convert(options, kind, strict=False)
     except msgspec.ValidationError as error:
         raise BadRequest(_fault_of(options, kind, error)) from None
+    # JavaScript and jq write "null" for a missing number.  It must not count as "no condition".
+    if null := next((name for name in options if getattr(converted, name) is None), None):
+        raise BadRequest(f"the option {null!r} is not valid: it is null.  Give a number, or leave the option out")
+    return converted
 
 
 def _fault_of(options: Mapping[str, str], kind: type[Options], error: msgspec.ValidationError) -> str:
     fields = msgspec.structs.fields(kind)
     names = [field.encode_name for field in fields]
-    if unknown := next((name for name in options if name not in names), None):
+    if (unknown := next((name for name in options if name not in names), None)) is not None:
         return f"there is no option {unknown!r} in this request; " + (f"use {', '.join(names)}" if names else "it has no options")
     if missing := next((field.encode_name for field in fields if field.required and field.encode_name not in options), None):
         return f"the option {missing!r} is missing in the URL"
     fault, _, name = str(error).partition(" - at `$.")
     name = name.rstrip("`")
-    if name in _DURATIONS and "got `str`" in fault:
-        fault = "expected a duration, such as 30, 500ms or 1h30m"
+    if name in DURATIONS:
+        limit = re.search(r"[<>]= \S+", fault)
+        fault = f"expected a duration {limit[0]} seconds" if limit else "expected seconds, or a duration such as 500ms or 1h30m"
+    elif name == "fence":
+        fault = "expected the name of a lock, a colon and its token, such as /jobs/nightly:31"
     return f"the option {name!r} is not valid: {fault[:1].lower()}{fault[1:]}"
 
 

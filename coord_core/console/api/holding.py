@@ -121,8 +121,8 @@ class Kind(Generic[TakingT]):
             path,
             lambda wait_ms: self._operation(path, options, owner, wait_ms),
             owner,
-            int(options.ttl * 1000),
-            int(options.wait * 1000),
+            round(options.ttl * 1000),
+            round(options.wait * 1000),
             call.key,
             _content(options),
         )

@@ -46,8 +46,9 @@ import hashlib
 import os
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import count
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -312,11 +313,24 @@ class Leases:
             return False
         return any(holder is not None and (holder.session, holder.token) == (lease.session, token) for holder in holders)
 
-    async def once(self, claim: Claim) -> Result:
-        """Apply an operation that holds nothing and does not wait.  For the TTL, the same key gets the same answer."""
+    async def once(self, claim: Claim) -> Callable[[Operation], Awaitable[Result]]:
+        """Return a function that applies an operation that holds nothing and does not wait.
+
+        For the TTL, its first call with the same key gets the last answer again.  Call it again only if that has changed nothing.
+        """
         _, opened = await self._open(claim, KEEPS_ANSWER)
-        result: Result = await self.submit(opened, claim, 0)[1]
-        return result
+        numbers = count(max(_FIRST, opened.request_last))
+
+        async def apply(operation: Operation) -> Result:
+            number = next(numbers)
+            call = Call(opened.session, opened.attachment, RequestNumber(number), RequestNumber(number - 1), (), operation)
+            try:
+                result: Result = await self._driver.start(call, timeout_ms=int(ANSWER_S * 1000))[1]
+            except StaleRequest:
+                raise OutcomeUnknown("another request with the same key is in progress") from None
+            return result
+
+        return apply
 
     # --- commands ----------------------------------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from coord_core.console.api.conditions import IF_MATCH, IF_NONE_MATCH, PATTERN
 from coord_core.console.api.endpoints import KEY_HEADER, KEY_LENGTH_MAX, Endpoint, Resource
 from coord_core.console.api.problems import MEDIA_TYPE, Problem
 
@@ -13,9 +14,12 @@ _ABOUT = """\
 Locks, elections and more for programs in every language, beside programs that use coord's Python client.
 
 Names are paths, such as `jobs/nightly` for the lock `/jobs/nightly` of a Python program.  A slash in a name can be sent as it is,
-or as `%2F`.  Options are in the URL.  All times are in seconds.
+or as `%2F`.  Options are in the URL.  All times are in seconds.  `ttl` and `wait` can also have units, such as `1m30s`.  HEAD works
+wherever GET does.
 """
 _REF = "#/components/schemas/{name}"
+#: Without a format, generators use 32 bits for numbers.
+_FORMATS = {"integer": "int64", "number": "double"}
 #: The statuses of errors that every request can get.
 _COMMON = (
     HTTPStatus.BAD_REQUEST,
@@ -46,7 +50,7 @@ def describe(resources: Mapping[str, Resource], version: str) -> dict[str, Any]:
     endpoints = [endpoint for resource in resources.values() for endpoint in resource.endpoints.values()]
     answers = {endpoint.answer for endpoint in endpoints if endpoint.answer is not None}
     _, schemas = msgspec.json.schema_components([Problem, *sorted(answers, key=str)], ref_template=_REF)
-    return {
+    document = {
         "openapi": "3.1.0",
         "info": {
             "title": "coord",
@@ -69,6 +73,18 @@ def describe(resources: Mapping[str, Resource], version: str) -> dict[str, Any]:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "A token of the cluster."}},
         },
     }
+    return {name: _with_formats(part) for name, part in document.items()}
+
+
+def _with_formats(part: Any) -> Any:
+    """Return a part of the document with a format for each type of number in it."""
+    if isinstance(part, list):
+        return [*map(_with_formats, part)]
+    if not isinstance(part, dict):
+        return part
+    kind = part.get("type")
+    added = {"format": _FORMATS[kind]} if isinstance(kind, str) and kind in _FORMATS else {}
+    return {name: _with_formats(each) for name, each in part.items()} | added
 
 
 def _tag(path: str) -> str:
@@ -80,7 +96,11 @@ def _operation(path: str, endpoint: Endpoint) -> dict[str, Any]:
         "operationId": endpoint.name,
         "summary": endpoint.summary,
         "tags": [_tag(path)],
-        "parameters": [*_parameters(endpoint.options), *([_KEY] if endpoint.takes_key else [])],
+        "parameters": [
+            *_parameters(endpoint.options),
+            *([_KEY] if endpoint.takes_key else []),
+            *(_CONDITIONS if endpoint.takes_conditions else []),
+        ],
         "responses": {**_success(endpoint), **{str(int(status)): _problem(status) for status in _statuses(endpoint)}},
     }
     if endpoint.description:
@@ -120,7 +140,10 @@ def _success(endpoint: Endpoint) -> dict[str, Any]:
     if endpoint.followed_by:
         given = {"path": "$request.path.path", "lease": "$response.body#/lease"}
         success["links"] = {name: {"operationId": name, "parameters": given} for name in endpoint.followed_by}
-    return {"200": success}
+    if not endpoint.takes_conditions:
+        return {"200": success}
+    unchanged = {"304": {"description": f"It has a version that {IF_NONE_MATCH} names.", "headers": _ETAG}}
+    return {"200": {**success, "headers": _ETAG}, **(unchanged if endpoint.method == "GET" else {})}
 
 
 def _statuses(endpoint: Endpoint) -> Iterable[HTTPStatus]:
@@ -155,3 +178,11 @@ _KEY = {
     ),
     "schema": {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX, "pattern": "^[!-~]+$"},
 }
+_ETAG = {"ETag": {"description": "The version, in double quotes.", "schema": {"type": "string"}}}
+_CONDITIONS = [
+    {"name": name, "in": "header", "description": description, "schema": {"type": "string", "pattern": PATTERN}}
+    for name, description in (
+        (IF_MATCH, "Only if the value has one of these ETags, with commas between them.  `*`: only if there is a value."),
+        (IF_NONE_MATCH, "Only if the value has none of these ETags.  `*`: only if there is no value."),
+    )
+]

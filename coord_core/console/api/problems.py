@@ -4,6 +4,7 @@
 """
 
 import math
+from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Annotated
 
@@ -73,6 +74,16 @@ class UnknownMethod(ApiError):
     """The address has no such method."""
 
     status = HTTPStatus.METHOD_NOT_ALLOWED
+
+    def __init__(self, method: str, allowed: Iterable[str]) -> None:
+        methods = ", ".join(allowed)
+        super().__init__(f"this address has no method {method}; use {methods}", headers={"Allow": methods})
+
+
+class InternalError(ApiError):
+    """The console has a bug."""
+
+    status = HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 class TooLarge(ApiError):

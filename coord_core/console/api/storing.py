@@ -5,6 +5,7 @@ REMEMBERED_S.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Annotated
 
@@ -14,33 +15,43 @@ from msgspec import Meta
 from coord_core.console.api.contents import Content, shown
 from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, OptionsT, Resource
 from coord_core.console.api.holding import Wait
-from coord_core.console.api.leases import Claim, Leases
+from coord_core.console.api.leases import ANSWER_S, Claim, Leases, clock
 from coord_core.console.api.problems import Changed, HungUp, RateLimited
-from coord_core.errors import LimitExceeded, NotFound
+from coord_core.errors import Busy, LimitExceeded, NotFound
 from coord_core.protocol.counters import COUNTER_MAX, COUNTER_MIN, Counted, CounterAdd, CounterSet
 from coord_core.protocol.limiters import BURST_MAX
 from coord_core.protocol.unions import Operation, Result
-from coord_core.protocol.values import ValueConflict, ValueDelete, ValueSet, ValueWritten
+from coord_core.protocol.values import ValueConflict, ValueDelete, ValueGet, ValueSet, ValueWritten
 
 REMEMBERED_S = 120
 
 _CHANGED = (HTTPStatus.PRECONDITION_FAILED,)
 
 
-async def apply(call: Call[OptionsT], operation: Operation) -> Result:
-    """Apply a change.  If the request has a key, it is applied once."""
-    driver = call.client.driver()
+async def _applying(call: Call[OptionsT], operation: Operation) -> Callable[[Operation], Awaitable[Result]]:
+    """Return a function that applies a request's change.  If the request has a key, see `Leases.once`."""
     if not call.key:
-        result: Result = await driver.run(operation, call.path)
-        return result
-    content = msgspec.msgpack.encode(operation)
+        return lambda attempt: call.client.driver().run(attempt, call.path)
+    # Consoles of release 0.3.0 must find the same session for a request without conditions.
+    content = msgspec.msgpack.encode((operation, call.conditions) if any(call.conditions) else operation)
     claim = Claim(type(operation).__name__, call.path, lambda _: operation, call.owner(), REMEMBERED_S * 1000, 0, call.key, content)
     return await Leases(call.client).once(claim)
 
 
+async def apply(call: Call[OptionsT], operation: Operation) -> Result:
+    """Apply a change.  If the request has a key, it is applied once."""
+    return await (await _applying(call, operation))(operation)
+
+
 # --- values ----------------------------------------------------------------------------------------------------------------------
 
-Expected = Annotated[int, Meta(ge=0, description="Only if the value has this version now.  0: only if there is none.")] | None
+#: The greatest version that the cluster accepts.  No value ever has it.
+_VERSION_MAX = 2**53 - 1
+
+Expected = (
+    Annotated[int, Meta(ge=0, le=_VERSION_MAX, description="Only if the value has this version now.  0: only if there is none.")]
+    | None
+)
 
 
 class Writing(Options, frozen=True):
@@ -69,18 +80,39 @@ async def read_value(call: Call[Options]) -> Value:
 
 
 async def write_value(call: Call[Writing]) -> Version:
-    ttl_ms = None if call.options.ttl is None else int(call.options.ttl * 1000)
-    result = await apply(call, ValueSet(call.path, call.body, ttl_ms, call.options.version))
-    assert isinstance(result, ValueWritten | ValueConflict)
-    if isinstance(result, ValueConflict):
-        raise _other_version(call.name, result)
+    ttl_ms = None if call.options.ttl is None else round(call.options.ttl * 1000)
+    result = await _change(call, ValueSet(call.path, call.body, ttl_ms, call.options.version))
+    assert isinstance(result, ValueWritten)
     return Version(result.version)
 
 
 async def delete_value(call: Call[Deleting]) -> None:
-    result = await apply(call, ValueDelete(call.path, call.options.version))
-    if isinstance(result, ValueConflict):
-        raise _other_version(call.name, result)
+    await _change(call, ValueDelete(call.path, call.options.version))
+
+
+async def _change(call: Call[OptionsT], operation: ValueSet | ValueDelete) -> Result:
+    """Apply a change if all conditions of the request are true.  Raises `Changed`.
+
+    The cluster compares with one version only.  So evaluate the headers for the current version, and change only that version.
+    """
+    conditions, until_s = call.conditions, clock() + ANSWER_S
+
+    def is_allowed(version: int) -> bool:
+        return (
+            operation.expected in (None, version) and conditions.is_match_true(version) and conditions.is_none_match_true(version)
+        )
+
+    attempt, expected = await _applying(call, operation), operation.expected
+    if any(conditions):
+        version = (await call.client.driver().ask(ValueGet(call.path))).version
+        # Also ask if a condition is false now: this request may be the repeat of one that has changed the value.
+        expected = version if is_allowed(version) else _VERSION_MAX
+    while isinstance(result := await attempt(msgspec.structs.replace(operation, expected=expected)), ValueConflict):
+        if not is_allowed(expected := result.version):
+            raise _other_version(call.name, result)
+        if clock() > until_s:
+            raise Busy(f"other programs have changed the value {call.name} before each attempt to check the conditions")
+    return result
 
 
 def _other_version(name: str, conflict: ValueConflict) -> Changed:
@@ -167,7 +199,15 @@ async def limit_rate(call: Call[Limiting]) -> None:
 
 RESOURCES = {
     "/values/{path}": Resource(
-        Endpoint("readValue", "GET", "Read a value", read_value, answer=Value, problems=(HTTPStatus.NOT_FOUND,)),
+        Endpoint(
+            "readValue",
+            "GET",
+            "Read a value",
+            read_value,
+            answer=Value,
+            problems=(HTTPStatus.NOT_FOUND, *_CHANGED),
+            takes_conditions=True,
+        ),
         Endpoint(
             "writeValue",
             "PUT",
@@ -178,9 +218,19 @@ RESOURCES = {
             Body("The value: any bytes."),
             problems=_CHANGED,
             takes_key=True,
+            takes_conditions=True,
             description="The type of the content does not matter, and is not stored.",
         ),
-        Endpoint("deleteValue", "DELETE", "Delete a value", delete_value, Deleting, problems=_CHANGED, takes_key=True),
+        Endpoint(
+            "deleteValue",
+            "DELETE",
+            "Delete a value",
+            delete_value,
+            Deleting,
+            problems=_CHANGED,
+            takes_key=True,
+            takes_conditions=True,
+        ),
     ),
     "/counters/{path}": Resource(
         Endpoint("readCounter", "GET", "Read a counter", read_counter, answer=Count),

@@ -34,7 +34,7 @@ class Publishing(Options, frozen=True):
         Annotated[
             str,
             Meta(
-                pattern="^(/[^/:]+)+:[1-9][0-9]{0,14}$",
+                pattern="^/?[^/]+(/[^/]+)*:[1-9][0-9]{0,15}$",
                 description="Publish only while this lock is held under this fencing token, such as `/jobs/nightly:31`.",
             ),
         ]
@@ -95,9 +95,10 @@ async def publish(call: Call[Publishing]) -> Published:
     if call.key:
         message = msgspec.msgpack.encode((call.key, options.key, call.body))
         once = below(call.path, hashlib.blake2b(message, digest_size=16).digest())
-        once = once.removeprefix(call.client.url.namespace)
+        # A long name is cut, which can leave a slash at its end.
+        once = once.removeprefix(call.client.url.namespace).replace("//", "/")
     lock, _, token = (options.fence or "").rpartition(":")
-    fence = (lock, int(token)) if lock else None
+    fence = (f"/{lock.removeprefix('/')}", int(token)) if lock else None
     published = await _topic(call).publish(
         call.body, key=options.key, once=once, once_ttl=REMEMBERED_S if once else None, fence=fence
     )

@@ -34,6 +34,13 @@ def test_schemathesis_finds_no_difference(consoles: tuple[Console, Console], tmp
     assert run.returncode == 0, run.stdout[-10_000:] + run.stderr
 
 
+def test_all_numbers_have_64_bits():
+    """Without a format, generated clients have 32 bits, which is too small for tokens."""
+    found = set()
+    json.loads(_description("/api/v1"), object_hook=lambda part: found.add((str(part.get("type")), part.get("format"))))
+    assert {each for each in found if each[0] in ("integer", "number")} == {("integer", "int64"), ("number", "double")}
+
+
 def test_page_lists_every_address():
     listed = re.findall(r"^\| `(/[\w-]+/)NAME", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE)
     assert listed == [path.removesuffix("{path}") for path in _RESOURCES]

@@ -1,12 +1,14 @@
 """Values, counters, rate limiters and topics over HTTP; and what every request is checked for."""
 
 from itertools import count
+from urllib.parse import quote
 
 import pytest
 
 import coord_core
 from tests.cli.running import Dev
 from tests.console.api.consoles import Console
+from tests.console.api.test_leases import KINDS
 
 Consoles = tuple[Console, Console]
 _numbers = count(1)
@@ -87,14 +89,32 @@ def test_message_is_refused_if_its_lock_is_lost(consoles: Consoles, name: str):
     assert consoles[0].ask("POST", f"topics/{name}", b"x", fence=fence)["code"] == "StaleToken"
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("end", ["tenant:42", ":", "a:1/b:2", "ü +&#%?", "a\nb\n", "x" * 480], ids=range(6))
+def test_fence_takes_every_name(consoles: Consoles, name: str, kind: str, end: str):
+    token = consoles[0].ask("POST", f"{kind}/{name}/{quote(end)}", **KINDS[kind])["token"]
+    fences = (f"/{name}/{end}:{token}", f"{name}/{end}:{token}", f"/{name}/{end}:{2**53 - 1}")
+    assert [consoles[0].ask("POST", f"topics/{name}", b"x", fence=fence).status for fence in fences] == [200, 200, 412]
+
+
+def test_message_with_a_key_can_have_a_long_name(consoles: Consoles, name: str):
+    for padding in ("", "x"):
+        path = f"topics/{name}{padding}" + "/x" * 240
+        assert consoles[0].ask("POST", path, b"x", {"Idempotency-Key": name}).status == 200
+
+
 # --- what every request is checked for -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("method", "path", "options", "status", "detail"),
     [
-        ("POST", "locks/a", {"ttl": 0}, 400, "'ttl' is not valid: expected `float` >= 1.0"),
+        ("POST", "locks/a", {"ttl": 0}, 400, "'ttl' is not valid: expected a duration >= 1.0 seconds"),
         ("POST", "locks/a", {"ttl": "nan"}, 400, "'ttl'"),
+        ("POST", "locks/a", {"ttl": "soon"}, 400, "expected seconds, or a duration such as 500ms"),
+        ("POST", "locks/a", {"wait": "5m1s"}, 400, "'wait' is not valid: expected a duration <= 300.0 seconds"),
+        ("POST", "locks/a", {"": 1}, 400, "no option ''"),
+        ("POST", "openapi.json", {}, 405, "use GET, HEAD"),
         ("POST", "locks/a", {"wait": 1e9}, 400, "'wait'"),
         ("POST", "locks/a", {"tll": 3}, 400, "no option 'tll' in this request; use ttl, wait, label"),
         ("GET", "locks/a", {"ttl": 3}, 400, "it has no options"),
@@ -106,7 +126,7 @@ def test_message_is_refused_if_its_lock_is_lost(consoles: Consoles, name: str):
         ("POST", "read-write-locks/a", {"mode": "raed"}, 400, "'mode' is not valid: invalid enum value 'raed'"),
         ("POST", "semaphores/a", {"limit": 1, "permits": 2}, 409, "permits"),
         ("PUT", "locks/a", {"lease": "x"}, 404, "POST"),
-        ("PATCH", "locks/a", {}, 405, "POST, PUT, DELETE, GET"),
+        ("PATCH", "locks/a", {}, 405, "POST, PUT, DELETE, GET, HEAD"),
         ("GET", "loks/a", {}, 404, "openapi.json"),
     ],
 )
@@ -122,6 +142,26 @@ def test_options_in_the_body_are_refused(consoles: Consoles, name: str, body: by
     answer = consoles[0].ask("POST", f"locks/{name}", body)
     assert (answer.status, "put its options into the URL" in answer["detail"]) == (400, True)
     assert consoles[0].ask("GET", f"locks/{name}")["holder"] is None
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [("30s", 30), ("1h30m", 5400), ("1500ms", 1.5), ("1.001", 1.001), ("1d", 86400)])
+def test_durations_can_have_units(consoles: Consoles, name: str, ttl: str, seconds: float):
+    assert consoles[0].ask("POST", f"locks/{name}", ttl=ttl, wait="1m")["ttl"] == seconds
+
+
+@pytest.mark.parametrize("resource", [*KINDS, "values", "counters", "topics", "positions", "rate-limiters"])
+def test_head_is_get_without_a_body(consoles: Consoles, name: str, resource: str):
+    path, options = f"{resource}/{name}", {"group": "g"} if resource == "positions" else {}
+    if resource == "values":
+        consoles[0].ask("PUT", path, b"x")
+    head, get = (consoles[0].ask(method, path, **options) for method in ("HEAD", "GET"))
+    assert (head.status, head.body) == (get.status, None)
+    assert all(head.headers[header] == get.headers[header] for header in ("Content-Type", "ETag", "Allow"))
+
+
+def test_request_from_another_website_gets_a_problem(consoles: Consoles):
+    answer = consoles[0].ask("POST", "locks/a", None, {"Origin": "http://localhost:1"})
+    assert (answer.status, answer["code"]) == (403, "PermissionDenied")
 
 
 def test_name_of_another_kind_is_refused(consoles: Consoles, name: str):

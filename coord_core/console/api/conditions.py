@@ -1,0 +1,82 @@
+"""Conditions in the headers of a request (RFC 9110, section 13).  Only values have them: the ETag of a value is its version.
+
+A condition that the console cannot check is an error.  If it were ignored, the request would overwrite what the program has tried
+to protect.  HTTP ignores unknown headers, so this file also refuses those that look like a condition.
+"""
+
+import re
+from collections.abc import Collection
+from difflib import get_close_matches
+from functools import lru_cache
+from typing import NamedTuple
+
+from starlette.datastructures import Headers
+
+from coord_core.console.api.problems import BadRequest
+
+IF_MATCH, IF_NONE_MATCH = "If-Match", "If-None-Match"
+
+_ANY = "*"
+# RFC 9110, 8.8.3.  But "" and "*" are refused: they come from an empty variable, or from one pair of quotes too many.
+_TAG = re.compile(r'(?:W/)?"(?:[!#-)+-~\x80-\xff]|[!#-~\x80-\xff]{2,})"')
+_TAGS = re.compile(rf"[ \t,]*{_TAG.pattern}(?:[ \t]*,[ \t,]*{_TAG.pattern})*[ \t,]*")
+#: All valid values of the two headers.
+PATTERN = rf"^(?:\*|{_TAGS.pattern})$"
+
+#: Caches add these to reads.  The whole answer is right for each of them.
+_OF_CACHES = frozenset({"if-none-match", "if-modified-since", "if-range"})
+#: Conditions of HTTP, with letters only.  Similar names count as misspelt.  If-Range is too similar to Range.
+_STANDARD = ("ifmatch", "ifnonematch", "ifmodifiedsince", "ifunmodifiedsince")
+#: Other headers that are meant to limit a change.  For Content-Range, see RFC 9110, 14.5.
+_LIMITING = ("etag", "contentrange")
+#: The options in the URL that are conditions.
+_OPTIONS = frozenset({"version", "expected", "fence"})
+
+
+def etag(version: int) -> str:
+    return f'"{version}"'
+
+
+class Conditions(NamedTuple):
+    """The entity tags of a request as it has sent them, or `*`.  Empty: it has no such header."""
+
+    match: tuple[str, ...] = ()
+    none_match: tuple[str, ...] = ()
+
+    def is_match_true(self, version: int) -> bool:
+        """Evaluate If-Match for a value with this version.  0: there is no value.  A weak tag never matches."""
+        return not self.match or (version > 0 and not {_ANY, etag(version)}.isdisjoint(self.match))
+
+    def is_none_match_true(self, version: int) -> bool:
+        """Evaluate If-None-Match.  A weak tag matches, too."""
+        return not version or {_ANY, etag(version), f"W/{etag(version)}"}.isdisjoint(self.none_match)
+
+
+def conditions_of(headers: Headers, options: Collection[str], *, has_etag: bool, reads: bool) -> Conditions:
+    """Return the conditions of a request.  `options`: the names of those that its URL can have.  Raises `BadRequest`."""
+    known = {IF_MATCH.lower(), IF_NONE_MATCH.lower()} if has_etag else set()
+    in_url = sorted(_OPTIONS.intersection(options))
+    for name in headers:
+        if name not in known and not (reads and name in _OF_CACHES) and (name in in_url or _looks_like_condition(name)):
+            ways = [*((IF_MATCH, IF_NONE_MATCH) if has_etag else ()), *(f"`{option}` in the URL" for option in in_url)]
+            advice = f"Use {' or '.join(ways)}" if ways else "This request has no conditions: leave the header out"
+            raise BadRequest(f"the console cannot check the header {name!r}, so nothing was done.  {advice}")
+    return Conditions(_tags(headers, IF_MATCH), _tags(headers, IF_NONE_MATCH)) if has_etag else Conditions()
+
+
+@lru_cache(maxsize=256)
+def _looks_like_condition(name: str) -> bool:
+    words = re.findall("[a-z]+", name.removeprefix("x-"))
+    letters = "".join(words)
+    return "if" in words or letters in _LIMITING or bool(get_close_matches(letters, _STANDARD, 1, 0.8))
+
+
+def _tags(headers: Headers, name: str) -> tuple[str, ...]:
+    lines = headers.getlist(name)
+    if lines == [_ANY]:
+        return (_ANY,)
+    if not all(map(_TAGS.fullmatch, lines)):
+        raise BadRequest(
+            f'{name} must be * or versions in double quotes, such as "52", so nothing was done.  Send the ETag as you got it'
+        )
+    return tuple(tag for line in lines for tag in _TAG.findall(line))
