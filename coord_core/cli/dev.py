@@ -58,10 +58,19 @@ Examples:
     help="Keep the cluster's data in this database, such as postgresql://user:password@host/database, and not in files.  "
     f"[schema or prefix: {OWN_PLACE}, unless the URL has one]",
 )
+@click.option("--audit-topic", default="/audit", show_default=True, help='The topic for the audit log of the nodes; "" for none.')
 @click.argument("command", nargs=-1, type=WORDS)
 @output_option
 @pass_settings
-def dev(settings: Settings, nodes: int | None, data: Path | None, port: int | None, engine: str, command: tuple[str, ...]) -> int:
+def dev(
+    settings: Settings,
+    nodes: int | None,
+    data: Path | None,
+    port: int | None,
+    engine: str,
+    audit_topic: str,
+    command: tuple[str, ...],
+) -> int:
     """Run a cluster on this machine, for development and tests.
 
     It prints the cluster's URL and runs until Ctrl-C.  With COMMAND, it runs COMMAND with COORD_URL in its environment, stops when
@@ -75,7 +84,8 @@ def dev(settings: Settings, nodes: int | None, data: Path | None, port: int | No
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED | _FOR_COMMAND if command else _AWAITED)
     signal.signal(signal.SIGCHLD, _ignore)  # macOS drops a signal that has no handler, and `sigwait` would not return
     directory = _directory(data)
-    cluster = LocalCluster(directory, engine=with_own_place(engine), has_pages=settings.output == "table" and not command)
+    has_pages = settings.output == "table" and not command
+    cluster = LocalCluster(directory, engine=with_own_place(engine), has_pages=has_pages, audit_topic=audit_topic)
     try:
         cluster.plan(nodes, port)
         cluster.start()

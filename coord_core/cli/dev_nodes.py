@@ -198,7 +198,7 @@ def _last_words(log: Path) -> str:
 class LocalCluster:
     """The processes of all nodes.  Use it while this process has only one thread, because nodes are forked."""
 
-    def __init__(self, directory: Path, *, engine: str = "", has_pages: bool = False) -> None:
+    def __init__(self, directory: Path, *, engine: str = "", has_pages: bool = False, audit_topic: str = "") -> None:
         """`engine`: the URL of a database for the data; `has_pages`: each node serves its web page."""
         self.directory = directory
         self.engine = engine
@@ -206,6 +206,7 @@ class LocalCluster:
         #: Name of a node -> host:port of its web page.
         self.pages: dict[str, str] = {}
         self._has_pages = has_pages
+        self._audit_flags = ["--audit-topic", audit_topic] if audit_topic else []
         self._ports = contextlib.ExitStack()
         self.nodes: list[LocalNode] = []
         self._console: LocalNode | None = None
@@ -223,6 +224,8 @@ class LocalCluster:
 
         if self.engine:
             load_driver(self.engine)
+        if self._audit_flags:
+            import coord_core.cli.audit_topic
         if self._has_pages:
             import coord_core.server.monitoring.monitor  # noqa: F401
 
@@ -239,7 +242,7 @@ class LocalCluster:
         address = self._console_address
         if not address:
             return ""
-        command = ["--url", url_of(self.plans), "console", "--listen", address]
+        command = ["--url", url_of(self.plans), "console", "--listen", address, *self._audit_flags]
         self._console = self._run(NodePlan(CONSOLE, address), "console", command)
         return f"http://{address}"
 
@@ -250,7 +253,7 @@ class LocalCluster:
 
     def _flags(self, plan: NodePlan) -> list[str]:
         first = self.plans[0]
-        flags = ["--name", plan.name, "--listen", plan.listen]
+        flags = ["--name", plan.name, "--listen", plan.listen, *self._audit_flags]
         flags += ["--advertise", plan.advertise] if plan.advertise else []
         flags += ["--http", self.pages[plan.name]] if self.pages else []
         flags += ["--console", f"http://{self._console_address}"] if self._console_address else []

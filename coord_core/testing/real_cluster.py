@@ -62,6 +62,7 @@ class RealCluster:
         places = [{"name": name, "listen": self._proxies.behind(name), "advertise": self._proxies.address(name)} for name in names]
         (self._directory / "dev.json").write_text(json.dumps({"format": 1, "nodes": places}))
         words = ["-o", "json", "dev", "--nodes", str(nodes), "--data", str(self._directory)]
+        words += ["--audit-topic", ""]  # A test sees only its own topics and sessions.
         words += ["--engine", engine] if engine else []
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         self._dev = self._start(words, signal.SIGTERM, env=module_environment(), text=True, **pipes)

@@ -47,6 +47,14 @@ def test_pause_during_the_start_ends_nothing() -> None:
 
 
 @pytest.mark.more
+def test_audit_log_is_published(start_dev: StartDev) -> None:
+    with coord_core.connect(start_dev("--nodes", "1").url) as client:
+        client.lock("/a").break_(client.lock("/a").acquire().token, "it hangs")
+        until(lambda: client.topic("/audit").info(), what="the audit topic")
+        assert [json.loads(each.payload)["reason"] for each in client.topic("/audit").read()] == ["it hangs"]
+
+
+@pytest.mark.more
 def test_temporary_directory_goes_with_it(start_dev: StartDev) -> None:
     dev = start_dev("--nodes", "1")
     assert Path(dev.first["data"]).is_dir()
