@@ -105,7 +105,10 @@ def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> st
     if state.holder is None:
         return f"{name} is free: nobody holds it."
     holder = f"held by {_party(state.holder)}{_lease(lease_left_ms)}"
-    breaking = "" if state.breaking is None else f'  An operator has asked the holder to stop: "{state.breaking.reason}".'
+    breaking = ""
+    if state.breaking is not None:
+        by = owner_in_sentence(state.breaking.by)
+        breaking = f'  An operator has asked the holder to stop: "{state.breaking.reason}".  The request came from {by}.'
     return f"{name} is {holder}; {_waiting(state.waiters_total, state.waiters)}.{breaking}"
 
 
@@ -117,6 +120,13 @@ def explain_last_holder(last: "LastHolder") -> str:
 
 
 def how_it_ended(last: "LastHolder") -> str:
+    if last.opened_by is None:
+        return _end_of_hold(last)
+    by = owner_in_sentence(last.opened_by)
+    return f'{_end_of_hold(last)}.  An operator opened the closed lock with {by}, and gave the reason "{last.opened_reason}"'
+
+
+def _end_of_hold(last: "LastHolder") -> str:
     if last.how == "closed" and not last.owner.pid:  # Over HTTP, a release closes the session.
         return "it gave back its lease, or an operator closed its session"
     if last.broken_by is not None:

@@ -25,7 +25,7 @@ from coord_core.machine.sessions import Attachment
 from coord_core.machine.sorted_waiters import SortedWaiters, SortingRow
 from coord_core.machine.timers import Timer, TimerRow
 from coord_core.protocol.base import Owner
-from coord_core.protocol.locks import ORDER_MAX
+from coord_core.protocol.locks import HELD_NAMED_MAX, ORDER_MAX
 from coord_core.protocol.results import Failed, NotGranted
 from coord_core.protocol.unions import Result
 from coord_core.types import AttachmentId, FencingToken, RequestNumber
@@ -273,6 +273,10 @@ class Claims(ABC, Generic[R]):
             claim.timer = None
         if wait_ms is not None:
             claim.timer = self._timers.set(self._entry.time_ms + wait_ms, partial(self._on_timeout, claim))
+
+    def some_paths(self, attachment: Attachment) -> list[str]:
+        """Return a few paths that the attachment holds."""
+        return [each.path for each in some(self._held.get(attachment.id, {}), HELD_NAMED_MAX)]
 
     def holdings(self, attachment: Attachment) -> int:
         return len(self._held.get(attachment.id, ()))

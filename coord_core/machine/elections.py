@@ -48,7 +48,7 @@ from coord_core.protocol.elections import (
     LeaderElected,
     LeaderGone,
 )
-from coord_core.protocol.locks import ListedLock, LockParty
+from coord_core.protocol.locks import HELD_NAMED_MAX, ListedLock, LockParty
 from coord_core.protocol.results import Done, Failed, NotGranted
 from coord_core.protocol.unions import Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SubscriptionId
@@ -487,6 +487,10 @@ class Elections:
             if candidacy.epoch:
                 self._stay(self._election_of(candidacy))
                 candidacy.epoch = Epoch(next_index())
+
+    def some_paths(self, attachment: Attachment) -> list[str]:
+        """Return a few paths that the attachment is a candidate for."""
+        return [each.path for each in some(self._candidacies.get(attachment.id, {}), HELD_NAMED_MAX)]
 
     def holdings(self, attachment: Attachment) -> int:
         return sum(1 for candidacy in self._candidacies.get(attachment.id, {}).values() if candidacy.epoch)

@@ -14,6 +14,7 @@ from coord_core.machine.bounds import ENTRY_WORK_MAX
 from coord_core.machine.lost_writes import NOTHING_LOST
 from coord_core.machine.sessions import Attachment
 from coord_core.machine.versions import VERSION_FIRST, VERSION_SLICED
+from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.topics import TopicRecord
 from coord_core.protocol.unions import Result
 from coord_core.protocol.versions import TABLE
@@ -31,8 +32,8 @@ class EntryEffects(msgspec.Struct, gc=False):
     #: The sessions whose leases the leader must update (opened, taken over, handed off), and those that were closed or expired.
     leased: list[SessionId] = []
     closed: list[SessionId] = []
-    #: Whether to log and count the session in `closed` as expired.  False for one that only kept an answer (`KEEPS_ANSWER`).
-    expired: bool = False
+    #: Set to log and count the session in `closed` as expired.  None for one that only kept an answer (`KEEPS_ANSWER`).
+    expired: ExpiredSession | None = None
     #: The sessions whose revocations have changed.
     revoked: list[SessionId] = []
     #: Sessions that an operator ends, if the state cannot store that: before VERSION_REVOCATIONS, or without an attachment.

@@ -42,7 +42,7 @@ from coord_core.protocol.groups import (
     MemberLeft,
     MemberUpdated,
 )
-from coord_core.protocol.locks import ListedLock
+from coord_core.protocol.locks import HELD_NAMED_MAX, ListedLock
 from coord_core.protocol.remote_calls import WorkAwait, WorkBegin, WorkCancel, WorkFinish, WorkState, WorkSubmit
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.streams import ANNOUNCE_WAIT_MS_MAX, Joined, Updated
@@ -380,6 +380,10 @@ class Groups:
                     self._remote_calls.stop_waiting(call, answer)
                 return True
         return False
+
+    def some_paths(self, attachment: Attachment) -> list[str]:
+        """Return a few paths that the attachment is a member of."""
+        return [each.path for each in some(self._members.get(attachment.id, {}), HELD_NAMED_MAX)]
 
     def holdings(self, attachment: Attachment) -> int:
         return len(self._members.get(attachment.id, ()))

@@ -25,6 +25,7 @@ class _Hold(msgspec.Struct, gc=False):
     until_ms: int
     how: str
     broken: LockBroken | None
+    opened: LockBroken | None = None
 
 
 class LastHolders:
@@ -43,10 +44,17 @@ class LastHolders:
         if len(self.newer) >= LAST_HOLDERS_KEPT:
             self.newer, self.older = {}, self.newer
 
+    def opened(self, broken: LockBroken) -> None:
+        """Note that an operator has opened a closed lock."""
+        hold = self.newer.get(broken.path) or self.older.get(broken.path)
+        if hold is not None and hold.token == broken.token:
+            hold.opened = broken
+
     def of(self, path: str, now_ms: int) -> LastHolder | None:
         hold = self.newer.get(path) or self.older.get(path)
         if hold is None:
             return None
         held_ms, ago_ms = hold.until_ms - hold.since_ms, now_ms - hold.until_ms
         by, reason = (None, "") if hold.broken is None else (hold.broken.by, hold.broken.reason)
-        return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, hold.how, by, reason)
+        opened = (None, "") if hold.opened is None else (hold.opened.by, hold.opened.reason)
+        return LastHolder(hold.session, hold.owner, hold.token, held_ms, ago_ms, hold.how, by, reason, *opened)

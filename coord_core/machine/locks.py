@@ -267,6 +267,7 @@ class Locks(Claims[Lock]):
             return failures.invalid("wait", f"{operation.path} is closed: to open it now, break it without waiting")
         if holder is None:
             lock.broken = broken
+            self._last_holders.opened(broken)
             self._open(operation.path, lock)
         elif not operation.waits:
             lock.broken = broken

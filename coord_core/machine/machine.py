@@ -28,6 +28,7 @@ What the caller (the replica) must do:
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
+from itertools import islice
 from typing import Any, Self
 
 import msgspec
@@ -79,7 +80,7 @@ from coord_core.protocol.commands import (
     SetMachineVersion,
     Tick,
 )
-from coord_core.protocol.locks import LockList, LockRows, SessionList, SessionRows
+from coord_core.protocol.locks import HELD_NAMED_MAX, ExpiredSession, LockList, LockRows, SessionList, SessionRows
 from coord_core.protocol.operations import Cancel, LimitWait
 from coord_core.protocol.queries import PathInfo, PathState, SessionInfo, SessionState
 from coord_core.protocol.results import AttachmentOpened, Done, Failed, NotGranted, SessionOpened
@@ -453,9 +454,16 @@ class Machine:
         session = self._sessions.get(command.session)
         if session is not None and session.generation == command.generation:
             detached = _view(session).detached
-            self._entry.effects.expired = detached is None or detached.attempt != KEEPS_ANSWER
+            if detached is None or detached.attempt != KEEPS_ANSWER:
+                self._entry.effects.expired = self._describe_expired(session, "" if detached is None else detached.name)
             self._detached_sessions.expiring(session)
             self._end_session(session, failures.session_expired(session.id))
+
+    def _describe_expired(self, session: Session, name: str) -> ExpiredSession:
+        holders = [each for each in self._registry.resources if isinstance(each, Claims | Elections | Groups)]
+        paths = (path for attachment in session.attachments.values() for each in holders for path in each.some_paths(attachment))
+        held, first = tuple(dict.fromkeys(islice(paths, HELD_NAMED_MAX))), session.first
+        return ExpiredSession(session.id, None if first is None else first.owner, session.token_name, name, held)
 
     def _end_session(self, session: Session, answer: Failed) -> None:
         self._before_change(session.attachments.values())

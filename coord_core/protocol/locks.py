@@ -17,6 +17,8 @@ ORDER_MAX = 2.0**53
 REASON_BYTES_MAX = 512
 #: The rows of one answer to `LockList` or `SessionList`.  Keeps it below CLIENT_FRAME_BYTES_MAX.
 ROWS_MAX = 500
+#: The paths of an `ExpiredSession`.
+HELD_NAMED_MAX = 3
 
 
 class LockParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -62,6 +64,9 @@ class LastHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: If it was broken: the process that did so, and its reason.
     broken_by: Owner | None = None
     reason: str = ""
+    #: Likewise, if the lock was closed after this hold, and an operator has opened it.
+    opened_by: Owner | None = None
+    opened_reason: str = ""
 
 
 class LockChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
@@ -252,6 +257,21 @@ class ListedSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     detached: ListedDetached | None = None
     #: The name of the token that opened it.  Empty: unknown.
     token_name: str = ""
+
+
+class ExpiredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A session whose lease has ended."""
+
+    session: SessionId
+    #: As in `ListedSession`.
+    owner: Owner | None
+    token_name: str
+    #: Of a detached session.
+    name: str
+    #: The paths of at most HELD_NAMED_MAX locks, semaphores, elections and groups that it held or took part in.
+    held: tuple[str, ...]
+    #: When the node has applied its end, in Unix time.  0: the machine, which has no such clock, reports it.
+    time_ms: int = 0
 
 
 class SessionRows(AnswerStruct, frozen=True, tag=121):

@@ -12,6 +12,7 @@ from typing import TypeAlias
 import msgspec
 
 from coord_core.protocol.administration import Administration
+from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.members import Member
 from coord_core.protocol.revocations import Revocation
 from coord_core.protocol.unions import Answer, Command, Query, Record, Result
@@ -359,6 +360,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     client_address: str = ""
     #: By name: the members of which a copy has connected to this node lately, with the address that the copy names.
     copies: dict[str, str] = {}
+    #: The newest ones that the client may see, the oldest first.  They come with the samples.
+    expired_sessions: tuple[ExpiredSession, ...] = ()
 
     @property
     def votes(self) -> bool:

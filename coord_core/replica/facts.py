@@ -6,7 +6,7 @@
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from coord_core.protocol.locks import LockBroken
+from coord_core.protocol.locks import ExpiredSession, LockBroken
 from coord_core.protocol.members import Member
 from coord_core.types import LogIndex, NodeId, SessionId, Term
 
@@ -36,7 +36,8 @@ class SessionsEnded:
 
     index: LogIndex
     sessions: tuple[SessionId, ...]
-    expired: bool
+    #: None: they were closed.
+    expired: ExpiredSession | None
 
 
 @dataclass(frozen=True, slots=True)

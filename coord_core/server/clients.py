@@ -21,6 +21,7 @@ from coord_core.config import LimitsConfig
 from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolError, UnsupportedVersion
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.commands import CloseAttachment, CloseSession
+from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.messages import (
     Acknowledge,
     Administer,
@@ -85,6 +86,8 @@ class Clients:
         self.status = status
         #: Returns the samples of the last so many milliseconds.
         self.samples: Callable[[int], tuple[Sample, ...]] = lambda _: ()
+        #: Likewise, the expired sessions that a client may see.
+        self.expired_sessions: Callable[[int, Rights], tuple[ExpiredSession, ...]] = lambda *_: ()
         self._clients: dict[int, ClientConnection] = {}
         self._numbers = itertools.count(1)
         # The latest message for all clients, and the clients that have not got it yet.
@@ -261,7 +264,10 @@ class ClientConnection:
         answers = [msgspec.structs.replace(status, seq=each.seq) for each in asked]
         # Only one of them gets the samples, which are large.  Clients ask once on a connection.
         most = max(range(len(asked)), key=lambda at: asked[at].samples_ms)
-        answers[most] = msgspec.structs.replace(answers[most], samples=self._clients.samples(asked[most].samples_ms))
+        ms = asked[most].samples_ms
+        answers[most] = msgspec.structs.replace(
+            answers[most], samples=self._clients.samples(ms), expired_sessions=self._clients.expired_sessions(ms, rights)
+        )
         self._write(answers)
 
     # --- answers ----------------------------------------------------------------------------------------------------------------

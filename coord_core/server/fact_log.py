@@ -85,6 +85,10 @@ class FactLog:
                 self._stats.leader_changes += 1
             case SessionsEnded(sessions=sessions, expired=expired):
                 self._stats.sessions_ended["expired" if expired else "closed"] += len(sessions)
+                if expired is not None:
+                    self._stats.expired_sessions.add(expired)
+            case LeaderReady():
+                self._stats.expired_sessions.is_current = True
             case LockBroken():
                 self._stats.locks_broken += 1
             case StateReplaced(with_log=False):

@@ -8,6 +8,8 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 
+from coord_core.server.expired_sessions import ExpiredSessions
+
 #: Upper bounds in seconds, from the sync of a fast disk to an election.
 _BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 
@@ -46,6 +48,7 @@ class LoopStats:
         self.leader_changes = 0
         #: Number of sessions that were closed, and that expired.
         self.sessions_ended: Counter[str] = Counter()
+        self.expired_sessions = ExpiredSessions()
         #: Number of locks that operators have broken; counted by the leader.
         self.locks_broken = 0
         #: Number of times that this node has replaced a wrong state with the leader's.

@@ -35,6 +35,7 @@ class Samples:
 
         `census`: returns, by kind of resource, how many names are in use and how many requests wait.
         """
+        self._stats.expired_sessions.is_current = bool(status.leader) and not status.lag
         if self._commit_index is not None and time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + SAMPLE_S
