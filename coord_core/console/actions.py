@@ -3,14 +3,14 @@ token.
 
 To add an action, write a function that returns a `Proposal`, and name it in `ACTIONS`.
 
-The reason goes to the audit topic, before the cluster is changed, so that no change is without one.  If the action fails, a second
-record says why.  The nodes also write to their audit log which token was used.
+The reason goes to an audit topic before the cluster is changed.  If that fails, nothing is done, until the visitor chooses to act
+without the record: a cluster with full disks takes no record, but an operator must be able to remove a node.  If the action fails,
+a second record says why.  The nodes also write to their audit log which token was used.
 """
 
 import asyncio
-import contextlib
 import shlex
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from http import HTTPStatus
@@ -21,21 +21,27 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from coord_core.access import Role
-from coord_core.console.audit import record
+from coord_core.client.resources.lock import AsyncDistributedLock
+from coord_core.console.audit import Recorder, topic_for
 from coord_core.console.login import form_of
-from coord_core.console.pages.sessions import number
+from coord_core.console.pages.sessions import find_session, number
 from coord_core.console.parked import parked_for
 from coord_core.console.rendering import plural
-from coord_core.console.visit import Page, Visit, page
+from coord_core.console.visit import Page, Rights, Visit, page
 from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied
 from coord_core.health.explain import owner_in_sentence
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
+from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import REASON_BYTES_MAX
 from coord_core.text import command_line, show_duration
 from coord_core.types import NodeId
 
 #: Some actions wait until programs have stopped.  After this time, the page no longer waits with them, and they go on.
 PATIENCE_S = 5.0
+#: Maximum time to wait for an audit record.
+RECORD_S = 5.0
+#: A proxy can name any text as the visitor's address.
+_ADDRESS_MAX = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +72,7 @@ class Proposal:
     back: str
     #: Does it, with the values of the choices and the reason.
     act: Callable[[Mapping[str, str], str], Awaitable[object]]
-    #: For the audit topic: as the nodes name the request, and what it is about.
+    #: For the audit topic: as the nodes name the request, and what it is about.  Paths have their namespace, as in their records.
     request: str
     about: str
     choices: Sequence[Choice] = field(default=())
@@ -101,20 +107,33 @@ async def break_lock(visit: Visit) -> Proposal:
         )
 
     async def act(choices: Mapping[str, str], reason: str) -> None:
-        await visit.client.lock(name, label="console").break_(token, reason, wait=choices.get("when") == "wait")
+        lock = AsyncDistributedLock(visit.client, name, await _operator(visit))
+        await lock.break_(token, reason, wait=choices.get("when") == "wait")
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
     button = "Break the lock" if state.holder else "Open the lock"
     when = Choice("when", "When", {"": "At once", "wait": "When its holder has stopped, or its lease has ended"}, is_optional=True)
-    return Proposal(question, (first, following), button, command, back, act, "LockBreak", name, (when,) if state.holder else ())
+    return Proposal(
+        question, (first, following), button, command, back, act, "LockBreak", _path(visit), (when,) if state.holder else ()
+    )
+
+
+async def _operator(visit: Visit) -> Owner:
+    """Return the visitor, as the cluster shows it to the former holder and to other operators."""
+    name = (await visit.health()).rights.name if visit.is_logged_in else ""
+    return Owner(visit.address[:_ADDRESS_MAX] or "an unknown address", 0, f"token {name} in the console" if name else "the console")
+
+
+def _path(visit: Visit) -> str:
+    """Return the name that an action is about, with the console's namespace."""
+    return visit.client.url.namespace + visit.given("name")
 
 
 async def end_session(visit: Visit) -> Proposal:
     wanted = number(visit.given("session"), "session")
-    listing = await visit.client.list_sessions(limit=1, after=wanted - 1)
-    row = next((row for row in listing.rows if row.session == wanted), None)
+    row, _ = await find_session(visit.client, wanted)
     if row is None:
-        raise NotFound(f"There is no session {wanted}: it has ended already")
+        raise PermissionDenied(f"Session {wanted} belongs to another token, so only a token for all namespaces can end it")
     who = "No process" if row.owner is None else owner_in_sentence(row.owner)
     others = f" and {row.attachments - 1} more" if row.attachments > 1 else ""
     ttl = show_duration(row.ttl_ms / 1000)
@@ -168,7 +187,7 @@ async def transfer_election(visit: Visit) -> Proposal:
         visit.link("/elections/show", name=name),
         act,
         "ElectionTransfer",
-        name,
+        _path(visit),
         (Choice("to", "Next leader", {str(each.candidate): owner_in_sentence(each.owner) for each in waiting}),),
     )
 
@@ -209,7 +228,7 @@ async def seek(visit: Visit) -> Proposal:
         visit.link("/topics/show", name=name),
         act,
         "TopicCommit",
-        f"{name}, group {group}",
+        f"{_path(visit)}, group {group}",
         (
             Choice(
                 "to",
@@ -248,7 +267,7 @@ async def call_next(visit: Visit) -> Proposal:
         visit.link("/work/parked", name=name),
         act,
         "CallNext",
-        f"{name}, key {key}",
+        f"{_path(visit)}, key {key}",
     )
 
 
@@ -269,7 +288,7 @@ async def drop_piece(visit: Visit) -> Proposal:
         visit.link("/work/parked", name=name, key=key),
         act,
         "Unpark",
-        f"{name}, key {key}, piece {piece}",
+        f"{_path(visit)}, key {key}, piece {piece}",
     )
 
 
@@ -342,34 +361,52 @@ ACTIONS: Mapping[str, tuple[Role, Callable[[Visit], Awaitable[Proposal]]]] = {
 }
 
 
+class _NotRecorded(Exception):
+    """The audit topic has not confirmed the record, so nothing was done."""
+
+
 def _endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]) -> Callable[[Request], Awaitable[Response]]:
     @page
     async def ask_or_act(visit: Visit) -> Page | Response:
         rights = (await visit.health()).rights
-        if not rights.may(role):
-            has, needs = rights.role.name.lower(), role.name.lower()
-            raise PermissionDenied(f"The token {rights.name} has the role {has}, and this needs the role {needs}")
+        _check_rights(visit, rights, role)
         proposal = await propose(visit)
+        topic = topic_for(rights, visit.request.app.state.audit_topic, _path(visit))
+        facts = {"proposal": proposal, "audit_topic": topic, "trouble": "", "asks_to_skip": False, "chosen": {}, "reason": ""}
         if visit.request.method != "POST":
-            return _form(proposal)
+            return Page("action", facts, 0)
         form = await form_of(visit.request)
         reason = form.get("reason", "").strip()
         choices = {each.name: form.get(each.name, "") for each in proposal.choices}
         try:
             _check(proposal, choices, reason)
-            await _act(visit, proposal, choices, reason)
-        except CoordError as error:
-            return _form(proposal, error.message, choices, reason)
-        visit.request.app.state.answers.expire()
-        visit.request.app.state.recent.clear()
+            recorder = Recorder(visit, topic, rights.name, proposal.request, _about(proposal, choices))
+            await _record(recorder, reason, is_required=form.get("unrecorded") != "yes")
+            await _act(recorder, proposal, choices, reason)
+        except (CoordError, _NotRecorded) as error:
+            is_unrecorded = isinstance(error, _NotRecorded)
+            trouble = error.message if isinstance(error, CoordError) else str(error)
+            facts |= {"trouble": trouble, "asks_to_skip": is_unrecorded, "chosen": choices, "reason": reason}
+            return Page("action", facts, 0, HTTPStatus.CONFLICT)
+        finally:
+            visit.request.app.state.answers.expire()
+            visit.request.app.state.recent.clear()
         return RedirectResponse(proposal.back, HTTPStatus.SEE_OTHER)
 
     return ask_or_act
 
 
-def _form(proposal: Proposal, trouble: str = "", choices: Mapping[str, str] | None = None, reason: str = "") -> Page:
-    facts: dict[str, Any] = {"proposal": proposal, "trouble": trouble, "chosen": choices or {}, "reason": reason}
-    return Page("action", facts, 0, HTTPStatus.CONFLICT if trouble else HTTPStatus.OK)
+def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:
+    """Refuse an action that the cluster would refuse, before it is offered or recorded."""
+    if role is Role.ADMIN:  # These actions are about nodes.
+        is_allowed, where = rights.may_everywhere(role), " for all namespaces"
+    elif visit.given("name").startswith("/"):
+        is_allowed, where = rights.may(role, _path(visit)), f" for {_path(visit)}"
+    else:
+        is_allowed, where = rights.may(role), ""
+    if not is_allowed:
+        has = f"{rights.role.name.lower()} for {', '.join(rights.namespaces) or 'all namespaces'}"
+        raise PermissionDenied(f"The token {rights.name} has the role {has}, and this needs the role {role.name.lower()}{where}")
 
 
 def _check(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
@@ -382,30 +419,64 @@ def _check(proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
             raise InvalidRequest("This choice is not available any more, so nothing was done. Choose again", field=choice.name)
 
 
-async def _act(visit: Visit, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
-    """Record it and do it.  If that takes long, it goes on while the visitor looks at the next page."""
+def _about(proposal: Proposal, choices: Mapping[str, str]) -> str:
     chosen = [each for each in proposal.choices if choices[each.name] or not each.is_optional]
-    about = ", ".join([proposal.about, *(f"{each.label}: {each.options[choices[each.name]]}" for each in chosen)])
+    return ", ".join([proposal.about, *(f"{each.label}: {each.options[choices[each.name]]}" for each in chosen)])
 
-    async def act() -> object:
+
+async def _record(recorder: Recorder, reason: str, *, is_required: bool) -> None:
+    """Record that the visitor is about to act.  Raises `_NotRecorded` if that fails, and the record is required."""
+
+    async def take_back() -> None:
+        """The console's log has the first record, and the topic may still get it."""
+        await asyncio.wait([writing])
+        await recorder.write("action refused", "nothing was done, because the audit topic did not confirm the record")
+
+    writing = _start(recorder.visit, recorder.write("operator acts", reason))
+    try:
+        await asyncio.wait_for(asyncio.shield(writing), RECORD_S)
+    except (CoordError, TimeoutError) as error:
+        if is_required:
+            _start(recorder.visit, take_back())
+            why = error.message if isinstance(error, CoordError) else f"no answer within {show_duration(RECORD_S)}"
+            raise _NotRecorded(
+                f"Nothing was done, because the audit record could not be written to {recorder.topic}: {why.rstrip('.')}. "
+                "Try again, or choose below to act without it. Then only the console's log has your reason."
+            ) from error
+
+
+async def _act(recorder: Recorder, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
+    """Do it.  If that takes long, it goes on while the visitor looks at the next page."""
+
+    failure_records = []
+
+    async def act() -> None:
         try:
-            return await proposal.act(choices, reason)
+            await proposal.act(choices, reason)
         except CoordError as error:
             event = "action unconfirmed" if isinstance(error, OutcomeUnknown) else "action refused"
-            await record(visit, event, proposal.request, about, error.message)
+            failure_records.append(_start(recorder.visit, recorder.write(event, error.message)))
             raise
 
-    await record(visit, "operator acts", proposal.request, about, reason)
-    acting = asyncio.ensure_future(act())
-    under_way: set[asyncio.Future[object]] = visit.request.app.state.under_way
-    under_way.add(acting)
-    acting.add_done_callback(under_way.discard)
-    acting.add_done_callback(_retrieve)
-    with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.shield(acting), PATIENCE_S)
+    acting = _start(recorder.visit, act())
+    await asyncio.wait([acting], timeout=PATIENCE_S)
+    if failure_records:
+        await asyncio.wait(failure_records, timeout=RECORD_S)
+    if acting.done():
+        acting.result()
 
 
-def _retrieve(acting: "asyncio.Future[object]") -> None:
+def _start(visit: Visit, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    """Run something that goes on after the request."""
+    task = asyncio.create_task(work)
+    under_way: set[asyncio.Task[None]] = visit.request.app.state.under_way
+    under_way.add(task)
+    task.add_done_callback(under_way.discard)
+    task.add_done_callback(_retrieve)
+    return task
+
+
+def _retrieve(acting: "asyncio.Task[None]") -> None:
     """Avoid a message of asyncio about an error that nobody waits for."""
     if not acting.cancelled():
         acting.exception()

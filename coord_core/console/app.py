@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Mount, Route
 
+from coord_core.client.arguments import full_path
 from coord_core.client.url import ClientUrl
 from coord_core.console import actions, api, login, pages
 from coord_core.console.airflow import Airflow
@@ -23,6 +24,7 @@ from coord_core.console.protection import Protection
 from coord_core.console.rendering import ASSETS, ASSETS_VERSION, add_templates
 from coord_core.console.root_path import RootPath, checked
 from coord_core.console.visit import RecentPages
+from coord_core.errors import InvalidConfig, InvalidRequest
 
 #: For files whose address changes with their content.
 _FOR_EVER = "public, max-age=31536000, immutable"
@@ -46,7 +48,7 @@ def create_app(
     `needs_own_host`: show a cluster that needs no token only under names of this machine.
     `root_path`: the path at which a proxy shows the console, such as "/coord".
     `secret_file`: shared by consoles that accept each other's logins.
-    `audit_topic`: as in the settings of the nodes.
+    `audit_topic`: as in the settings of the nodes, so the namespace of `url` does not apply.
     """
 
     @asynccontextmanager
@@ -67,6 +69,7 @@ def create_app(
         *(route for plugin in plugins.all for route in plugin.routes),
         *actions.routes,
     ]
+    _check_audit_topic(audit_topic)
     root_path = checked(root_path, routes)
     app = Starlette(
         routes=routes,
@@ -88,6 +91,14 @@ def create_app(
     app.state.under_way = set()
     app.state.stopping = asyncio.Event()
     return app
+
+
+def _check_audit_topic(path: str) -> None:
+    try:
+        if path:
+            full_path("", path, "the audit topic")
+    except InvalidRequest as error:
+        raise InvalidConfig(error.message, faults=[error.message]) from error
 
 
 async def _livez(_request: Request) -> Response:

@@ -1,8 +1,12 @@
-"""The audit topic: what the nodes have published there, and the reasons of operators.
+"""The audit topics: what the nodes have published there, and the reasons of operators.
 
 Nodes publish their audit log if they have the setting `audit_topic` (`docs/access.md`).  The console adds why a visitor acts.
+
+The console has only the visitor's rights.  If these don't cover the nodes' topic, the record goes to the topic /audit in the
+token's namespace.  So the page of events reads all such topics, too.  All paths here are whole ones, with their namespace.
 """
 
+import asyncio
 import json
 import logging
 from collections.abc import Sequence
@@ -10,12 +14,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from coord_core.access import Role
 from coord_core.client.client import AsyncClient
 from coord_core.client.resources.topic_data import TopicMessage
-from coord_core.errors import CoordError
+from coord_core.errors import CoordError, WrongType
 
 if TYPE_CHECKING:
-    from coord_core.console.visit import Visit
+    from coord_core.console.visit import Rights, Visit
 
 log = logging.getLogger("coord.console")
 
@@ -23,6 +28,10 @@ log = logging.getLogger("coord.console")
 RECORDS_MAX = 200
 #: The `node` of the records that a console writes.
 CONSOLE = "console"
+#: The name of the audit topic in a namespace.
+IN_NAMESPACE = "/audit"
+#: The audit topics that the page reads, and among how many topics they are found.
+TOPICS_MAX, SEARCHED_MAX = 50, 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,28 +47,44 @@ class Record:
     reason: str
     count: int
     node: str
+    #: Everybody who may write to this topic could have written the record.
+    topic: str
 
     @property
     def is_refusal(self) -> bool:
         return self.event.endswith("refused")
 
 
-async def newest(client: AsyncClient, path: str) -> Sequence[Record] | None:
-    """Return the newest records, the newest first; None if there is no such topic."""
-    topic = client.topic(path)
-    state = await topic.info()
-    if state is None:
-        return None
-    messages = await topic.read(max(state.earliest, state.end - RECORDS_MAX), RECORDS_MAX)
-    return [found for message in reversed(messages) if (found := _record_in(message)) is not None]
+async def readable_topics(client: AsyncClient, rights: "Rights", of_nodes: str, namespace: str) -> tuple[Sequence[str], bool]:
+    """Return the topics that may have records, and whether there may be more.  `namespace`: of the console."""
+    listed = await client.topics(f"{namespace}/", SEARCHED_MAX)
+    usual = (each + IN_NAMESPACE for each in (namespace, *(rights.namespaces or ("",))))
+    paths = dict.fromkeys([of_nodes, *usual, *(each.path for each in listed if each.path.endswith(IN_NAMESPACE))])
+    readable = [path for path in paths if path and rights.may(Role.READ, path)]
+    return readable[:TOPICS_MAX], len(readable) > TOPICS_MAX or len(listed) == SEARCHED_MAX
 
 
-def _record_in(message: TopicMessage) -> Record | None:
+async def newest(client: AsyncClient, paths: Sequence[str]) -> Sequence[Record]:
+    """Return the newest records of each topic."""
+
+    async def read(path: str) -> list[Record]:
+        topic = client.topic(path)
+        try:
+            state = await topic.info()
+        except WrongType:  # a lock or a value has this name
+            return []
+        messages = () if state is None else await topic.read(max(state.earliest, state.end - RECORDS_MAX), RECORDS_MAX)
+        return [found for message in reversed(messages) if (found := _record_in(message, path)) is not None]
+
+    return [each for part in await asyncio.gather(*map(read, paths)) for each in part]
+
+
+def _record_in(message: TopicMessage, topic: str) -> Record | None:
     try:
         fields = json.loads(message.payload)
     except (ValueError, RecursionError):
         return None
-    if not isinstance(fields, dict):
+    if not isinstance(fields, dict) or not fields.keys() >= {"event", "node"}:  # An application may have a topic of this name.
         return None
 
     def text(name: str) -> str:
@@ -77,6 +102,7 @@ def _record_in(message: TopicMessage) -> Record | None:
         reason=text("reason"),
         count=count if isinstance(count, int) else 1,
         node=text("node"),
+        topic=topic,
     )
 
 
@@ -89,28 +115,45 @@ def _moment(text: str) -> datetime | None:
     return found if found.tzinfo else None
 
 
-async def record(visit: "Visit", event: str, request: str, about: str, reason: str) -> None:
-    """Write to the audit topic, and to this console's log, that a visitor is about to act, or that the action has failed.
+def topic_for(rights: "Rights", of_nodes: str, path: str) -> str:
+    """Return the topic for a visitor's records about a path.  `of_nodes`: the setting `audit_topic`."""
+    if of_nodes and rights.may(Role.USE, of_nodes):
+        return of_nodes
+    covering = [each for each in rights.namespaces if f"{path}/".startswith(f"{each}/")]
+    return min(covering or rights.namespaces, key=len, default="") + IN_NAMESPACE
 
-    The first record makes the topic.  Nodes record by themselves that the cluster was changed.
-    """
-    health = await visit.health()
-    fields: dict[str, Any] = {
-        "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        "node": CONSOLE,
-        "event": event,
-        "token": health.rights.name,
-        "address": visit.request.client.host if visit.request.client is not None else "",
-        "request": request,
-        "about": about,
-        "reason": reason,
-        "by": "",
-        "count": 1,
-    }
-    text = json.dumps(fields)
-    log.info("%s", text)
-    topic = visit.client.topic(visit.request.app.state.audit_topic, label="console")
-    try:
-        await topic.publish(text.encode())
-    except CoordError as error:
-        log.warning("the audit topic does not have this record: %s", error)
+
+@dataclass(frozen=True, slots=True)
+class Recorder:
+    """Writes the records of one action."""
+
+    visit: "Visit"
+    topic: str
+    #: The name of the visitor's token.
+    token: str
+    #: As the nodes name the request, and what it is about.
+    request: str
+    about: str
+
+    async def write(self, event: str, reason: str) -> None:
+        """Write to this console's log, and then to the topic.  The first record makes the topic.  Raises `CoordError`."""
+        fields: dict[str, Any] = {
+            "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+            "node": CONSOLE,
+            "event": event,
+            "token": self.token,
+            "address": self.visit.address,
+            "request": self.request,
+            "about": self.about,
+            "reason": reason,
+            "by": "",
+            "count": 1,
+        }
+        text = json.dumps(fields)
+        log.info("%s", text)
+        try:
+            client = await self.visit.client_without_namespace()
+            await client.topic(self.topic, label="console").publish(text.encode())
+        except CoordError as error:
+            log.warning("the audit topic %s has not confirmed this record: %s", self.topic, error)
+            raise

@@ -46,6 +46,11 @@ class Clients:
     ) -> None:
         parsed = url if isinstance(url, ClientUrl) else parse_url(url)
         self.url = replace(parsed, token="", token_file="")
+        #: Clients for paths outside of the URL's namespace, such as the audit topic.
+        self.without_namespace: Clients = self
+        if self.url.namespace:
+            whole = replace(self.url, namespace="")
+            self.without_namespace = Clients(whole, needs_token=needs_token, clients_max=clients_max, idle_s=idle_s)
         self._needs_token = needs_token
         self._clients_max = clients_max
         self._idle_s = idle_s
@@ -107,7 +112,8 @@ class Clients:
         for task in filter(None, (self._sweeper, self._asking)):
             task.cancel()
         entries, self._entries = list(self._entries.values()), {}
-        await asyncio.gather(*(_close(entry) for entry in entries))
+        others = [] if self.without_namespace is self else [self.without_namespace.close()]
+        await asyncio.gather(*(_close(entry) for entry in entries), *others)
 
     async def _ask(self) -> None:
         try:

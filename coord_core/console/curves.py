@@ -1,13 +1,17 @@
 """Curves of the last hours, from the samples that the nodes keep.  Each is an SVG, which the server draws."""
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
 
-from coord_core.health.report import ClusterReport
-from coord_core.protocol.messages import Sample
+from msgspec.structs import replace
+
+from coord_core.health.report import ClusterReport, NodeReport
+from coord_core.protocol.locks import ExpiredSession
+from coord_core.protocol.messages import NodeStatus, Sample
 
 #: How far back they go.
 HOURS = 3
@@ -52,6 +56,27 @@ def merged(report: ClusterReport) -> Sequence[Sample]:
             if moment not in found or (led and not found[moment][0]):
                 found[moment] = led, sample
     return [sample for _, (_, sample) in sorted(found.items())]
+
+
+def expired_sessions(report: ClusterReport) -> Sequence[ExpiredSession]:
+    """Return each expired session that a node names, with the earliest time, the oldest first."""
+    named = sorted((each for status in report.answered for each in status.expired_sessions), key=lambda each: -each.time_ms)
+    return sorted({each.session: each for each in named}.values(), key=lambda each: each.time_ms)
+
+
+def without_named(report: ClusterReport) -> ClusterReport:
+    """Return the report with samples that count only the expired sessions which no node names."""
+    times = [each.time_ms for each in expired_sessions(report)]
+
+    def reduced(status: NodeStatus) -> NodeStatus:
+        named = pairwise([0, *(bisect_right(times, sample.time_ms) for sample in status.samples)])
+        samples = (
+            replace(sample, expired=max(0, sample.expired - (after - before)))
+            for sample, (before, after) in zip(status.samples, named, strict=True)
+        )
+        return replace(status, samples=tuple(samples))
+
+    return ClusterReport(tuple(NodeReport(status.node, reduced(status), None) for status in report.answered))
 
 
 def without_samples(report: ClusterReport) -> Sequence[str]:

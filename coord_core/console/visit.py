@@ -63,7 +63,16 @@ class Rights:
     namespaces: tuple[str, ...] = ()
 
     def may(self, role: Role, path: str = "") -> bool:
-        return self.role >= role and (not self.namespaces or not path or covering(self.namespaces)(path))
+        """Return whether the token has a role for a path, with its namespace; without a path, in any namespace."""
+        return self.role >= role and (not path or self.may_everywhere(Role.ADMIN) or covering(self.namespaces)(path))
+
+    def may_everywhere(self, role: Role) -> bool:
+        """Return whether the token has a role for all namespaces, which it needs to change the nodes."""
+        return self.role >= role and not self.namespaces
+
+    def reaches(self, namespace: str) -> bool:
+        """Return whether the token has its role for any path in a namespace."""
+        return self.may(self.role, f"{namespace}/") or any(each.startswith(f"{namespace}/") for each in self.namespaces)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +132,16 @@ class Visit:
         health, outdated = await self._answers.get((self._token, "health"), lambda: _health(self.client), usable_s=HEALTH_USABLE_S)
         self._note(outdated)
         return replace(health, is_outdated=outdated is not None)
+
+    async def client_without_namespace(self) -> AsyncClient:
+        """Return a client with the visitor's token, for paths outside of the console's namespace."""
+        clients: Clients = self.request.app.state.clients
+        return await clients.without_namespace.of(self._token)
+
+    @property
+    def address(self) -> str:
+        """The visitor's IP address; empty if it is not known."""
+        return "" if self.request.client is None else self.request.client.host
 
     def _note(self, outdated: Outdated | None) -> None:
         if outdated is not None and (self.outdated is None or outdated.age_s > self.outdated.age_s):

@@ -1,12 +1,15 @@
 """Actions: they name their consequence, need a reason, act, and stand in the audit topic."""
 
+import asyncio
 import json
 
 import pytest
 
 import coord_core
+from coord_core.console import actions
+from coord_core.console.app import create_app
 from tests.console.browser import Browser
-from tests.server.support import Nodes
+from tests.server.support import Nodes, until
 
 
 @pytest.fixture
@@ -101,3 +104,42 @@ async def test_group_skips_only_the_message_at_which_it_fails(browser: Browser, 
             assert await topic.committed("billing") == 2
         assert "This choice is not available any more" in (await browser.post(url, {"reason": "again", "to": "2"})).text
         assert "can be further than it has committed" in (await browser.get("/topics/show?name=/orders")).text
+
+
+@pytest.mark.parametrize("fault", ["refused", "silent"])
+async def test_nothing_is_done_without_a_record_unless_the_visitor_chooses_it(
+    browser: Browser, nodes: Nodes, monkeypatch, caplog, fault: str
+):
+    caplog.set_level("INFO", "coord.console")
+    async with coord_core.connect_async(nodes.url()) as client:
+        answers = asyncio.Event()
+        if fault == "refused":
+            await client.value("/audit").set(b"no topic")
+        else:
+            publish = coord_core.AsyncDistributedTopic.publish
+
+            async def publish_late(topic, message):
+                await answers.wait()
+                return await publish(topic, message)
+
+            monkeypatch.setattr(coord_core.AsyncDistributedTopic, "publish", publish_late)
+            monkeypatch.setattr(actions, "RECORD_S", 0.05)
+        url = f"/locks/break?name=/a&token={(await client.lock('/a').acquire()).token}"
+        assert "unrecorded" not in (await browser.get(url)).html
+        refused = await browser.post(url, {"reason": "it hangs"})
+        assert refused.status == 409
+        assert "Nothing was done, because the audit record could not be written to /audit" in refused.text
+        assert 'name="unrecorded" value="yes">' in refused.html
+        assert await client.lock("/a").holder() is not None
+        assert (await browser.post(url, {"reason": "it still hangs", "unrecorded": "yes"})).status == 303
+        assert await client.lock("/a").holder() is None
+        assert "it still hangs" in caplog.text
+        answers.set()
+        await until(lambda: not browser.app.state.under_way, "the last record")
+        assert "nothing was done, because the audit topic did not confirm the record" in caplog.text
+        assert (await browser.get("/events")).status == 200
+
+
+def test_audit_topic_must_be_a_path():
+    with pytest.raises(coord_core.errors.InvalidConfig, match="the audit topic is a path"):
+        create_app("coord://127.0.0.1:1", audit_topic="audit")

@@ -2,14 +2,22 @@
 
 from collections import Counter
 
+from msgspec.structs import replace
+
 import coord_core
-from coord_core.console.curves import changes, curves, merged, without_samples
+from coord_core.access import FULL_RIGHTS, Rights, Role
+from coord_core.console.curves import changes, curves, expired_sessions, merged, without_named, without_samples
 from coord_core.console.rendering import _environment
 from coord_core.health.report import ClusterReport
-from coord_core.protocol.messages import Sample
+from coord_core.machine.bounds import HOST_BYTES_MAX
+from coord_core.protocol.base import LABEL_BYTES_MAX, PATH_BYTES_MAX, Owner
+from coord_core.protocol.locks import HELD_NAMED_MAX, ExpiredSession
+from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX, Sample
 from coord_core.server import samples as module
+from coord_core.server.expired_sessions import ExpiredSessions
 from coord_core.server.loop_stats import LoopStats
 from coord_core.server.samples import Samples
+from coord_core.wire.codec import encode_messages
 from tests.console.browser import Answer
 from tests.health.answers import said
 from tests.server.support import Nodes, until
@@ -74,3 +82,25 @@ def test_curve_says_when_it_starts_and_how_high_it_gets():
     html = _environment.get_template("parts.html").module.curves(curves(samples))
     text = Answer(200, {}, html).text
     assert "Sessions 35 since 2027-01-15 08:00:00 UTC peak 70" in text
+
+
+def test_expired_session_is_either_named_or_counted():
+    samples = (sample(0), sample(1, expired=3), sample(2, expired=1))
+    first, second = (ExpiredSession(number, None, "", "", (), samples[number].time_ms - 9) for number in (1, 2))
+    late = replace(first, time_ms=first.time_ms + 5)
+    both = ClusterReport((said("n1", samples=samples, expired_sessions=(late,)), said("n2", expired_sessions=(first, second))))
+    assert expired_sessions(both) == [first, second]
+    assert [each.expired for each in merged(without_named(both))] == [0, 2, 0]
+
+
+def test_longest_expired_sessions_fit_into_a_frame_with_the_samples():
+    kept = ExpiredSessions()
+    kept.is_current = True
+    owner, path = Owner("h" * HOST_BYTES_MAX, 2**60, "l" * LABEL_BYTES_MAX), "/" * PATH_BYTES_MAX
+    for number in range(1_000):
+        kept.add(ExpiredSession(2**60 + number, owner, "t" * 200, path, (path,) * HELD_NAMED_MAX))
+    samples = (sample(10**6),) * module.KEPT_MAX
+    status = said("n1", samples=samples, expired_sessions=kept.latest(60_000, FULL_RIGHTS)).status
+    assert status.expired_sessions[-1].session == 2**60 + 999
+    assert len(encode_messages([status])) < 0.75 * CLIENT_FRAME_BYTES_MAX
+    assert kept.latest(60_000, Rights("prometheus", Role.MONITOR)) == ()

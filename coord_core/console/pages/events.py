@@ -1,16 +1,22 @@
 """What happened?  The audit log, if the cluster publishes it, and what the nodes' samples show."""
 
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
 from starlette.routing import Route
 
+from coord_core.access import Role
 from coord_core.client.client import AsyncClient
-from coord_core.console.audit import CONSOLE, RECORDS_MAX, Record, newest
-from coord_core.console.curves import HOURS, Change, changes, merged, without_samples
-from coord_core.console.visit import STATUS_S, Page, Visit, page
+from coord_core.console.audit import CONSOLE, RECORDS_MAX, Record, newest, readable_topics
+from coord_core.console.curves import HOURS, changes, expired_sessions, merged, without_named, without_samples
+from coord_core.console.visit import STATUS_S, Page, Rights, Visit, page
 from coord_core.errors import CoordError
 from coord_core.health.report import ClusterReport
 
 #: Nodes take a sample every 15 s.
 SAMPLES_FRESH_S = 5.0
+#: The search for audit topics reads a long list.
+TOPICS_FRESH_S = 10.0
 
 
 async def samples_of(visit: Visit) -> ClusterReport:
@@ -24,28 +30,44 @@ async def samples_of(visit: Visit) -> ClusterReport:
 
 @page
 async def events(visit: Visit) -> Page:
-    topic = visit.request.app.state.audit_topic
-    only = visit.given("only")
-    samples = await samples_of(visit)
-    happened: list[Change | Record] = [*changes(merged(samples))]
-    records, trouble = None, ""
-    try:
-        records = await visit.ask(("audit", topic), lambda client: newest(client, topic))
-    except CoordError as error:
-        trouble = error.message
-    happened += [each for each in records or () if not only or each.is_refusal]
-    happened.sort(key=lambda each: each.when, reverse=True)
+    topic, only = visit.request.app.state.audit_topic, visit.given("only")
+    samples, rights = await samples_of(visit), (await visit.health()).rights
+    records: Sequence[Record] = ()
+    is_cut, trouble = False, ""
+    if rights.may(Role.READ):
+        try:
+            records, is_cut = await _records(visit, rights)
+        except CoordError as error:
+            trouble = error.message
+    happened: list[tuple[datetime, str, object]] = [
+        *((each.when, "change", each) for each in changes(merged(without_named(samples)))),
+        *((datetime.fromtimestamp(each.time_ms / 1000, UTC), "expiry", each) for each in expired_sessions(samples)),
+        *((each.when, "record", each) for each in records if not only or each.is_refusal),
+    ]
     facts = {
-        "happened": [(each, isinstance(each, Record)) for each in happened[:RECORDS_MAX]],
-        "has_topic": records is not None,
-        "nodes_publish": any(each.node != CONSOLE for each in records or ()),
+        "happened": sorted(happened, key=lambda each: each[0], reverse=True)[:RECORDS_MAX],
+        "has_records": bool(records),
+        "nodes_publish": any(each.node != CONSOLE for each in records),
         "topic": topic,
+        "may_read_topic": rights.may(Role.READ, topic),
+        "is_cut": is_cut,
         "trouble": trouble,
         "only": only,
         "hours": HOURS,
         "silent": without_samples(samples),
     }
     return Page("events", facts, refresh_s=5)
+
+
+async def _records(visit: Visit, rights: Rights) -> tuple[Sequence[Record], bool]:
+    """Return the newest records that the visitor may read, and whether topics were left out."""
+    client, of_nodes = await visit.client_without_namespace(), visit.request.app.state.audit_topic
+    paths, is_cut = await visit.ask(
+        ("audit topics", rights),
+        lambda own: readable_topics(client, rights, of_nodes, own.url.namespace),
+        fresh_s=TOPICS_FRESH_S,
+    )
+    return await visit.ask(("audit", *paths), lambda _: newest(client, paths)), is_cut
 
 
 routes = [Route("/events", events)]

@@ -2,9 +2,13 @@
 
 from starlette.routing import Route
 
+from coord_core.client.client import AsyncClient
 from coord_core.console.finding import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import InvalidRequest, NotFound
+from coord_core.protocol.locks import ListedSession
+from coord_core.protocol.queries import SessionInfo, SessionState
+from coord_core.types import SessionId
 
 
 def number(text: str, what: str) -> int:
@@ -22,13 +26,23 @@ async def sessions(visit: Visit) -> Page:
     return Page("sessions", {"rows": listing.rows, "next": listing.next, "after": after, "has_tokens": has_tokens})
 
 
+async def find_session(client: AsyncClient, wanted: int) -> tuple[ListedSession | None, int | None]:
+    """Return a session's row; or, if the token may not see that, what is left of its lease, in ms.  Raises `NotFound`."""
+    listing = await client.list_sessions(limit=1, after=max(0, wanted - 1))
+    if listing.rows and listing.rows[0].session == wanted:
+        return listing.rows[0], None
+    state: SessionState = await client.driver().ask(SessionInfo(SessionId(wanted)))
+    if not state.attachments:
+        raise NotFound(f"There is no session {wanted}: it has ended, and what it held is free")
+    return None, state.lease_left_ms
+
+
 @page
 async def session(visit: Visit) -> Page:
     wanted = number(visit.given("session"), "session")
-    listing = await visit.ask(("session", wanted), lambda client: client.list_sessions(limit=1, after=wanted - 1))
-    row = next((row for row in listing.rows if row.session == wanted), None)
+    row, left_ms = await visit.ask(("find session", wanted), lambda client: find_session(client, wanted))
     if row is None:
-        raise NotFound(f"There is no session {wanted}: it has ended, and what it held is free")
+        return Page("foreign_session", {"session": wanted, "left_ms": left_ms})
     return Page("session", {"row": row})
 
 
