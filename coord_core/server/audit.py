@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from typing import TypeAlias
 
 from coord_core.errors import AuthenticationFailed
+from coord_core.health.explain import owner_text
 from coord_core.protocol.locks import LockBroken
 from coord_core.replica import MemberChanged, PermissionRefused, PermissionUsed
 from coord_core.wire.connection_limiter import source_of
@@ -139,7 +140,7 @@ class Audit:
             case PermissionUsed(connection, token, request, about):
                 self.note(AuditRecord("request taken", token, address_of(connection), request, _cut(about)))
             case LockBroken(path, _, _, by, reason):
-                self.note(AuditRecord("lock broken", about=repr(path), reason=reason, by=by.describe()))
+                self.note(AuditRecord("lock broken", about=repr(path), reason=reason, by=owner_text(by)))
             case MemberChanged(_, how, member):
                 self.note(AuditRecord(f"member {how}", address=member.peer_address, about=member.name))
 

@@ -12,7 +12,7 @@ from coord_celery.paths import app_path, lock_path
 import coord_core
 from coord_core.access import Role
 from coord_core.config.access import hash_of
-from coord_core.console import actions, pages
+from coord_core.console import actions
 from coord_core.health.explain import explain_last_holder, explain_lock
 from tests.console.crawling import crawl
 from tests.server.support import Nodes, until
@@ -32,6 +32,7 @@ TOKENS = {
 }
 #: These need several nodes: see `test_only_administrators_of_all_namespaces_change_nodes`.
 OF_NODES = {"/nodes/lead", "/nodes/remove"}
+NO_PAGES = {"/livez", "/static/{name}", "/api/v1", "/login", "/logout"}
 
 
 @pytest.fixture
@@ -86,6 +87,9 @@ async def fill(client, name: str) -> None:
         await lot.park(free, f"{name}-{piece}", b"", lock=free)
     await lot.claim()
     await lot.commit(1)
+    await client.election(f"/celery/beat/{name}").enter()
+    entry = {"rule": "every 60 since 0", "until_ms": 1, "runs": 1, "last_ms": 1, "open_ms": []}
+    await client.value(f"/celery/beat/{name}/progress/3").set(json.dumps({f"{name} {n}": entry for n in range(20)}).encode())
     event = {"type": "task-received", "uuid": f"{name}-1", "name": f"{name}.report", "hostname": f"celery@{name}"}
     await client.topic("/celery/events").publish(json.dumps(event).encode())
 
@@ -125,7 +129,7 @@ async def test_every_link_and_form_works(start, connect, visitor, monkeypatch, t
     reached = {urlsplit(url).path for url in visited}
     allowed = {path for path, (needed, _) in actions.ACTIONS.items() if role >= needed} - OF_NODES
     assert reached & set(actions.ACTIONS) == allowed
-    assert {route.path for route in pages.routes if not route.path.startswith("/work/")} <= reached
+    assert {route.path for route in browser.app.routes} - reached <= {*actions.ACTIONS, *NO_PAGES}
     everything = " ".join(each.answer.text for each in visited.values())
     for project, name in PROJECTS.items():
         is_shown = covers(namespaces, project) and covers([namespace], project)
