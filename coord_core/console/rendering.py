@@ -95,7 +95,7 @@ def since(seconds: float) -> Markup:
 
 def short_duration(seconds: float) -> str:
     """Like `duration`, with milliseconds for less than a second."""
-    return f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else duration(seconds)
+    return "< 1 ms" if seconds < 0.001 else f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else duration(seconds)
 
 
 def _time(when: datetime, text: str, *, kind: str = "since") -> Markup:

@@ -10,6 +10,7 @@ import pytest
 
 import coord_core
 from tests.cli.running import COORD, PATIENCE_S, Dev
+from tests.coord_celery.monitoring.stage import Stage, delivery
 
 pytestmark = pytest.mark.more
 api = pytest.importorskip("playwright.sync_api", reason="`make test-more` installs playwright")
@@ -85,8 +86,14 @@ def test_pages_are_accessible(cluster: Dev, url: str, page):
         client.topic("/orders").publish(b"4711")
         client.parking("/mail/lot").park("alice", "digest-1", b"send it", lock="/jobs/nightly")
         shown = ("/locks/show?name=/jobs/nightly", "/groups/show?name=/workers", "/elections/show?name=/scheduler")
-        shown += ("/topics/show?name=/orders", f"/sessions/show?session={client.session.session_id}", "/work/tasks")
-        for path in (*PAGES, *shown, f"/locks/break?name=/jobs/nightly&token={grant.token}", "/login?refused=1"):
+        shown += ("/topics/show?name=/orders", f"/sessions/show?session={client.session.session_id}")
+        for path in (
+            *PAGES,
+            *shown,
+            *celery_pages(client),
+            f"/locks/break?name=/jobs/nightly&token={grant.token}",
+            "/login?refused=1",
+        ):
             other.goto(url + path)
             other.evaluate(axe)
             for scheme in ("light", "dark"):
@@ -95,10 +102,29 @@ def test_pages_are_accessible(cluster: Dev, url: str, page):
                 assert [(each["id"], each["nodes"][0]["html"]) for each in found] == [], (path, scheme)
 
 
-def test_pages_fit_a_phone(url: str, page):
-    for path in PAGES:
-        page.goto(url + path)
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
+def celery_pages(client) -> list[str]:
+    """Give the pages about Celery something to show, and return those that are not in the menu."""
+    stage, long = Stage(client), "w" * 150
+    stage.worker()
+    stage.hold("first")
+    stage.park("second")
+    stage.reserve("late", key=long, ago=100)
+    stage.publish(delivery("broken", "started", "failed", exception=f"Oops({long})", traceback=f"Traceback:\n  {long}", args=long))
+    return [
+        "/work/tasks",
+        "/work/task?id=broken",
+        "/work/task?id=late",
+        "/work/kind?name=shop.sync",
+        "/work/workers",
+        "/locks?q=shop",
+    ]
+
+
+def test_pages_fit_a_phone(cluster: Dev, url: str, page):
+    with coord_core.connect(cluster.url) as client:
+        for path in (*celery_pages(client), *PAGES):
+            assert page.goto(url + path).ok, path
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
 
 
 def test_phone_shows_all_pages_and_what_their_advice_names(cluster: Dev, url: str, page):

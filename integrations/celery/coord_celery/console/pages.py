@@ -200,7 +200,7 @@ def _curves(tasks: Sequence[TaskInfo], total: Summary) -> Sequence[Curve]:
     ended, end = [task for task in tasks if task.state in (State.SUCCEEDED, State.FAILED)], time.time()
     if not ended:
         return ()
-    start = max(min(ended[-1].since, end - 600), end - RECENT_S)
+    start = max(min(ended[-1].since, end - 60), end - RECENT_S)
     parts = over_time((task for task in ended if task.since >= start), start, end, _PARTS)
     width_s = (end - start) / _PARTS
 

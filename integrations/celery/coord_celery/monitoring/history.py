@@ -251,7 +251,7 @@ class History:
         record.ended = None
         if event.name:
             record.name = sys.intern(event.name[:_TEXT_MAX])
-        if event.coord.key:
+        if event.coord.key not in ("", "*"):  # that of a task whose calls all share one
             record.key = event.coord.key[:_TEXT_MAX]
         record.offsets.append(offset)
         if len(record.offsets) > TIMELINE_MAX:

@@ -24,7 +24,7 @@ LATE_S = 30.0
 LONG_S = 300.0
 #: So many failures in a row are a problem at once.  Fewer are one if no task of that name has succeeded since, for `LATE_S`.
 FAILURES = 3
-#: For so many seconds, a worker that has died without a task is a problem.
+#: A worker that has died is a problem until it is back, or until another one has started and its last event is so many seconds old.
 DIED_S = 3600.0
 #: Of each sort of problem in a namespace, so many are named.
 NAMED_MAX = 5
@@ -102,7 +102,7 @@ def _blocked_keys(found: Namespace) -> Iterator[Problem]:
         )
         command = command_line("celery -A APP coord queue clear", name, *([task.key] if task.key and len(tasks) == 1 else []))
         to_do = (
-            f"Check that a worker consumes its queue. If the message is lost, a call {show_duration(PAUSE_S)} after its due time "
+            f"Check that a worker consumes its queue. If the message is lost, a call {PAUSE_S // 60} minutes after its due time "
             f"sends it again; `{command}` frees the key at once"
         )
         yield Problem("warning" if task.since < late else "notice", statement, to_do, found.path, "task", task.id)
@@ -114,14 +114,15 @@ def _lost(found: Namespace) -> Iterator[Problem]:
     for worker, tasks in lost.items():
         last = max(task.since for task in tasks)
         statement = (
-            f"{_count(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}, which was last seen {_ago(last)} ago"
+            f"{_count(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}, whose last event was {_ago(last)} ago"
         )
         to_do = "Check what they have done, and call them again. With `acks_late=True`, the broker delivers such a task again"
         yield Problem("warning", statement, to_do, found.path, "state", State.LOST)
     named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
+    replaced = min(now - DIED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
     for former in found.former_workers:
-        if former.id and former.status == "worker-online" and former.last > now - DIED_S and former.name not in named:
-            statement = f"The worker {former.name} is gone without a shutdown; it was last seen {_ago(former.last)} ago"
+        if former.id and former.status == "worker-online" and former.last > replaced and former.name not in named:
+            statement = f"The worker {former.name} is gone without a shutdown; its last event was {_ago(former.last)} ago"
             yield Problem("warning", statement, "Look at its log, and start it again", found.path, "workers")
         named.add(former.name)
 
