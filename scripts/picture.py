@@ -87,7 +87,7 @@ def take_picture(address: str) -> None:
 
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=QUIET)
-        page = browser.new_page(viewport={"width": 1200, "height": 850})
+        page = browser.new_page(viewport={"width": 1200, "height": 824})
         page.goto(f"{address}work")
         page.wait_for_selector("text=lost with the worker")
         page.screenshot(path=PICTURE)
