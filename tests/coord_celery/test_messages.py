@@ -40,6 +40,7 @@ def test_headers_stay_as_released() -> None:
         "PUBLISHED_HEADER": "coord_published",
         "GIVEN_ID_HEADER": "coord_given_id",
         "TENANT_HEADER": "coord_tenant",
+        "SENT_HEADER": "coord_sent",
         "WINDOW_HEADER": "coord_window",
         "DEADLINE_HEADER": "coord_waits_until",
         "FOLLOWS_HEADER": "coord_follows",

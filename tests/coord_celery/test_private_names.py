@@ -92,7 +92,12 @@ def test_list_is_complete():
     own = {name for tree in trees.values() for name in defined_in(tree)}
     known = {re.split(r"[.:]", name)[-1] for name in ALL} | {"_state", "_orig_"}
     used = {(name, path.name) for path, tree in trees.items() for name in private_names(tree) if name not in own | known}
-    of_python = {("_exit", "watchdog.py"), ("_get_running_loop", "calling.py"), ("_set_running_loop", "calling.py")}
+    of_python = {
+        ("_replace", "details.py"),
+        ("_exit", "watchdog.py"),
+        ("_get_running_loop", "calling.py"),
+        ("_set_running_loop", "calling.py"),
+    }
     assert used == of_python | {("_self_wrapper", "wrappers.py")}  # `test_served.py` tries that of wrapt
 
 

@@ -190,6 +190,7 @@ def test_worker_and_beat_say_it_when_they_start(monkeypatch, caplog):
     app = init_app(Celery("shop", set_as_current=False))
     app.conf.coord_url = "coord://h1/shop"
     worker = SimpleNamespace(optimization="default", pool_cls=BasePool, app=app, hub=None, use_eventloop=False)
+    worker.hostname, worker.concurrency = "celery@h1", 1
     CoordStep(SimpleNamespace(steps=[])).start(worker)  # the next step connects
     monkeypatch.setattr("coord_celery.beat.scheduler.BeatElection", Mock())
     Scheduler(app)
