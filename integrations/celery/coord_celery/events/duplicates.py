@@ -2,25 +2,31 @@
 
 A duplicate must not wait for a write.  So a thread publishes their numbers, at most once a second, and the last ones when the
 program exits.  They are for people: if the cluster does not answer, or the process is killed, they are lost.
+
+The thread lasts as long as the process.  gevent and eventlet give each thread that waits an event loop, and never close its files.
 """
 
 import atexit
+import contextlib
 import logging
 import socket
 import time
 from collections import Counter, defaultdict
+from queue import Empty
 from typing import NamedTuple
 
 from coord_celery.events.details import DUPLICATE, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
 from coord_celery.link import AppLink
-from coord_core import errors
+from coord_core import Client, errors
 from coord_core.client.runtime import forks
-from coord_core.client.runtime.greenlets import RLock, start_thread
+from coord_core.client.runtime.greenlets import RLock, SimpleQueue, Thread, start_thread
 
 logger = logging.getLogger("coord.celery")
 
 PAUSE_S = 1.0
+#: How long a program that exits waits for the last write.
+EXIT_S = 1.0
 #: For how many tasks duplicates are recorded in one pause.
 TASKS_MAX = 1_000
 
@@ -28,7 +34,9 @@ TASKS_MAX = 1_000
 class _Original(NamedTuple):
     """The task that has the key."""
 
-    link: AppLink
+    #: The one that has found it.  The link would open another session after the program has closed it.
+    client: Client
+    topic: str
     name: str
     key: str
     task_id: str
@@ -43,44 +51,55 @@ class Duplicates:
 
     def _reset(self) -> None:
         self._counts = Counter[_Original]()
-        self._is_scheduled = False
         # Reentrant, because a signal handler may publish a task.
-        self._counting, self._publishing = RLock(), RLock()
+        self._counting = RLock()
+        #: The first wakes the thread.  The second also ends its pause, and then the thread.
+        self._work, self._exit = SimpleQueue[None](), SimpleQueue[None]()
+        self._thread: Thread | None = None
 
     def add(self, link: AppLink, name: str, key: str, task_id: str) -> None:
         """Count a call of the task `name` that was not sent because of the task with this id."""
         if not (task_id and link.settings.events_topic):
             return
-        original = _Original(link, name, key, task_id)
-        with self._counting:
-            if original in self._counts or len(self._counts) < TASKS_MAX:
-                self._counts[original] += 1
-            was_scheduled, self._is_scheduled = self._is_scheduled, True
-        if not was_scheduled:
-            try:
-                start_thread(self._publish_later, "coord-duplicates")
-            except RuntimeError:  # the program exits, or has too many threads
-                self._is_scheduled = False
-
-    def publish(self) -> None:
-        with self._publishing:  # at the exit, this waits for the thread
+        with contextlib.suppress(errors.CoordError, RuntimeError):  # no session, or no thread can be started
+            original = _Original(link.client(), link.settings.events_topic, name, key, task_id)
             with self._counting:
-                counts, self._counts = self._counts, Counter()
-            events = defaultdict[AppLink, list[Event]](list)
-            for original, count in counts.items():
-                events[original.link].append(_event(original, count))
-            for link, own in events.items():
-                try:
-                    for batch in in_batches(map(encode, own)):
-                        link.client().topic(link.settings.events_topic).publish_all(batch)
-                except errors.CoordError as error:
-                    logger.debug("duplicates of %d tasks are not recorded: %s", len(own), error)
+                if self._thread is None:
+                    self._thread = start_thread(self._run, "coord-duplicates")
+                if not self._counts:
+                    self._work.put(None)
+                if original in self._counts or len(self._counts) < TASKS_MAX:
+                    self._counts[original] += 1
 
-    def _publish_later(self) -> None:
-        time.sleep(PAUSE_S)
-        with self._publishing:  # if the cluster is slow, at most one more thread waits here
-            self._is_scheduled = False
-            self.publish()
+    def stop(self) -> None:
+        """Record what is left, for at most `EXIT_S`."""
+        forks.generation()  # resets this object in a child whose fork called no hooks
+        if self._thread is not None:
+            self._exit.put(None)
+            self._work.put(None)
+            self._thread.join(EXIT_S)
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            self._work.get()
+            with contextlib.suppress(Empty):
+                self._exit.get(timeout=PAUSE_S)
+                is_last = True
+            self._publish()
+
+    def _publish(self) -> None:
+        with self._counting:
+            counts, self._counts = self._counts, Counter()
+        events = defaultdict[tuple[Client, str], list[Event]](list)
+        for original, count in counts.items():
+            events[original.client, original.topic].append(_event(original, count))
+        for (client, topic), own in events.items():
+            try:
+                for batch in in_batches(map(encode, own)):
+                    client.topic(topic).publish_all(batch)
+            except errors.CoordError as error:
+                logger.debug("duplicates of %d tasks are not recorded: %s", len(own), error)
 
 
 def _event(original: _Original, count: int) -> Event:
@@ -89,4 +108,4 @@ def _event(original: _Original, count: int) -> Event:
 
 
 duplicates = Duplicates()
-atexit.register(duplicates.publish)
+atexit.register(duplicates.stop)

@@ -1,0 +1,72 @@
+"""Recording duplicates does no harm to the program that publishes them."""
+
+import json
+import subprocess
+import sys
+import threading
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from coord_celery.events import duplicates
+
+import coord_core
+from tests.coord_celery.processes import with_our_path
+
+pytestmark = pytest.mark.xdist_group("celery")
+
+PATCHES = {
+    "none": "",
+    "gevent": "from gevent import monkey; monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
+PUBLISHER = """
+import os, time
+from celery import Celery
+from coord_celery import init_app, singleton_task
+from coord_celery.events import duplicates
+
+app = init_app(Celery("shop", broker="memory://"))
+app.conf.update(coord_url=os.environ["URL"], coord_events_topic="/events")
+
+@singleton_task(app, name="sync")
+def task():
+    pass
+
+topic, files = app.coord_link.client().topic("/events"), []
+task.delay()
+duplicates.PAUSE_S = 0
+for number in range(20):
+    task.delay()
+    while not (status := topic.info()) or status.end <= number:
+        time.sleep(0.005)
+    files.append(len(os.listdir("/dev/fd")))
+print(files[-1] - files[4])
+duplicates.PAUSE_S, duplicates.EXIT_S = 600, 60
+task.delay()
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("library", PATCHES)
+def test_publisher_leaks_no_files_and_records_the_last_duplicates_at_its_exit(cluster, library):
+    url = f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}"
+    output = subprocess.check_output([sys.executable, "-c", PATCHES[library] + PUBLISHER], env=with_our_path(URL=url), timeout=120)
+    assert int(output) < 10
+    with coord_core.connect(url) as client:
+        assert sum(json.loads(each.payload)["count"] for each in client.topic("/events").read("earliest", 100)) == 21
+
+
+def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
+    answer, answered = threading.Event(), []
+
+    class Silent:
+        def topic(self, _):
+            return SimpleNamespace(publish_all=lambda _: answered.append(answer.wait(60)))
+
+    monkeypatch.setattr(duplicates, "EXIT_S", 0.01)
+    own = duplicates.Duplicates()
+    own.add(SimpleNamespace(client=Silent, settings=SimpleNamespace(events_topic="/events")), "sync", "7", "first")
+    own.stop()
+    assert not answered
+    answer.set()
