@@ -16,6 +16,7 @@ from typing import Any
 from uuid import uuid4
 
 from celery.events import Event as new_event
+from celery.exceptions import TimeLimitExceeded
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
 
@@ -28,7 +29,7 @@ from coord_celery.paths import resource_at
 from coord_celery.setting_names import with_real_names
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.client.blocking.threads import new_loop
-from coord_core.client.runtime.greenlets import Hub, Thread, current_hub, start_thread
+from coord_core.client.runtime.greenlets import Hub, Thread, current_hub, patched_by, start_thread
 
 logger = logging.getLogger("coord.celery")
 
@@ -210,15 +211,20 @@ class RecordedRequest:
         try:
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
-            if not self._is_done and self.task.send_events:
-                self._record_end(getattr(exc_info.exception, "exc", exc_info.exception))  # billiard may wrap it
-            self._finish()
+            self._end_with(getattr(exc_info.exception, "exc", exc_info.exception))  # billiard may wrap it
 
-    def _record_end(self, error: BaseException) -> None:
-        """Record an end for which Celery has no event, such as `Ignore`.  Otherwise the task would seem to run for ever."""
-        kind = PARKED if self._details.comes_again and not self._details.reason else IGNORED
-        fields = {"uuid": self._delivery.task_id, "hostname": self.hostname, "exception": saferepr(error)}
-        self.recorder.record(new_event(kind, **fields, **self._details.field()), self._delivery)
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        super().on_timeout(soft, timeout)  # type: ignore[misc]
+        if not soft and patched_by():  # the gevent pool calls no `on_failure` after it, and Celery 5.5 sends no event here
+            self._end_with(TimeLimitExceeded(timeout))
+
+    def _end_with(self, error: BaseException) -> None:
+        """Record the end if Celery has sent no event for it, as for `Ignore`.  Otherwise the task would seem to run for ever."""
+        if not self._is_done and self.task.send_events:
+            kind = PARKED if self._details.comes_again and not self._details.reason else IGNORED
+            fields = {"uuid": self._delivery.task_id, "hostname": self.hostname, "exception": saferepr(error)}
+            self.recorder.record(new_event(kind, **fields, **self._details.field()), self._delivery)
+        self._finish()
 
     def _defer_answer(self, answer: Answer, *args: Any) -> None:
         if not self._delivery.acks_late:
@@ -240,7 +246,7 @@ def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
     resource = None if place is None else resource_at(place.path)
     try:
         sent = float(headers.get(SENT_HEADER) or 0)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError, OverflowError):
         sent = 0
     return Details(
         sent=sent if math.isfinite(sent) else 0,

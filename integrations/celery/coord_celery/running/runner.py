@@ -106,10 +106,9 @@ def trace(tracer: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with late_ends:
             outcome = tracer(*args, **kwargs)
     finally:
-        _runs.late_ends = None
+        found, _runs.details, _runs.late_ends = _runs.details, None, None
     if _runs.is_ignored and isinstance(outcome[0], ExceptionInfo) and outcome[0].type is Ignore:
         outcome[0].tb = None  # see `_start`
-    found, _runs.details = _runs.details, None
     return outcome if found is None else details.attach(outcome, found)
 
 
