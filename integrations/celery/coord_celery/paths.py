@@ -19,7 +19,7 @@
 import functools
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -45,6 +45,7 @@ ID_BYTES_MAX = 200
 _SPARE = "~spare"
 #: What `parked_id` adds to a task id: for the message, and for a retry or a replacement.
 _OF_MESSAGE, _OF_ATTEMPT = re.compile(r"#[0-9a-f]{12}$"), re.compile(r"(\.\d+)?(\+\d+)?$")
+_UUID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 
 #: Replaces an empty key or name.
 _EMPTY = "*"
@@ -181,9 +182,11 @@ def is_spare(piece_id: str) -> bool:
     return piece_id.endswith(_SPARE)
 
 
-def task_id_of(piece_id: str) -> str:
-    """Return the more likely one of `task_ids_of`."""
-    return min(task_ids_of(piece_id.removesuffix(_SPARE)), key=len)
+def task_id_of(piece_id: str, known: Container[str] = ()) -> str:
+    """Return the more likely one of `task_ids_of`: "job.2" is a retry of "job" only if that id is known, or is a UUID."""
+    candidates = sorted(task_ids_of(piece_id.removesuffix(_SPARE)), key=len)
+    short, long = candidates[0], candidates[-1]
+    return short if long not in known and (short in known or _UUID.fullmatch(short)) else long
 
 
 def task_ids_of(piece_id: str) -> set[str]:

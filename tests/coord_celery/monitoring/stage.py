@@ -4,6 +4,7 @@ import time
 import uuid
 
 import msgspec
+from coord_celery import revoked
 from coord_celery.events.records import encode, in_batches
 from coord_celery.paths import app_path, lock_path, reservation_path
 from coord_celery.project import Project
@@ -33,9 +34,13 @@ class Stage:
     def park(self, *ids, path=LOCK):
         self.client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
 
-    def reserve(self, task_id, key="7", ago=0):
+    def reserve(self, task_id, key="7", ago=0, **kind):
         then = time.time() - ago
-        self.client.value(reservation_path("shop.sync", key)).set(QueuedTask(task_id, Project(), then, then, then + 999).encode())
+        queued = QueuedTask(task_id, Project(), then, then, then + 999, **kind)
+        self.client.value(reservation_path("shop.sync", key)).set(queued.encode())
+
+    def revoke(self, task_id):
+        revoked.record(self.client, [task_id], terminate=False)
 
     def publish(self, *deliveries):
         for batch in in_batches(encode(event) for events in deliveries for event in events):

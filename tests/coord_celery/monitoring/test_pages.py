@@ -70,7 +70,7 @@ def test_state_of_each_history(stage, console):
         "queued-prefetched": [delivery("queued-prefetched")],
         "queued-on-dead-worker": [delivery("queued-on-dead-worker", worker="dead")],
         "queued-rejected": [delivery("queued-rejected", "started", "rejected", requeue=True)],
-        "queued-replaced": [delivery("queued-replaced", "started", "coord-ignored", exception="Ignore('Replaced by new task')")],
+        "replaced": [delivery("replaced", "started", "coord-ignored", exception="Ignore('Replaced by new task')")],
         "queued-same-id": [delivery("queued-same-id", "started", "succeeded"), delivery("queued-same-id", ago=5)],
         "lost": [delivery("lost", "started", worker="dead")],
         "lost-cancelled": [delivery("lost-cancelled", "started", "cancelled")],
@@ -82,6 +82,12 @@ def test_state_of_each_history(stage, console):
             delivery("succeeded-overtaken", "started", "succeeded", retries=1, ago=50),
             delivery("succeeded-overtaken", "started", "retried", worker="dead"),
         ],
+        "succeeded-slow-clock": [
+            parked("succeeded-slow-clock", ago=5),
+            delivery("succeeded-slow-clock", "started", "retried", ago=4),
+            delivery("succeeded-slow-clock", "started", "succeeded", retries=1, worker="w2"),
+        ],
+        "unknown-purged": [delivery("unknown-purged", "started", "retried", ago=90_000, **sent_back)],
         "succeeded-with-copy": [
             delivery("succeeded-with-copy", "started", "succeeded"),
             delivery("succeeded-with-copy", "started", "coord-ignored", ago=5, **dropped),
@@ -114,7 +120,9 @@ def test_tasks_of_older_workers_run_while_the_worker_stands_by(stage, console):
     stage.hold("", app_path("shop", "porter"))
     pid = stage.client.lock(app_path("shop", "porter")).holder().owner.pid
     stage.publish(*([{**each, "worker_id": "", "pid": pid + more} for each in delivery(f"t{more}", "started")] for more in (0, 1)))
-    assert console.states() == {"t0": "running", "t1": "lost"}
+    parked_and_run = delivery("t2", "started") + delivery("t2", "started", "succeeded", ago=5)
+    stage.publish([{**each, "worker_id": "", "pid": pid} for each in parked_and_run])
+    assert console.states() == {"t0": "running", "t1": "lost", "t2": "succeeded"}
     assert "older than 0.4" in console.get("/work/workers").text
 
 
@@ -174,9 +182,85 @@ def test_healthy_app_has_no_problem_and_no_queue(stage, console):
     assert ("Nobody waits for a lock" in first, "waits or fails" in first) == (True, False)
     assert "porter" not in console.get("/locks").text
     stage.hold("first")
-    stage.park(parked_id("second", 2, 0), spare_id("second"))
+    second = str(uuid.uuid4())
+    stage.park(parked_id(second, 2, 0), spare_id(second))
     assert "is held: 1 task waits" in console.get("/").text
-    assert console.states("state=waiting") == {"second": "waiting"}
+    assert console.states("state=waiting") == {second: "waiting"}
+
+
+@in_one_namespace
+def test_parked_tasks_keep_ids_that_look_like_retries(stage, console):
+    stage.worker()
+    stage.hold("first")
+    stage.publish(*map(parked, ("job", "job.1", "a/b+2", "retried")))
+    stage.park(*(parked_id(id, 0, 0, "number") for id in ("job", "job.1", "a/b+2", "new.1", "new.2")), parked_id("retried", 3, 0))
+    assert console.states("state=waiting").keys() == {"job", "job.1", "a/b+2", "new.1", "new.2", "retried"}
+    assert console.states("state=unknown") == {}
+    for link in re.findall(r'href="(/work/task\?[^"]+)"', console.get(f"/locks/show?name=/shop{LOCK}").html):
+        assert console.get(link.replace("&amp;", "&")).status == 200
+
+
+@in_one_namespace
+def test_parked_task_waits_after_a_call_with_its_id_was_skipped(stage, console):
+    stage.worker()
+    stage.hold("first")
+    stage.park("same")
+    stage.publish(parked("same"), delivery("same", "started", "succeeded", ago=0, coord={"not_run": True}))
+    assert console.states() == {"first": "running", "same": "waiting"}
+
+
+@in_one_namespace
+def test_task_that_survives_its_termination_runs_while_it_has_its_lock(stage, console):
+    stage.worker()
+    stage.hold("stubborn")
+    stage.publish(delivery("stubborn", "started", "revoked", ago=0))
+    assert console.states() == {"stubborn": "running"}
+
+
+@in_one_namespace
+def test_app_without_a_worker_hides_no_queue_of_another_app(stage, console):
+    stage.worker()
+    stage.hold("first")
+    stage.park("second", "third")
+    stage.hold("mailing", mail := lock_path("billing.mail", ""))
+    stage.client.parking(app_path("billing", "waiting")).park(mail, "mail", b"", lock=mail)
+    first = console.get("/").text
+    assert "1 task waits (billing.mail), and no worker of its app runs" in first
+    assert "The lock of shop.sync (7) is held: 2 tasks wait" in first
+    assert console.get("/work").text.count("1 of 1 no worker") == 1
+
+
+def _is_blocked(console):
+    return "sends nothing" in console.get("/").text
+
+
+@in_one_namespace
+def test_key_is_not_blocked_if_calls_are_sent(stage, console):
+    stage.reserve("replaceable", "1", ago=100, is_replaceable=True)
+    assert not _is_blocked(console)
+    stage.reserve("revoked", "2", ago=100)
+    assert _is_blocked(console)
+    stage.revoke("revoked")
+    assert console.states() == {"replaceable": "queued", "revoked": "revoked"}
+    assert not _is_blocked(console)
+
+
+@in_one_namespace
+def test_topic_in_an_address_is_not_taken_for_events(stage, console):
+    stage.worker()
+    stage.client.topic("/orders").publish(b"{}")
+    stage.client.topic("/orders").seek("shipping", "earliest")
+    assert console.get("/work/tasks?topic=/shop/orders").status == 200
+    assert "shipping" not in console.get("/").text
+
+
+@in_one_namespace
+def test_idle_keys_count_for_the_bound_of_a_read(stage, console, monkeypatch):
+    monkeypatch.setattr("coord_celery.monitoring.snapshot.READ_MAX", 3)
+    stage.worker()
+    for key in "abcd":
+        stage.client.value(f"/celery/singleton/shop.sync/{key}/windows").set(b"{}")
+    assert "more locks or keys than the console reads" in console.get("/work/tasks").text
 
 
 async def _stand_by(client):

@@ -4,6 +4,7 @@ import json
 from urllib.parse import quote
 
 import pytest
+from coord_celery import singleton_workflow
 
 from tests.coord_celery.monitoring.conftest import end, last_lines
 from tests.coord_celery.test_commands import invoke
@@ -78,3 +79,16 @@ def test_pages_tell_the_story_of_each_task(desk, console, pool):
     assert {task["id"]: task["state"] for task in listed} == console.states()
     assert worker.name in invoke(desk.app, "workers")[1]
     assert second.id in invoke(desk.app, "tasks", "ValueError", "--state", "failed")[1]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_time_limit_and_failed_workflow_leave_no_task_pending(desk, console, pool):
+    desk.start_worker("-c", "2", "-P", pool)
+    plain = desk.app.tasks["monitored.plain"]
+    limited = plain.apply_async((1,), time_limit=0.3).id
+    workflow = singleton_workflow(plain.si(2).set(task_id="step") | plain.si(3), "nightly").delay().id
+    until(lambda: "step" in last_lines(desk), "the first step runs")
+    end(desk, "step", "failed")
+    expected = {limited: "failed", workflow: "replaced", "step": "failed"}
+    until(lambda: console.states() == expected, "all have ended", pause=0.1)
+    assert console.states("find=TimeLimitExceeded").keys() == {limited}

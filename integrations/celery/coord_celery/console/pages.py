@@ -17,11 +17,11 @@ from coord_celery import paths
 from coord_celery.events.details import LimitInfo
 from coord_celery.monitoring.history import TIMELINE_MAX, TaskRecord, WholeEvent
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
-from coord_celery.monitoring.namespace import RECENT_S, Namespace
+from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problems import Problem, waiting_by_gate
 from coord_celery.monitoring.projects import find_projects
 from coord_celery.monitoring.snapshot import Gate, listed
-from coord_celery.monitoring.states import State, TaskInfo
+from coord_celery.monitoring.states import RECENT_S, State, TaskInfo
 from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
 from coord_celery.monitoring.timeline import timeline_of
 from coord_core import AsyncClient
@@ -103,10 +103,12 @@ class TaskPages:
     async def task(self, visit: Visit) -> Page:
         overview, task_id, project = await self.overview(visit), visit.given("id"), visit.given("project")
         places = [project] if project else [each.path for each in overview.namespaces]
-        task = next(filter(None, (overview.by_id.get((place, task_id)) for place in places)), None)
+        # The page of a lock cannot tell the id "job.2" from a retry of "job".
+        ids = sorted(paths.task_ids_of(paths.parked_id(task_id, 0, 0)), key=len)
+        task = next(filter(None, (overview.by_id.get((place, each)) for each in (task_id, ids[0]) for place in places)), None)
         if task is None:
             return Page("celery/no_task", {"it": common(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
-        found = _namespace(overview, task.namespace)
+        found, task_id = _namespace(overview, task.namespace), task.id
         record, events = TaskRecord(task_id), list[WholeEvent]()
         for topic, history in found.histories.items():
             if task_id in history.tasks:

@@ -59,17 +59,22 @@ class Event(msgspec.Struct, gc=False):
     eta: str | None = None
     runtime: float | None = None
     exception: str | None = None
+    traceback: str | None = None
     requeue: bool | None = None
     expired: bool | None = None
     count: int = 0
     coord: Details = _NO_DETAILS
+
+    def __post_init__(self) -> None:
+        # After a time limit, or the death of a pool process, Celery reports billiard's wrapper in place of the exception.
+        if self.exception == "ExceptionWithTraceback()" and self.traceback:
+            self.exception = self.traceback.rstrip('"\n').rpartition("\n")[2].removeprefix("billiard.exceptions.")
 
 
 class WholeEvent(Event, gc=False):
     """With the fields that only the page of a task shows."""
 
     result: Any = None
-    traceback: str | None = None
     parent_id: str | None = None
     root_id: str | None = None
 
@@ -98,6 +103,9 @@ class Delivery(msgspec.Struct, gc=False):
     #: Of its first event, and of its last one.
     first: float
     last: float
+    #: Of the same two events in the topic.
+    first_offset: int
+    last_offset: int
     #: When the call was published or, with an ETA, due.
     due: float = 0
     started: float = 0
@@ -199,9 +207,7 @@ class History:
                     event.timestamp = _time_of(event, time() - (fetched.time_ms - record.time_ms) / 1000)
                     events.append(event)
         # A batch whose answer was lost is on the topic twice.
-        return sorted(
-            {(each.type, each.record_id, each.timestamp): each for each in events}.values(), key=lambda each: each.timestamp
-        )
+        return sorted({(each.type, each.record_id): each for each in events}.values(), key=lambda each: each.timestamp)
 
     async def _read(self, topic: AsyncDistributedTopic) -> None:
         while True:
@@ -263,7 +269,7 @@ class History:
         for delivery in reversed(record.deliveries):
             if delivery.attempt == attempt[:_TEXT_MAX] and delivery.worker is worker:
                 return delivery
-        record.deliveries.append(Delivery(attempt[:_TEXT_MAX], retries, worker, when, when))
+        record.deliveries.append(Delivery(attempt[:_TEXT_MAX], retries, worker, when, when, record.offsets[-1], 0))
         if len(record.deliveries) > _DELIVERIES_MAX:
             del record.deliveries[next((at for at, each in enumerate(record.deliveries) if at and each.end), 1)]
         return record.deliveries[-1]
@@ -272,7 +278,7 @@ class History:
         details = event.coord
         if delivery.end:  # such as `task-rejected` after `task-failed`
             return
-        delivery.last = when
+        delivery.last, delivery.last_offset = when, record.offsets[-1]
         if event.type == RECEIVED:
             arguments = " ".join(str(each) for each in (event.args, event.kwargs) if each not in (None, "", "()", "[]", "{}"))
             record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
@@ -321,7 +327,7 @@ _YEAR_S = 366 * 86_400.0
 
 def _time_of(event: Event, published: float) -> float:
     """Return the worker's time of the event, if that is plausible.  The event may have waited in its buffer."""
-    return event.timestamp if published - _YEAR_S < event.timestamp < published + 3_600 else published
+    return event.timestamp if published - _YEAR_S < event.timestamp < published else published
 
 
 def _eta_of(event: Event) -> float:

@@ -125,7 +125,9 @@ class Monitor:
         found, base = Namespace(snapshot, schedules), client.url.namespace
         topics = {path + EVENTS_TOPIC, *(topic for topic in projects.topics if _namespace_of(topic, projects) == path)}
         topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
-        topics |= {topic.removeprefix(base) for namespace, topic in self._histories if namespace == base + path}
+        # A topic stays known when its workers are gone.  One that a visitor has only named in an address has no workers.
+        known = (place for place, history in self._histories.items() if history.workers)
+        topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path}
         for topic in sorted(topics):
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
                 await self._read_topic(client, topic, found, timeout)

@@ -8,11 +8,8 @@ from dataclasses import dataclass, field
 from coord_celery.monitoring.history import History, SeenWorker, TaskRecord
 from coord_celery.monitoring.schedules import Schedule
 from coord_celery.monitoring.snapshot import Snapshot
-from coord_celery.monitoring.states import Liveness, State, TaskInfo, tasks_of
+from coord_celery.monitoring.states import RECENT_S, Liveness, State, TaskInfo, tasks_of
 from coord_core.client.resources.topic_data import GroupStatus
-
-#: Tasks that have ended, and workers that are gone, count in problems for so many seconds.
-RECENT_S = 24 * 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +53,9 @@ class Namespace:
         snapshot, records = self.snapshot, dict[str, TaskRecord]()
         for history in self.histories.values():
             records |= history.tasks
-        self.tasks = list(tasks_of(snapshot, records))
-        named = Counter(task.path for task in self.tasks if task.state is State.WAITING and task.id not in snapshot.parked)
+        parked = snapshot.parked_by_id(records)
+        self.tasks = list(tasks_of(snapshot, records, parked))
+        named = Counter(task.path for task in self.tasks if task.state is State.WAITING and task.id not in parked)
         self.unnamed = {path: gate.unnamed - named[path] for path, gate in snapshot.gates.items() if gate.unnamed > named[path]}
         liveness, recent = Liveness(snapshot), time.time() - RECENT_S
         seen = (worker for history in self.histories.values() for worker in history.workers.values())

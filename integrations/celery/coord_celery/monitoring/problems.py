@@ -7,9 +7,9 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Literal
 
-from coord_celery.monitoring.namespace import RECENT_S, Namespace
+from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.snapshot import Gate
-from coord_celery.monitoring.states import PENDING, State, TaskInfo
+from coord_celery.monitoring.states import PENDING, RECENT_S, State, TaskInfo
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.paths import resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
@@ -52,11 +52,13 @@ def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
 
 def _no_worker(found: Namespace) -> Iterator[Problem]:
     snapshot = found.snapshot
-    if snapshot.workers and snapshot.has_dispatcher:
-        return
-    states = PENDING if not snapshot.workers else (State.WAITING,)
-    tasks = [task for task in found.tasks if task.state in states]
-    number = len(tasks) + sum(found.unnamed.values())
+
+    def has_worker(path: str) -> bool:
+        """Only of a parked task is it known to which of the namespace's apps it belongs."""
+        return bool(snapshot.workers) and snapshot.has_dispatcher(path)
+
+    tasks = [task for task in found.tasks if task.state in PENDING and not has_worker(task.path)]
+    number = len(tasks) + sum(each for path, each in found.unnamed.items() if not has_worker(path))
     if number:
         names = sorted({task.name for task in tasks if task.name})
         which = f" ({', '.join(names[:3])}{', …' if len(names) > 3 else ''})" if names else ""
@@ -161,17 +163,17 @@ def gate_text(path: str, namespace: str) -> str:
 
 
 def _queues(found: Namespace) -> Iterator[Problem]:
-    if not found.snapshot.has_dispatcher:
-        return  # `_no_worker` has the reason
     for gate, number, tasks in waiting_by_gate(found):
+        if not gate.has_dispatcher:
+            continue  # `_no_worker` has the reason
         name, is_lock = gate_text(gate.path, found.path), gate.limit <= 1 and not gate.path.endswith("/permits")
         waiting = _count(number, "task waits", "tasks wait") + (f", the oldest for {_ago(tasks[0].since)}" if tasks else "")
         if gate.closed_until is not None:
             what = f"The lock of {name} is closed for {show_duration(max(0.0, gate.closed_until - time.time()))} more"
             to_do = "This is its cooldown, or its holder has died. It opens by itself"
         elif gate.taken < max(1, gate.limit):
-            what = f"A task whose turn it is at {name} has not reached a worker yet"
-            to_do = "Workers are busy, or none consumes its queue. If the message is lost, the next task follows by itself"
+            what = f"The task whose turn it is at {name} has not started yet"
+            to_do = "It waits for another of its limits, or for a worker. If its message is lost, the next task follows by itself"
         elif is_lock:
             what, to_do = f"The lock of {name} is held", "If its holder hangs, revoke it or break the lock"
         else:

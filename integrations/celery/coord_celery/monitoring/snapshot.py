@@ -4,9 +4,8 @@ The parts are read one after the other.  So a task that moves meanwhile can be i
 """
 
 import asyncio
-import contextlib
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
@@ -23,7 +22,7 @@ from coord_core.protocol.locks import ListedLock, LockParty
 from coord_core.protocol.parking import PIECES_NAMED_MAX
 from coord_core.protocol.semaphores import SemaphoreParty
 
-#: How many locks, reserved keys, and keys with parked tasks are read, of each.
+#: How many locks, reserved or debounced keys, and keys with parked tasks are read, of each.
 READ_MAX = 5_000
 #: How many parked tasks are named, those of the longest queues first.  Further ones are only counted.
 PARKED_MAX = 50_000
@@ -60,6 +59,8 @@ class Gate:
     unnamed: int = 0
     #: Parked tasks whose turn has come, and that have not taken it yet.
     called: int = 0
+    #: Whether a worker of their app sends its parked tasks when their turn comes.
+    has_dispatcher: bool = True
 
     @classmethod
     def of(cls, path: str, row: ListedLock) -> "Gate":
@@ -76,6 +77,7 @@ class Holding:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
+    piece_id: str
     #: Of the lock or semaphore.
     path: str
     since: float
@@ -102,10 +104,10 @@ class Snapshot:
     #: An app has more workers than its group can list.
     has_more_workers: bool = False
     gates: dict[str, Gate] = field(default_factory=dict)
-    #: These three by task id.
+    #: These two by task id.
     holdings: dict[str, Holding] = field(default_factory=dict)
-    parked: dict[str, Parked] = field(default_factory=dict)
     reserved: dict[str, Reserved] = field(default_factory=dict)
+    parked: list[Parked] = field(default_factory=list)
     #: Those of waiting tasks, and of tasks that were refused or put aside (`waiting/refused.py`).
     lots: list[ParkingStatus] = field(default_factory=list)
     #: The records of revoked tasks, by `revoked.record_path`.
@@ -118,10 +120,13 @@ class Snapshot:
             return False
         return revoked.will_not_serve(self.revocations.get(revoked.record_path(task_id)), task_id, has_started=False)
 
-    @property
-    def has_dispatcher(self) -> bool:
-        """Whether a worker sends the parked tasks whose turn has come."""
-        return not any(lot.keys_total and lot.consumer is None for lot in self.lots if lot.path.endswith("/waiting"))
+    def parked_by_id(self, known: Collection[str]) -> dict[str, Parked]:
+        """Return the first place of each parked task.  `known`: the ids of the tasks that have events."""
+        known = {*known, *self.reserved} if self.parked else ()
+        return {paths.task_id_of(each.piece_id, known): each for each in reversed(self.parked)}
+
+    def has_dispatcher(self, path: str) -> bool:
+        return path not in self.gates or self.gates[path].has_dispatcher
 
 
 async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
@@ -164,10 +169,14 @@ async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Rese
     while is_first or after is not None:
         listing = await client.list_locks(prefix, limit=_AT_ONCE, after=after, kinds=("value",))
         after, is_first = listing.next, False
-        for path, value in (await values_at(client, [row.path.removeprefix(client.url.namespace) for row in listing.rows])).items():
-            if (resource := paths.resource_at(path)) is not None:
-                for queued in _queued_in(resource, value.value):
-                    yield Reserved(path, value.version, resource, queued)
+        for each in _reserved_in(await values_at(client, [row.path.removeprefix(client.url.namespace) for row in listing.rows])):
+            yield each
+
+
+def _reserved_in(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
+    for path, value in values.items():
+        if (resource := paths.resource_at(path)) is not None:
+            yield from (Reserved(path, value.version, resource, queued) for queued in _queued_in(resource, value.value))
 
 
 def _queued_in(resource: TaskResource, value: bytes) -> list[QueuedTask]:
@@ -179,12 +188,9 @@ def _queued_in(resource: TaskResource, value: bytes) -> list[QueuedTask]:
 
 
 async def _read_reserved(client: AsyncClient, found: Snapshot) -> None:
-    async with contextlib.aclosing(reserved_keys(client, found.namespace + paths.reservations_prefix(None))) as keys:
-        async for each in keys:
-            if len(found.reserved) == READ_MAX:
-                found.is_cut = True
-                return
-            found.reserved[each.queued.task_id] = each
+    """The value of a debounced key stays for hours after its run, so the bound is on the values that are read."""
+    rows = await listed(client, found.namespace + paths.reservations_prefix(None), ("value",), found)
+    found.reserved = {each.queued.task_id: each for each in _reserved_in(await values_at(client, list(rows)))}
 
 
 async def _read_lot(client: AsyncClient, path: str, found: Snapshot) -> None:
@@ -209,9 +215,10 @@ async def _read_lot(client: AsyncClient, path: str, found: Snapshot) -> None:
         gate = found.gates.setdefault(lock, Gate(lock))
         gate.unnamed += key.waiting - most + (key.called if status.consumer is None else 0)
         gate.called += key.called
+        gate.has_dispatcher &= status.consumer is not None
         pieces = await lot.waiting(key.key, most) if most else ()
         for position, piece in enumerate(each for each in pieces if not paths.is_spare(each.id)):
-            found.parked.setdefault(paths.task_id_of(piece.id), Parked(lock, time.time() - piece.since, position))
+            found.parked.append(Parked(piece.id, lock, time.time() - piece.since, position))
 
     for start in range(0, len(wanted), _AT_ONCE):
         await asyncio.gather(*(read(*each) for each in wanted[start : start + _AT_ONCE]))
@@ -236,7 +243,7 @@ async def _read_gates(client: AsyncClient, found: Snapshot) -> None:
     for path, row in rows.items():
         if not paths.is_internal(path):
             gate, parked = Gate.of(path, row), found.gates.get(path) or Gate(path)
-            gate.unnamed, gate.called = parked.unnamed, parked.called
+            gate.unnamed, gate.called, gate.has_dispatcher = parked.unnamed, parked.called, parked.has_dispatcher
             found.gates[path] = gate
 
 

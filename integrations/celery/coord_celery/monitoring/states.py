@@ -21,13 +21,16 @@ import msgspec
 
 from coord_celery.events.details import IGNORED, PARKED
 from coord_celery.monitoring.history import Delivery, SeenWorker, TaskRecord
-from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.monitoring.snapshot import Parked, Snapshot
 from coord_celery.paths import resource_at
 
 #: A worker that is no member of its group is gone if it has recorded nothing for so many seconds.  Before, it may be joining.
 JOINING_S = 3.0
 #: A task that needs a lock and does not hold one counts as running after so many seconds: an operator may have broken its lock.
 ADMISSION_S = 5.0
+#: For so many seconds, tasks that have ended and workers that are gone count in problems, and a message that only events place at
+#: the broker is believed to be there.
+RECENT_S = 24 * 3600.0
 
 #: How workers of releases before 0.4 say that they have sent a task back to the broker.
 _SENT_BACK = re.compile(r"(?:SingletonConflict|CoordUnavailable)\(.*, '([^']*)'\)", re.DOTALL)
@@ -43,6 +46,7 @@ class State(StrEnum):
     SUCCEEDED = "succeeded"
     SKIPPED = "skipped"
     REVOKED = "revoked"
+    REPLACED = "replaced"
     IGNORED = "ignored"
     UNKNOWN = "unknown"
 
@@ -101,34 +105,34 @@ class Liveness:
         return worker.status != "worker-offline" and (is_joining or self._snapshot.has_more_workers)
 
 
-def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord]) -> Iterator[TaskInfo]:
+def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord], parked: Mapping[str, Parked]) -> Iterator[TaskInfo]:
     """Yield each task of which the cluster or the events know.  The caller must not change them."""
-    in_cluster = snapshot.holdings.keys() | snapshot.parked.keys() | snapshot.reserved.keys()
+    in_cluster = snapshot.holdings.keys() | parked.keys() | snapshot.reserved.keys()
     liveness = Liveness(snapshot)
     for record in records.values():
         if record.ended is not None and record.id not in in_cluster:
             yield record.ended
         elif record.deliveries or record.id in in_cluster:
-            yield _task(snapshot, liveness, record)
+            yield _task(snapshot, liveness, record, parked.get(record.id))
     for task_id in in_cluster - records.keys():
-        yield _task(snapshot, liveness, TaskRecord(task_id))
+        yield _task(snapshot, liveness, TaskRecord(task_id), parked.get(task_id))
 
 
-def _task(snapshot: Snapshot, liveness: Liveness, record: TaskRecord) -> TaskInfo:
+def _task(snapshot: Snapshot, liveness: Liveness, record: TaskRecord, parked: Parked | None) -> TaskInfo:
     task = TaskInfo(snapshot.namespace, record.id, record.name, record.key, record.arguments, entry=record.entry)
     task.duplicates, task.last_duplicate = record.duplicates, record.last_duplicate
-    holding, parked, reserved = snapshot.holdings.get(task.id), snapshot.parked.get(task.id), snapshot.reserved.get(task.id)
+    holding, reserved = snapshot.holdings.get(task.id), snapshot.reserved.get(task.id)
     latest = _latest(record, liveness)
     if latest is not None:
         _from_events(task, record, latest, snapshot, liveness)
     ended = task.since if latest is not None and _is_final(latest) else 0
     for resource in filter(None, (resource_at(each.path) for each in (holding, parked, reserved) if each is not None)):
         task.name, task.key = task.name or resource.task, task.key or resource.key
-    # The lock of a task that has just been retried or parked was held only until then.
-    if holding is not None and holding.since > (latest.last if latest is not None and latest.end else 0):
+    # The lock of a task that has just been retried or parked was held only until then.  But a task can survive `terminate`.
+    if holding is not None and (latest is None or latest.end in ("", "task-revoked") or holding.since > latest.last):
         _set(task, State.RUNNING, holding.since, path=holding.path if resource_at(holding.path) else "")
         task.worker, task.is_in_worker = task.worker or _name_of_worker(snapshot, holding.owner.host), True
-    elif parked is not None and parked.since > ended:
+    elif parked is not None and ended < max(parked.since, snapshot.taken_at):
         holder = snapshot.gates[parked.path].holder
         _set(
             task, State.WAITING, parked.since, f"{parked.position:,} ahead of it" if parked.position else "it is next", parked.path
@@ -142,11 +146,12 @@ def _task(snapshot: Snapshot, liveness: Liveness, record: TaskRecord) -> TaskInf
             _set(task, State.WAITING, task.since, path=gate.path)
     elif ended:
         record.ended = task
-    if task.state in PENDING:
-        task.has_key = reserved is not None and reserved.resource.part == "queued"
-        task.due = task.due if reserved is None else reserved.queued.due
-        if snapshot.is_revoked(task.id):
-            _set(task, State.REVOKED, task.since, "a worker drops its message when it gets it")
+    elif task.state in PENDING and not (task.is_in_worker or task.path or reserved) and task.since < snapshot.taken_at - RECENT_S:
+        _set(task, State.UNKNOWN, task.since, "no worker has received its message for a day")
+    if task.state in PENDING and snapshot.is_revoked(task.id):
+        _set(task, State.REVOKED, task.since, "a worker drops its message when it gets it")
+    if task.state in PENDING and reserved is not None:
+        task.has_key, task.due = reserved.resource.part == "queued" and not reserved.queued.is_replaceable, reserved.queued.due
     return task
 
 
@@ -162,16 +167,23 @@ def _name_of_worker(snapshot: Snapshot, host: str) -> str:
 
 
 def _latest(record: TaskRecord, liveness: Liveness) -> Delivery | None:
-    """Return the delivery that decides.  Workers record side by side, so the order of the topic does not say which one it is."""
+    """Return the delivery that decides.
+
+    Workers record side by side, and their clocks differ.  So a delivery follows an end only if the topic and the clocks agree.
+    """
     if len(record.deliveries) <= 1:
         return next(iter(record.deliveries), None)
 
+    ended_at = max((each.last_offset for each in record.deliveries if _is_final(each)), default=-1)
+
     def rank(delivery: Delivery) -> tuple[int, float]:
-        if _is_dropped(delivery):
-            return 0, delivery.first
-        if not delivery.end and delivery.started > delivery.worker.gap and liveness.is_alive(delivery.worker):
+        worker = delivery.worker
+        # A worker without an id records no end for a task that it parks.
+        if not delivery.end and worker.id and delivery.started > worker.gap and liveness.is_alive(worker):
             return 2, -delivery.started
-        return 1, delivery.last if _is_final(delivery) else delivery.first
+        if _is_final(delivery):
+            return 1, delivery.last
+        return 0 if _is_dropped(delivery) or delivery.first_offset < ended_at else 1, delivery.first
 
     return max(record.deliveries, key=rank)
 
@@ -247,13 +259,10 @@ def _from_pause(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None:
         task.exception, task.retries = end.exception, end.retries + 1
     elif _is_dropped(end):
         _set(task, State.UNKNOWN, end.last, "a worker has dropped a message of it, because another one does the work")
+    elif end.end == IGNORED:  # not queued: if an earlier task of the replacement fails, no message with this id follows
+        _set(task, State.REPLACED, end.last, "the last task of its replacement gets this id")
     else:
-        _set(
-            task,
-            State.QUEUED,
-            end.last,
-            "it has replaced itself" if end.end == IGNORED else "its message has gone back to the broker",
-        )
+        _set(task, State.QUEUED, end.last, "its message has gone back to the broker")
 
 
 def _from_parking(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None:
@@ -261,7 +270,7 @@ def _from_parking(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None:
     path = snapshot.namespace + end.details.waits_for
     gate = snapshot.gates.get(path)
     if end.last > snapshot.taken_at or (gate is not None and gate.unnamed) or (gate is None and snapshot.is_cut):
-        _set(task, State.WAITING, end.last, "" if snapshot.has_dispatcher else "no worker sends it", path)
+        _set(task, State.WAITING, end.last, "" if snapshot.has_dispatcher(path) else "no worker sends it", path)
     elif gate is not None and gate.called:
         _set(task, State.QUEUED, end.last, "its turn has come, and the broker has its message", path)
     else:
@@ -284,7 +293,7 @@ def _from_worker(task: TaskInfo, record: TaskRecord, latest: Delivery, snapshot:
         if before is not None and before.end == "task-retried":
             _from_pause(task, before, snapshot)
         else:
-            _set(task, State.QUEUED, latest.first, "its worker has no free process" if latest.due <= time.time() else "")
+            _set(task, State.QUEUED, latest.first, "its worker has not started it yet" if latest.due <= time.time() else "")
         task.is_in_worker, task.due = True, latest.due
     elif latest.locks and latest.started > snapshot.taken_at - ADMISSION_S and not snapshot.is_cut:
         _set(task, State.QUEUED, latest.first, "its worker asks for its lock")
