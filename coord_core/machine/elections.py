@@ -350,8 +350,8 @@ class Elections:
     def _elect(self, candidacy: Candidacy) -> None:
         assert candidacy.attachment.alive, "candidates leave in the entry that ends their attachment"
         assert candidacy.epoch < self._entry.index, "an entry elects once"
-        self._cancel_timeout(candidacy)
         candidacy.epoch = Epoch(self._entry.index)
+        self._cancel_timeout(candidacy)
         candidacy.since_ms = self._entry.time_ms
         self._streams.emit(_stream(candidacy.path), LeaderElected(self._candidate(candidacy)))
 
