@@ -18,6 +18,7 @@ send() { # METHOD QUERY TIMEOUT. The pipe keeps the token out of `ps`.
       -w '%{http_code}' "$url?$2") || body=000
   status=${body#"${body%???}"} body=${body%???}
   [ "$status" = 200 ] && valid=$(field '.valid_for | floor') && [ "$valid" ] &&
+    renew_at=$((now + valid / 5)) &&
     stop_at=$((now + valid - 4)) # the command has the last seconds to stop
 }
 
@@ -38,7 +39,7 @@ for attempt in 1 2 3 4 5; do
   clock
   wait=$((end > now ? end - now : 0))
 done
-lease=$(field .lease) token=$(field .token) ttl=$(field '.ttl | floor')
+lease=$(field .lease) token=$(field .token)
 trap finish EXIT
 trap 'exit 1' HUP INT TERM
 trap '' TSTP # Ctrl-Z would stop the renewals, but not the command
@@ -48,14 +49,14 @@ clock
 
 # `timeout` passes SIGTERM on to the command and its children, also if this script dies.
 COORD_FENCING_TOKEN=$token setpriv --pdeathsig TERM timeout -k 2 0 "$@" &
-job=$! renew_at=$((now + ttl / 5))
+job=$!
 while clock && [ "$now" -lt "$stop_at" ] && ! is_refusal; do
   kill -0 "$job" 2>/dev/null || { wait "$job"; exit; }
   if [ "$now" -lt "$renew_at" ]; then
     sleep 0.2
   else
     renew_at=$((now + 1))
-    send PUT "lease=$lease" $(((stop_at - now + 1) / 2)) && renew_at=$((now + ttl / 5))
+    send PUT "lease=$lease" $(((stop_at - now + 1) / 2))
   fi
 done
 fail 76 'the lock is lost'

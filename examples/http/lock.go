@@ -117,7 +117,7 @@ func (l *lock) keepAlive(ctx context.Context, held grant) error {
 			return nil
 		}
 		valid, cancel := context.WithDeadline(ctx, held.until)
-		sleep(valid, pause)
+		sleep(valid, math.Min(pause, time.Until(held.until).Seconds()/2))
 		renewed, err := l.send(valid, "PUT", "lease="+held.Lease, held.TTL/3)
 		cancel()
 		if isRefusal(err) {

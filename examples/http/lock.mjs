@@ -55,7 +55,7 @@ export async function withLock(name, work, { ttl = 30, wait = 60 } = {}) {
     let pause = lock.ttl / 5
     while (isHeld()) {
       try {
-        await sleep(Math.min(pause, left()) * 1000, null, { signal })
+        await sleep(Math.min(pause, left() / 2) * 1000, null, { signal })
         lock = await send('PUT', url, { lease }, Math.min(lock.ttl / 3, left()))
         pause = lock.ttl / 5
       } catch (error) {

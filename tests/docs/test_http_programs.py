@@ -199,6 +199,20 @@ def work_outlasts_the_ttl_and_a_failed_renewal(run: Run):
     run.assert_succeeds()
 
 
+def lease_with_little_time_left_is_renewed(run: Run):
+    """As after a slow response, or after a wait that is much longer than the TTL."""
+
+    def shorten(request: Request):
+        status, body = request.forward()
+        time_to_stop_s = LONG_TTL_S / 5 if run.language in ("node", "go") else 0
+        return status, json.dumps(json.loads(body) | {"valid_for": time_to_stop_s + 20}).encode()
+
+    seen = run.behind_proxy(POST=shorten)
+    run.start()
+    run.wait_for(lambda: "PUT" in seen.methods)
+    run.assert_succeeds()
+
+
 def broken_lock_stops_the_work_before_the_release(run: Run):
     statuses, steps_at_release = [], []
 
@@ -396,6 +410,7 @@ CASES: dict[str, Callable[[Run], None]] = {
     "renewals get HTML": partial(failing_renewals_stop_the_work, replying(200)),
     "renewals get empty JSON": partial(failing_renewals_stop_the_work, replying(200, b"{}")),
     "shorter ttl": shorter_ttl_of_the_response_counts,
+    "little time left": lease_with_little_time_left_is_renewed,
     "response hangs": partial(request_is_repeated, lambda request: lose_response(request) or request.hang()),
     "broken lock": broken_lock_stops_the_work_before_the_release,
     "late grant": late_grant_starts_no_work,
