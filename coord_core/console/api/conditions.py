@@ -30,7 +30,9 @@ _STANDARD = ("ifmatch", "ifnonematch", "ifmodifiedsince", "ifunmodifiedsince")
 #: Other headers that are meant to limit a change.  For Content-Range, see RFC 9110, 14.5.
 _LIMITING = ("etag", "contentrange")
 #: The options in the URL that are conditions.
-_OPTIONS = frozenset({"version", "expected", "fence"})
+CONDITION_OPTIONS = frozenset({"version", "expected", "fence"})
+#: A header `Version` with any other text, such as v2, names the version of a program.  Service meshes route by it.
+_VERSION_OF_VALUE = re.compile(r'-?\d*|null|undefined|None|.*".*')
 
 
 def etag(version: int) -> str:
@@ -55,9 +57,10 @@ class Conditions(NamedTuple):
 def conditions_of(headers: Headers, options: Collection[str], *, has_etag: bool, reads: bool) -> Conditions:
     """Return the conditions of a request.  `options`: the names of those that its URL can have.  Raises `BadRequest`."""
     known = {IF_MATCH.lower(), IF_NONE_MATCH.lower()} if has_etag else set()
-    in_url = sorted(_OPTIONS.intersection(options))
-    for name in headers:
-        if name not in known and not (reads and name in _OF_CACHES) and (name in in_url or _looks_like_condition(name)):
+    in_url = sorted(CONDITION_OPTIONS.intersection(options))
+    for name, text in headers.items():
+        is_option = name in in_url and (name != "version" or _VERSION_OF_VALUE.fullmatch(text))
+        if name not in known and not (reads and name in _OF_CACHES) and (is_option or _looks_like_condition(name)):
             ways = [*((IF_MATCH, IF_NONE_MATCH) if has_etag else ()), *(f"`{option}` in the URL" for option in in_url)]
             advice = f"Use {' or '.join(ways)}" if ways else "This request has no conditions: leave the header out"
             raise BadRequest(f"the console cannot check the header {name!r}, so nothing was done.  {advice}")

@@ -20,7 +20,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from coord_core.client.client import AsyncClient
-from coord_core.console.api.conditions import Conditions, conditions_of, etag
+from coord_core.console.api.conditions import CONDITION_OPTIONS, Conditions, conditions_of, etag
 from coord_core.console.api.leases import HangUp, clock
 from coord_core.console.api.problems import (
     BadRequest,
@@ -252,7 +252,7 @@ def _options_of(request: Request, kind: type[OptionsT]) -> OptionsT:
     except msgspec.ValidationError as error:
         raise BadRequest(_fault_of(options, kind, error)) from None
     # JavaScript and jq write "null" for a missing number.  It must not count as "no condition".
-    if null := next((name for name in options if getattr(converted, name) is None), None):
+    if null := next((name for name in options if name in CONDITION_OPTIONS and getattr(converted, name) is None), None):
         raise BadRequest(f"the option {null!r} is not valid: it is null.  Give a number, or leave the option out")
     return converted
 

@@ -108,6 +108,28 @@ def test_other_changes_refuse_conditions(consoles: Consoles, path: str):
         assert consoles[0].ask("POST", f"topics/{name}", fence=text).status == 400
 
 
+def test_null_is_the_default_of_an_option_that_is_no_condition(consoles: Consoles, path: str):
+    """Release 0.3.0 has accepted these."""
+    ask, name = consoles[0].ask, path.removeprefix("values/")
+    assert ask("PUT", path, b"x", ttl="null").status == 200
+    assert ask("POST", f"rate-limiters/{name}/rate", rate=1, burst="null").status == 204
+    assert ask("POST", f"topics/{name}/topic", b"x").status == 200
+    assert ask("GET", f"topics/{name}/topic", offset="null")["next"] == 1
+
+
+@pytest.mark.parametrize("text", ["v2", "1.4.0", "2024-06-01", "canary"])
+def test_version_of_a_program_is_no_condition(text: str):
+    """Service meshes route by such a header, and pass it on."""
+    assert conditions_of(Headers({"version": text}), ["version"], has_etag=True, reads=False) == Conditions()
+
+
+@pytest.mark.parametrize("text", ["", "52", "-1", '"52"', 'W/"52"', "null", "undefined"])
+@pytest.mark.parametrize("name", ["version", "expected", "fence"])
+def test_option_in_a_header_is_refused(name: str, text: str):
+    with pytest.raises(BadRequest):
+        conditions_of(Headers({name: text}), [name], has_etag=False, reads=False)
+
+
 def test_usual_headers_are_no_conditions():
     names = "accept accept-encoding cache-control content-language content-length expect forwarded idempotency-key origin pragma"
     names += " range referer sec-fetch-site te traceparent via x-amzn-trace-id x-forwarded-for x-real-ip x-version"
