@@ -112,8 +112,8 @@ _RENEW_S_MAX, _LOOK_S = 5.0, 0.5
 #: How often to begin again if the session ends meanwhile.
 _ATTEMPTS = 5
 
-#: The numbers of a session's requests.  Only candidates have a second one.  The later ones are `LimitWait`.
-_FIRST, _SECOND = RequestNumber(1), RequestNumber(2)
+#: The numbers of a session's requests.  Only candidates have a second and a third one.  From the third on, they are `LimitWait`.
+_FIRST, _SECOND, _THIRD = RequestNumber(1), RequestNumber(2), RequestNumber(3)
 _NO_CANDIDATE = CandidateId(0)
 #: No index of a log is greater.
 _INDEX_MAX = 2**53
@@ -348,10 +348,11 @@ class Leases:
     async def limit_wait(self, opened: DetachedOpened, wait_ms: int) -> bool:
         """Set the timeout of the session's place in the queue.  Return False if it has none, or if the cluster is too old.
 
-        If two requests do this at the same time, they use the same number.  Then only one timeout is set, and both return True.
+        If two repeats do this at the same time, they use the same number.  Then only one timeout is set, and both return True.
         """
-        number = max(opened.request_last, _SECOND) + 1
-        answered = ((_SECOND + 1, number - 1),) if number > _SECOND + 1 else ()  # Otherwise the window would fill.
+        # The first request has a number of its own, so a repeat overrides it in either order.
+        number = max(opened.request_last, _THIRD) + 1 if opened.resumed else _THIRD
+        answered = ((_THIRD, number - 1),) if opened.resumed else ()  # Otherwise the window would fill.
         operation = LimitWait(_FIRST, wait_ms)
         try:
             await self._change_wait(

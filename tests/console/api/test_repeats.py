@@ -140,6 +140,31 @@ async def test_earlier_request_is_not_refused_while_its_repeat_waits(nodes, open
     assert (await repeat)[0] == 200
 
 
+@pytest.mark.parametrize("first_is_late", [False, True])
+async def test_repeat_sets_the_timeout_of_a_candidate_whose_first_request_is_slow(nodes, open_console, monkeypatch, first_is_late):
+    """The first request sets its timeout after the repeat has opened the session: before the repeat does, or after it."""
+    await nodes.cluster("n1")
+    one, other = open_console(), open_console()
+    limit_wait, repeat_has_opened, first_is_done, repeat_is_done = Leases.limit_wait, *(asyncio.Event() for _ in range(3))
+
+    async def in_order(leases, opened, wait_ms):
+        if not opened.resumed:
+            await (repeat_is_done if first_is_late else repeat_has_opened).wait()
+        elif not first_is_late:
+            repeat_has_opened.set()
+            await first_is_done.wait()
+        is_limited = await limit_wait(leases, opened, wait_ms)
+        (repeat_is_done if opened.resumed else first_is_done).set()
+        return is_limited
+
+    await take(one, "elections", 0, "holder")
+    monkeypatch.setattr(Leases, "limit_wait", in_order)
+    earlier = take(one, "elections", LONG_S)
+    await waits(one, "elections", 1)
+    assert (await take(other, "elections", 0))[0] == 423
+    assert (await earlier)[0] == 423
+
+
 async def test_replaced_leader_that_is_refused_does_not_lead_again(nodes: Nodes, open_console, ticks):
     await nodes.cluster("n1")
     one = open_console()
