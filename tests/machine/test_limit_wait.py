@@ -3,6 +3,7 @@
 import pytest
 
 from coord_core.machine import Machine
+from coord_core.protocol.commands import CloseSession, HandOff
 from coord_core.protocol.elections import ElectionEnter
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.operations import LimitWait
@@ -74,3 +75,42 @@ def test_grant_is_not_taken_back(operation):
 @each_kind
 def test_negative_timeout_is_refused(operation):
     assert code(queue(operation)[2].call(LimitWait(1, -1)).result) == "InvalidRequest"
+
+
+#: What can happen to a waiter with a timeout.  Each gets the log, the holder and the waiter.
+EVENTS = {
+    "timeout": lambda log, holder, waiter: log.wait(1_000),
+    "new timeout": lambda log, holder, waiter: waiter.call(LimitWait(1, 2_000)),
+    "no more time": lambda log, holder, waiter: waiter.call(LimitWait(1, 0)),
+    "grant": lambda log, holder, waiter: holder.cancel(1),
+    "cancel": lambda log, holder, waiter: waiter.cancel(1),
+    "close": lambda log, holder, waiter: log.apply(CloseSession(waiter.session)),
+    "hand-off": lambda log, holder, waiter: log.apply(HandOff(waiter.session, waiter.attachment, 10_000)),
+}
+
+
+@each_kind
+@pytest.mark.parametrize("event", EVENTS)
+def test_snapshot_has_the_timeout_whatever_happens_while_it_is_written(operation, event: str):
+    log, holder, waiter = queue(operation)
+    waiter.call(LimitWait(1, 1_000))
+    digest, count, snapshot = log.machine.digest(), len(log.entries), log.machine.begin_snapshot()
+    EVENTS[event](log, holder, waiter)
+    log.wait(5_000)
+    restored = Machine.restore(snapshot.step(1_000_000))
+    assert restored.digest() == digest
+    for entry in log.entries[count:]:
+        restored.apply(*entry)
+    assert (restored.digest(), restored.rolling_hash) == (log.machine.digest(), log.machine.rolling_hash)
+
+
+@pytest.mark.parametrize("attempt", [1, 2])
+def test_candidate_of_the_next_process_has_no_timeout(attempt: int):
+    enter = ElectionEnter("/a", OWNER)
+    log, holder, waiter = queue(enter)
+    waiter.call(LimitWait(1, 1_000))
+    successor = log.take_up(b"b", attempt)
+    successor.call(enter)
+    log.wait(5_000)
+    holder.cancel(1)
+    assert log.election("/a").leader.session == successor.session
