@@ -122,7 +122,9 @@ def test_tasks_of_older_workers_run_while_the_worker_stands_by(stage, console):
     stage.publish(*([{**each, "worker_id": "", "pid": pid + more} for each in delivery(f"t{more}", "started")] for more in (0, 1)))
     parked_and_run = delivery("t2", "started") + delivery("t2", "started", "succeeded", ago=5)
     stage.publish([{**each, "worker_id": "", "pid": pid} for each in parked_and_run])
-    assert console.states() == {"t0": "running", "t1": "lost", "t2": "succeeded"}
+    ignored_and_shut_down = [*delivery("t3", "started"), {"type": "worker-offline", "hostname": "celery@w1"}]
+    stage.publish([{**each, "worker_id": "", "pid": pid + 2} for each in ignored_and_shut_down])
+    assert console.states() == {"t0": "running", "t1": "lost", "t2": "succeeded", "t3": "unknown"}
     assert "older than 0.4" in console.get("/work/workers").text
 
 
@@ -228,6 +230,15 @@ def test_app_without_a_worker_hides_no_queue_of_another_app(stage, console):
     assert "1 task waits (billing.mail), and no worker of its app runs" in first
     assert "The lock of shop.sync (7) is held: 2 tasks wait" in first
     assert console.get("/work").text.count("1 of 1 no worker") == 1
+
+
+@in_one_namespace
+def test_revoked_task_whose_turn_has_come_is_not_counted_as_waiting(stage, console):
+    stage.park("revoked", "second")
+    stage.publish(parked("revoked"), parked("second"))
+    stage.revoke("revoked")
+    work = console.get("/work").text
+    assert ("1 task waits (shop.sync)" in work, "1 waiting 1 revoked" in work, "ids are not known" in work) == (True, True, False)
 
 
 def _is_blocked(console):

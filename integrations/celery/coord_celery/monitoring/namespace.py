@@ -55,7 +55,8 @@ class Namespace:
             records |= history.tasks
         parked = snapshot.parked_by_id(records)
         self.tasks = list(tasks_of(snapshot, records, parked))
-        named = Counter(task.path for task in self.tasks if task.state is State.WAITING and task.id not in parked)
+        in_lot = (State.WAITING, State.REVOKED)  # a revoked task stays there until its turn
+        named = Counter(task.path for task in self.tasks if task.state in in_lot and task.id not in parked)
         self.unnamed = {path: gate.unnamed - named[path] for path, gate in snapshot.gates.items() if gate.unnamed > named[path]}
         liveness, recent = Liveness(snapshot), time.time() - RECENT_S
         seen = (worker for history in self.histories.values() for worker in history.workers.values())

@@ -149,7 +149,7 @@ def _task(snapshot: Snapshot, liveness: Liveness, record: TaskRecord, parked: Pa
     elif task.state in PENDING and not (task.is_in_worker or task.path or reserved) and task.since < snapshot.taken_at - RECENT_S:
         _set(task, State.UNKNOWN, task.since, "no worker has received its message for a day")
     if task.state in PENDING and snapshot.is_revoked(task.id):
-        _set(task, State.REVOKED, task.since, "a worker drops its message when it gets it")
+        _set(task, State.REVOKED, task.since, "a worker drops its message when it gets it", task.path)
     if task.state in PENDING and reserved is not None:
         task.has_key, task.due = reserved.resource.part == "queued" and not reserved.queued.is_replaceable, reserved.queued.due
     return task
@@ -283,6 +283,8 @@ def _from_worker(task: TaskInfo, record: TaskRecord, latest: Delivery, snapshot:
         _set(task, State.UNKNOWN, latest.last, "its worker has dropped events since")
     elif not is_alive and not latest.started:
         _set(task, State.QUEUED, latest.last, "its worker is gone, and the broker delivers it again")
+    elif not is_alive and not latest.worker.id and latest.worker.status == "worker-offline":
+        _set(task, State.UNKNOWN, latest.last, "its worker has shut down, and its release does not record Ignore")
     elif not is_alive:
         _set(
             task, State.LOST, latest.worker.last, "the broker delivers it again" if latest.acks_late else "its end was not recorded"
