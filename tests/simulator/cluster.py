@@ -35,6 +35,7 @@ from tests.simulator.checkers.leases import LeaseChecks
 from tests.simulator.checkers.liveness import LivenessChecks
 from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
 from tests.simulator.checkers.parking import ParkingChecks
+from tests.simulator.checkers.refusals import RefusalChecks
 from tests.simulator.checkers.stability import StabilityChecks
 from tests.simulator.checkers.streams import StreamChecks
 from tests.simulator.client import ClientProcess
@@ -95,6 +96,7 @@ class Watchers:
         self.barrier_checks = BarrierChecks(COUNTERS, READ_WRITE, [path for path, _ in BARRIERS])
         self._has_barrier_workers = mix.habits.barrier_workers > 0
         self.deliveries = DeliveryChecks()
+        self.refusals = RefusalChecks(is_enabled=not mix.shared)
         self.announcements = AnnouncementChecks(self.streams)
         self.detached_sessions = DetachedSessionChecks()
         self.stability = StabilityChecks(settling_us=SETTLING_US, ttl_us=mix.habits.ttl_ms * MILLISECOND, is_steady=mix.steady)
@@ -147,6 +149,7 @@ class Watchers:
             self.barrier_checks.applied(machine, index, command, applied)
         self.detached_sessions.applied(index, machine.time_ms, command, applied)
         self.deliveries.applied(index, machine.time_ms, command, applied)
+        self.refusals.applied(machine)
         if applied.closed or type(command) is CloseAttachment:
             check(machine)  # An ended session must not leave anything behind.
 
@@ -327,7 +330,7 @@ class Cluster:
         rng, programs = self.simulator.stream("http"), self.mix.habits.http_programs
         drift = partial(rng.uniform, -self.mix.drift_max, self.mix.drift_max)
         consoles = [self._client(f"console{number}", drift()) for number in range(2 if programs else 0)]
-        return HttpLeases(self.simulator, consoles, [drift() for _ in range(programs)], self.books, rng)
+        return HttpLeases(self.simulator, consoles, [drift() for _ in range(programs)], self.books, self.watchers.refusals, rng)
 
     def _detached_job(self, number: int) -> DetachedJob:
         rng = self.simulator.stream(f"relay {number}")

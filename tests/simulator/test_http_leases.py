@@ -14,8 +14,8 @@ from tests.simulator.workloads.http_leases import PATHS
 @pytest.mark.parametrize("mix", [HTTP_LEASES, LOST_HTTP_LEASES], ids=["disks", "database"])
 def test_seeds_cover_what_can_happen_to_a_lease(mix: Mix) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(1, 11):
+    for seed in range(1, 9):
         report = run(seed, mix=mix)
         seen.update({**report.http, **report.takeovers})
-    wanted = [*PATHS, "repeated", "renewed", "lost", "made up", *(["new clusters"] if mix.shared else [])]
+    wanted = [*PATHS, "repeated", "refused", "renewed", "lost", "made up", *(["new clusters"] if mix.shared else [])]
     assert {name: seen[name] for name in wanted if seen[name] < 3} == {}

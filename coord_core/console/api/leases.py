@@ -217,8 +217,11 @@ class Leases:
             sent_s = self.clock()
             try:
                 name, opened = await self._open(claim, Attempt(1))
-            except SessionExpired:  # An operator ends the session of an earlier request with this key.
-                return NotGranted("moved")
+            except SessionExpired as error:
+                loss = self._driver.session.loss
+                if loss is not None and loss.message == error.message:  # The console has lost its own session, and sent nothing.
+                    raise
+                return NotGranted("moved")  # An operator ends the session of an earlier request with this key.
             if hang_up.done():
                 # The request may be old, and its repeat refused already.  It must not take a place, or change the timeout of one.
                 if not claim.key:

@@ -202,6 +202,24 @@ async def test_request_leaves_after_its_last_wait_without_a_console(nodes: Nodes
     await waits(one, kind, 0)
 
 
+async def test_request_is_not_refused_because_the_console_has_lost_its_own_session(nodes: Nodes, open_console, monkeypatch):
+    """An earlier request with its key could still wait."""
+    await nodes.cluster("n1")
+    one = open_console()
+    driver = (await one.app.state.clients.of("")).driver()
+    command = driver.command
+
+    def lose_session(*arguments):
+        answer = command(*arguments)
+        driver.session._lease_over()
+        return answer
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(driver), "command", staticmethod(lose_session))
+        assert (await take(one, "locks", 0))[0] == 503
+    assert (await take(one, "locks", 0))[0] == 200
+
+
 async def follow_the_model(consoles: Consoles, kind: str, seed: int) -> None:
     """Send random requests, repeats and disconnects.  The model of the queue is a list of keys."""
     async with Queue(consoles, kind, seed) as queue:

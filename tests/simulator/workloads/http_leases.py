@@ -4,6 +4,8 @@ The consoles run the real `console.api.leases`.  Only HTTP itself is simulated: 
 may be delayed or lost.  A program does what docs/http.md says: it believes that it holds something for `valid_for` from the start
 of its request, on its own clock.  That belief goes to the check of mutual exclusion.
 
+A program that gets no answer in time hangs up.  If it has a key, it repeats the request, with another time to wait.
+
 Some requests have an id that is made up from the numbers of another program's lease.  They must have no effect.
 """
 
@@ -23,20 +25,23 @@ from coord_core.console.api.leases import ELECTION, LOCK, READ_WRITE_LOCK, SEMAP
 from coord_core.console.api.problems import LeaseLost
 from coord_core.errors import CoordError
 from coord_core.protocol.base import Owner
-from coord_core.protocol.elections import ElectionEnter
-from coord_core.protocol.locks import LockAcquire
+from coord_core.protocol.elections import ElectionEnter, ElectionInfo
+from coord_core.protocol.locks import LockAcquire, LockInfo
 from coord_core.protocol.queries import PathInfo, PathState
-from coord_core.protocol.read_write import ReadWriteAcquire
-from coord_core.protocol.semaphores import SemaphoreAcquire
+from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteInfo
+from coord_core.protocol.results import NotGranted
+from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreInfo
 from coord_core.protocol.unions import Answer, Command, Operation, Query
 from coord_core.types import SessionId
 from tests.simulator.checkers.mutual_exclusion import Belief
+from tests.simulator.checkers.refusals import RefusalChecks
 from tests.simulator.client import ClientProcess
 from tests.simulator.loop import ProcessLoop
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator, Violation
 from tests.simulator.workloads.locks import Books
 
 PATHS = {LOCK: "/http/lock", SEMAPHORE: "/http/permit", READ_WRITE_LOCK: "/http/read-write", ELECTION: "/http/election"}
+INFOS = {LOCK: LockInfo, SEMAPHORE: SemaphoreInfo, READ_WRITE_LOCK: ReadWriteInfo, ELECTION: ElectionInfo}
 TTLS_MS = (1_000, 2_000, 4_000)
 WAITS_MS = (0, 500, 3_000)
 
@@ -127,7 +132,7 @@ class Holding:
             return _operation(kind, Owner(name, 0, f"{name}.{next(submitted)}"), not self._reads, wait_ms)
 
         key = rng.choice(("", name))
-        self._claim = Claim(kind, PATHS[kind], operation, owner, rng.choice(TTLS_MS), rng.choice(WAITS_MS), key)
+        self._claim = Claim(kind, PATHS[kind], operation, owner, rng.choice(TTLS_MS), key=key)
         self._until_s = 0.0
         self._renewals = rng.randint(0, 4)
 
@@ -135,10 +140,24 @@ class Holding:
         return self._http.simulator.now_us / SECOND * (1 + self._drift)
 
     def take(self) -> None:
-        def work(leases: Leases) -> Awaitable[Any]:
-            return leases.take(self._claim, leases.clock(), asyncio.get_running_loop().create_future())
+        claim, started_s, is_closed = self._claim._replace(wait_ms=self._rng.choice(WAITS_MS)), self._now_s(), False
+        hang_ups = []
 
-        self._http.request(work, partial(self._taken, self._now_s()), self._claim.wait_ms)
+        def work(leases: Leases) -> Awaitable[Any]:
+            hang_ups.append(asyncio.get_running_loop().create_future())
+            if is_closed:
+                hang_ups[0].set_result(None)
+            return leases.take(claim, leases.clock(), hang_ups[0])
+
+        def answered(answer: Any) -> None:
+            nonlocal is_closed
+            is_closed = True
+            if hang_ups:
+                hang_ups[0].set_result(None)
+            self._taken(started_s, answer)
+
+        # Some programs have a timeout that is shorter than their wait.
+        self._http.request(work, answered, self._rng.choice((claim.wait_ms, claim.wait_ms, -1_200)))
 
     def _taken(self, started_s: float, answer: Any) -> None:
         if isinstance(answer, Taken):
@@ -151,12 +170,17 @@ class Holding:
             self._http.seen["repeated"] += 1
             self.take()
         else:
+            if isinstance(answer, NotGranted):
+                self._http.seen["refused"] += 1
+                self._http.refusals.refused(INFOS[self._claim.kind](self._claim.path), self._name)
             self._ended()
 
     def _work(self, lease: Lease) -> None:
         if self._rng.random() < 0.2:
             self._http.make_up(lease, self._claim)
-        self._http.simulator.after(self._rng.randint(0, lease.ttl_ms // 2) * MILLISECOND, self._go_on, lease)
+        is_late = self._rng.random() < 0.1
+        pause_ms = self._rng.randint(0, lease.ttl_ms // 2) + (lease.ttl_ms if is_late else 0)
+        self._http.simulator.after(pause_ms * MILLISECOND, self._go_on, lease)
 
     def _go_on(self, lease: Lease) -> None:
         kind, path = self._claim.kind, self._claim.path
@@ -189,13 +213,20 @@ class HttpLeases:
     """The consoles, the programs, and the network between them.  `drifts`: of each program's clock."""
 
     def __init__(
-        self, simulator: Simulator, processes: list[ClientProcess], drifts: list[float], books: Books, rng: random.Random
+        self,
+        simulator: Simulator,
+        processes: list[ClientProcess],
+        drifts: list[float],
+        books: Books,
+        refusals: RefusalChecks,
+        rng: random.Random,
     ) -> None:
         self.simulator, self.processes, self.books, self.rng = simulator, processes, books, rng
+        self.refusals = refusals
         self._consoles = [Console(process, rng) for process in processes]
         self._drifts = drifts
         self._turns = 0
-        #: Numbers of grants of each kind, and of requests that were "repeated", "renewed", "lost" and "made up".
+        #: Numbers of grants of each kind, and of requests that were "repeated", "refused", "renewed", "lost" and "made up".
         self.seen: Counter[str] = Counter()
         #: After the last request, everything is free within this time: each program may be in the queue for the same thing.
         self.freed_us = len(drifts) * (max(TTLS_MS) + max(WAITS_MS)) * MILLISECOND
