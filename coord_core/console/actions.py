@@ -102,8 +102,8 @@ async def break_lock(visit: Visit) -> Proposal:
     else:
         question = f"Break the lock {name}?"
         first = (
-            f"{who} loses the lock, and learns of it with its next keep-alive. Wait for it, unless it has ended, or the systems it "
-            "writes to check the fencing token. Otherwise two programs work at the same time."
+            f"{who} loses the lock, and learns of it with its next keep-alive. Until then, two programs may work at the same time. "
+            "So wait for it, unless it has ended, or your databases check the fencing token."
         )
 
     async def act(choices: Mapping[str, str], reason: str) -> None:

@@ -40,7 +40,14 @@ async def test_work_of_celery(nodes: Nodes, open_console, namespace: str):
         ]
         await client.topic("/celery/events").publish_all([OutgoingMessage(json.dumps(each).encode()) for each in events])
         page = await browser.get("/work")
-        for expected in ("shop.report 7", "no worker of its app runs", "celery beat", "every minute", "failed", "ConnectionError()"):
+        for expected in (
+            "shop.report 7",
+            "no worker of its app runs",
+            "celery beat",
+            "every minute",
+            "failed",
+            "ConnectionError()",
+        ):
             assert expected in page.text
         assert "shop.mail (4711,) task-3" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
         parked = await browser.get(f"/work/parked?name={namespace}{lot.path}&key={lock_path('shop.report', '7')}")

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from itertools import islice
 from typing import Annotated, Any
+from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
 from celery.schedules import BaseSchedule, crontab, schedstate, solar
@@ -86,6 +87,8 @@ class EntryProgress:
     last_ms: Moment = 0
     #: What else decides about the due times, such as the time zone: see `rules.detail_of`.  The first release does not store it.
     detail: str = ""
+    #: The leading beat does not have this entry, or refuses it.  For operators: releases before 0.4 ignore it, and drop it.
+    removed: bool = False
 
     @classmethod
     def from_row(cls, row: Mapping[str, Any]) -> "EntryProgress":
@@ -94,7 +97,8 @@ class EntryProgress:
 
     def row(self) -> dict[str, Any]:
         row = {name: getattr(self, name) for name in ("rule", "until_ms", "runs", "last_ms")}
-        return row | {"open_ms": [*self.open_ms]} | ({"detail": self.detail} if self.detail else {})
+        rare = {"detail": self.detail, "removed": self.removed}
+        return row | {"open_ms": [*self.open_ms]} | {name: value for name, value in rare.items() if value}
 
     def published(self, due_ms: int) -> "EntryProgress":
         still_open = tuple(other for other in self.open_ms if other != due_ms)
@@ -103,6 +107,11 @@ class EntryProgress:
 
 def moment(ms: int) -> datetime:
     return _EPOCH + timedelta(milliseconds=ms)
+
+
+def task_id_at(schedule: str, entry: str, due: datetime) -> str:
+    """Return the task id of a due time, which is the same in every beat.  `schedule`: its path, with the namespace."""
+    return str(uuid5(NAMESPACE_URL, f"coord:{schedule}/{entry}@{due.isoformat()}"))
 
 
 def milliseconds(when: datetime) -> int:

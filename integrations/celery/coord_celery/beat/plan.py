@@ -49,8 +49,9 @@ class Plan:
         was_set_back: bool = False,
     ) -> None:
         enabled = {name: entry for name, entry in entries.items() if entry.enabled}
-        progress = {name: progress for name, progress in stored.entries.items() if progress.until_ms > now_ms - _KEEP_MS}
-        progress |= {name: _progress_for(stored.entries.get(name), entry, now_ms, was_set_back) for name, entry in enabled.items()}
+        known = {name: replace(progress, removed=name not in entries) for name, progress in stored.entries.items()}
+        progress = {name: progress for name, progress in known.items() if progress.until_ms > now_ms - _KEEP_MS}
+        progress |= {name: _progress_for(known.get(name), entry, now_ms, was_set_back) for name, entry in enabled.items()}
         self._shard_plans = [
             ShardPlan(place, {name: enabled[name] for name in place.progress if name in enabled}, settings, now_ms)
             for place in stored.places(progress)

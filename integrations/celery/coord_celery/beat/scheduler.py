@@ -10,7 +10,6 @@ import signal
 import time
 from datetime import datetime
 from typing import Any
-from uuid import NAMESPACE_URL, uuid5
 
 from celery import beat, signals, states
 from celery.beat import ScheduleEntry, SchedulingError
@@ -18,7 +17,7 @@ from celery.result import EagerResult
 
 from coord_celery.beat.broker import BrokerConnection, PublishOutcome, causes_of
 from coord_celery.beat.django_entries import DjangoEntries
-from coord_celery.beat.due_times import Bounded, moment
+from coord_celery.beat.due_times import Bounded, moment, task_id_at
 from coord_celery.beat.election import BeatElection
 from coord_celery.beat.entries import BeatEntry, entries_of, entry_map, log_refused
 from coord_celery.beat.plan import SET_BACK_MS, Plan, ShardPlan
@@ -266,10 +265,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Return the entry with the task id of this due time, which is the same in every beat."""
         options = {name: value for name, value in entry.options.items() if name != "catch_up"}
         headers = {**(options.get("headers") or {}), ENTRY_HEADER: entry.name, DUE_HEADER: due.isoformat()}
-        task_id = uuid5(NAMESPACE_URL, f"coord:{self._settings.schedule}/{entry.name}@{due.isoformat()}")
+        task_id = task_id_at(self._settings.schedule, entry.name, due)
         if not self._broker.takes_once:
-            headers[NUMBER_HEADER] = str(task_id)  # lets workers drop the second copy of a guarded task
-        options |= {"headers": headers, "task_id": str(task_id), **self._broker.options}
+            headers[NUMBER_HEADER] = task_id  # lets workers drop the second copy of a guarded task
+        options |= {"headers": headers, "task_id": task_id, **self._broker.options}
         plain = entry.schedule.schedule if isinstance(entry.schedule, Bounded) else entry.schedule  # monitoring tools read it
         return ScheduleEntry(entry.name, entry.task, due, 0, plain, entry.args, entry.kwargs, options, app=self.app)
 

@@ -1,6 +1,7 @@
 """`celery coord tasks`, `workers` and `why`: what the console shows of the app's tasks."""
 
 import json
+import shlex
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -87,13 +88,15 @@ def why(ctx: click.Context) -> None:
     """Say why tasks do not run, and what to do.
 
     It finds waiting tasks without a worker, schedules without a beat, blocked keys, full limits, lost and failing tasks, and event
-    handlers that are behind.
+    handlers that are behind.  Exits with 1 if one of them is an error.
     """
-    problems = _overview(ctx.obj.app).problems
+    problems, module = _overview(ctx.obj.app).problems, ctx.find_root().params.get("app")
+    app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
     for problem in problems:
-        click.echo(escaped(f"{problem.level}: {problem.statement}. {problem.to_do}."))
+        click.echo(escaped(f"{problem.level}: {problem.statement}. {problem.to_do.replace('-A APP', app_option)}."))
     if not problems:
         click.echo("no problem found")
+    ctx.exit(1 if any(problem.level == "error" for problem in problems) else 0)
 
 
 def _row(task: TaskInfo) -> list[str]:

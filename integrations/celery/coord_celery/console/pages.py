@@ -74,7 +74,7 @@ class TaskPages:
     async def overview(self, visit: Visit, *, topic: str = "", first_s: float = PATIENCE_FIRST_S) -> Overview:
         """`topic`: one with events that no worker names."""
         projects = await visit.ask("celery projects", find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
-        projects = replace(projects, topics=(topic,) if topic else ())
+        projects = replace(projects, topics=(*projects.topics, topic)) if topic else projects
         return await visit.ask(("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_S), first_s=first_s)
 
     async def tasks(self, visit: Visit) -> Page:

@@ -40,6 +40,8 @@ class _Original(NamedTuple):
     name: str
     key: str
     task_id: str
+    #: Of the beat that has made the call.
+    entry: str
 
 
 class Duplicates:
@@ -57,12 +59,12 @@ class Duplicates:
         self._work, self._exit = SimpleQueue[None](), SimpleQueue[None]()
         self._thread: Thread | None = None
 
-    def add(self, link: AppLink, name: str, key: str, task_id: str) -> None:
+    def add(self, link: AppLink, name: str, key: str, task_id: str, entry: str = "") -> None:
         """Count a call of the task `name` that was not sent because of the task with this id."""
         if not (task_id and link.settings.events_topic):
             return
         with contextlib.suppress(errors.CoordError, RuntimeError):  # no session, or no thread can be started
-            original = _Original(link.client(), link.settings.events_topic, name, key, task_id)
+            original = _Original(link.client(), link.settings.events_topic, name, key, task_id, entry)
             with self._counting:
                 if self._thread is None:
                     self._thread = start_thread(self._run, "coord-duplicates")
@@ -104,7 +106,10 @@ class Duplicates:
 
 def _event(original: _Original, count: int) -> Event:
     event = {"type": DUPLICATE, "uuid": original.task_id, "name": original.name, "count": count}
-    return identify(event | {"hostname": socket.gethostname(), "timestamp": time.time(), **Details(key=original.key).field()})
+    return identify(
+        event
+        | {"hostname": socket.gethostname(), "timestamp": time.time(), **Details(key=original.key, entry=original.entry).field()}
+    )
 
 
 duplicates = Duplicates()

@@ -7,6 +7,7 @@ offsets.  Everybody who may use the topic can publish events, so all fields are 
 import asyncio
 import contextlib
 import json
+import re
 import sys
 from collections.abc import Sequence
 from datetime import datetime
@@ -41,6 +42,8 @@ _ENDS = frozenset(
 )
 
 _NO_DETAILS = Details()
+#: The only event of a task that the worker does not know has its name here.
+_UNKNOWN = re.compile(r"NotRegistered\('(.+)'\)")
 
 
 class Event(msgspec.Struct, gc=False):
@@ -169,6 +172,8 @@ class History:
         self.workers: dict[tuple[str, str, int], SeenWorker] = {}
         #: By the name of the task, as last declared.
         self.limits: dict[str, tuple[LimitInfo, ...]] = {}
+        #: By the entry of a beat: when its call was last a duplicate, and of which task.
+        self.unsent: dict[str, tuple[float, str]] = {}
         #: Tasks that have ended before this time may be missing.  0: there is no event.
         self.since = 0.0
         self._number, self._next = number, start
@@ -238,6 +243,8 @@ class History:
         elif kind == DUPLICATE:
             record = self._record(event, offset)
             record.duplicates, record.last_duplicate = record.duplicates + max(0, event.count), when
+            if event.coord.entry and len(self.unsent) < TASKS_MAX:
+                self.unsent[event.coord.entry[:_TEXT_MAX]] = when, record.id
         elif kind in _ENDS or kind in (RECEIVED, STARTED):
             record = self._record(event, offset)
             self._add_to(record, self._delivery(record, event, when, published), event, when)
@@ -257,6 +264,8 @@ class History:
         record.ended = None
         if event.name:
             record.name = sys.intern(event.name[:_TEXT_MAX])
+        elif not record.name and (unknown := _UNKNOWN.fullmatch(event.exception or "")):
+            record.name = unknown[1][:_TEXT_MAX]
         if event.coord.key not in ("", "*"):  # that of a task whose calls all share one
             record.key = event.coord.key[:_TEXT_MAX]
         record.offsets.append(offset)

@@ -18,8 +18,6 @@ from coord_celery.monitoring.states import State, TaskInfo
 from coord_celery.monitoring.statistics import Summary, grouped
 from coord_core import AsyncClient, errors
 
-#: The topic of the documentation's examples.  It is found also while no worker runs.
-EVENTS_TOPIC = "/celery/events"
 #: How many topics a monitor has an index of.
 HISTORIES_MAX = 50
 
@@ -79,11 +77,6 @@ class Overview:
         return {kind: Summary.of(tasks) for kind, tasks in self.by_name.items()}
 
     @cached_property
-    def latest_of_entries(self) -> Mapping[tuple[str, str], TaskInfo]:
-        """The latest task of each entry of a beat, by namespace and entry."""
-        return {(task.namespace, task.entry): task for task in reversed(self.tasks) if task.entry}
-
-    @cached_property
     def problems(self) -> Sequence[Problem]:
         return problems_of(self.namespaces)
 
@@ -123,11 +116,11 @@ class Monitor:
         for other in (other for other in projects.schedules if _namespace_of(other, projects) == path):
             schedules += [each for each in await read_schedules(client, other) if each.path == other and each.entries]
         found, base = Namespace(snapshot, schedules), client.url.namespace
-        topics = {path + EVENTS_TOPIC, *(topic for topic in projects.topics if _namespace_of(topic, projects) == path)}
+        topics = {topic for topic in projects.topics if _namespace_of(topic, projects) == path}
         topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
         # A topic stays known when its workers are gone.  One that a visitor has only named in an address has no workers.
         known = (place for place, history in self._histories.items() if history.workers)
-        topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path}
+        topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path} & projects.all_topics
         for topic in sorted(topics):
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
                 await self._read_topic(client, topic, found, timeout)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coord_celery.monitoring.history import History, SeenWorker, TaskRecord
-from coord_celery.monitoring.schedules import Schedule
+from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.monitoring.states import RECENT_S, Liveness, State, TaskInfo, tasks_of
 from coord_core.client.resources.topic_data import GroupStatus
@@ -20,6 +20,14 @@ class Handlers:
     group: GroupStatus
     #: When the oldest event was published that it has not handled.
     behind_since: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class LastRun:
+    #: None: it is not known any more.
+    task: TaskInfo | None
+    #: False: the call was a duplicate of this task.
+    was_sent: bool = True
 
 
 @dataclass(slots=True)
@@ -38,6 +46,10 @@ class Namespace:
     unnamed: Mapping[str, int] = field(default_factory=dict)
     #: Those that have recorded events lately, and whose session has ended.
     former_workers: Sequence[SeenWorker] = ()
+    #: By the `task_id` of an entry: its last due time, if the cluster or the events know what became of it.
+    last_runs: dict[str, LastRun] = field(default_factory=dict)
+    #: By the name of an entry: when any of its calls was last seen.
+    last_seen: dict[str, float] = field(default_factory=dict)
 
     @property
     def path(self) -> str:
@@ -58,8 +70,27 @@ class Namespace:
         in_lot = (State.WAITING, State.REVOKED)  # a revoked task stays there until its turn
         named = Counter(task.path for task in self.tasks if task.state in in_lot and task.id not in parked)
         self.unnamed = {path: gate.unnamed - named[path] for path, gate in snapshot.gates.items() if gate.unnamed > named[path]}
+        self._add_last_runs([entry for schedule in self.schedules for entry in schedule.entries if entry.last])
         liveness, recent = Liveness(snapshot), time.time() - RECENT_S
         seen = (worker for history in self.histories.values() for worker in history.workers.values())
         self.former_workers = sorted(
             (each for each in seen if each.last > recent and not liveness.is_alive(each)), key=lambda each: -each.last
         )
+
+    def _add_last_runs(self, entries: Sequence[Entry]) -> None:
+        by_id = {task.id: task for task in self.tasks} if entries else {}
+        # A debounced task has the id of its window.
+        by_entry = {
+            task.entry: task for task in sorted((task for task in by_id.values() if task.entry), key=lambda task: task.since)
+        }
+        unsent = {name: last for history in self.histories.values() for name, last in history.unsent.items()}
+        for entry in entries:
+            due, latest = (entry.last or 0) - 1, by_entry.get(entry.name)
+            when, other = unsent.get(entry.name, (0, ""))
+            self.last_seen[entry.name] = max(when, 0 if latest is None else latest.since)
+            if entry.task_id in by_id:
+                self.last_runs[entry.task_id] = LastRun(by_id[entry.task_id])
+            elif when > due:
+                self.last_runs[entry.task_id] = LastRun(by_id.get(other), was_sent=False)
+            elif latest is not None and latest.since > due:
+                self.last_runs[entry.task_id] = LastRun(latest)

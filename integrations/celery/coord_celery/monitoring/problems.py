@@ -1,6 +1,7 @@
 """Why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
 
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
@@ -8,11 +9,13 @@ from operator import attrgetter
 from typing import Literal
 
 from coord_celery.monitoring.namespace import Namespace
+from coord_celery.monitoring.schedules import Entry
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.states import PENDING, RECENT_S, State, TaskInfo
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.paths import resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
+from coord_celery.worker.membership import WorkerInfo
 from coord_core.text import command_line, show_duration
 
 Level = Literal["error", "warning", "notice"]
@@ -24,10 +27,15 @@ LATE_S = 30.0
 LONG_S = 300.0
 #: So many failures in a row are a problem at once.  Fewer are one if no task of that name has succeeded since, for `LATE_S`.
 FAILURES = 3
+#: So many failures are also one if they are a tenth of the last `RUNS` runs.  A task is one from so many retries on.
+RUNS, RETRIES = 50, 5
 #: A worker that has died is a problem until it is back, or until another one has started and its last event is so many seconds old.
 DIED_S = 3600.0
 #: Of each sort of problem in a namespace, so many are named.
 NAMED_MAX = 5
+
+_START_A_WORKER = "To run tasks, start a worker: `celery -A APP worker`"
+_TRACEBACKS = "The console has the tracebacks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +53,20 @@ def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
     """Return the problems, the worst first."""
     found = list[Problem]()
     for namespace in namespaces:
-        for check in (_no_worker, _schedules, _blocked_keys, _lost, _failures, _queues, _rates, _kept, _handlers):
+        for check in (
+            _no_worker,
+            _schedules,
+            _last_runs,
+            _blocked_keys,
+            _busy,
+            _retries,
+            _lost,
+            _failures,
+            _queues,
+            _rates,
+            _kept,
+            _handlers,
+        ):
             found += sorted(check(namespace), key=lambda each: _LEVELS.index(each.level))[:NAMED_MAX]
     return sorted(found, key=lambda each: _LEVELS.index(each.level))
 
@@ -65,13 +86,13 @@ def _no_worker(found: Namespace) -> Iterator[Problem]:
         statement = (
             f"{_count(number, 'task waits', 'tasks wait')}{which}, and no worker of {'its' if number == 1 else 'their'} app runs"
         )
-        yield Problem("error", statement, "To run them, start a worker: `celery -A APP worker`", found.path, "workers")
+        yield Problem("error", statement, _START_A_WORKER, found.path, "workers")
 
 
 def _schedules(found: Namespace) -> Iterator[Problem]:
     for schedule in found.schedules:
-        entries = [entry for entry in schedule.entries if entry.is_enabled]
-        overdue = [entry for entry in entries if entry.is_overdue and (schedule.leader is None or entry.is_open)]
+        entries = [entry for entry in schedule.entries if not entry.inactive]
+        overdue = [entry for entry in entries if entry.is_overdue]
         late = ""
         if overdue:
             others = f", and {_count(len(overdue) - 1, 'other is', 'others are')} overdue, too" if len(overdue) > 1 else ""
@@ -85,27 +106,83 @@ def _schedules(found: Namespace) -> Iterator[Problem]:
             yield Problem("error", f"The beat does not publish: {late}", to_do, found.path, "schedule", schedule.path)
 
 
+def _last_runs(found: Namespace) -> Iterator[Problem]:
+    """Periodic tasks that were published, and have not run."""
+    since = max((history.since for history in found.histories.values()), default=0)
+    is_recorded = since and all(worker.info is not None and worker.info.events_topic for worker in found.snapshot.workers)
+    for path, entry in ((each.path, entry) for each in found.schedules for entry in each.entries if not entry.inactive):
+        run, last = found.last_runs.get(entry.task_id), entry.last or 0
+        if run is not None and run.was_sent and run.task is not None and run.task.state is State.REVOKED:
+            statement = f"The periodic task {entry.name} did not run {_ago(last)} ago: {run.task.detail or 'it was revoked'}"
+            to_do = "If it has expired, give it a longer `expires`, or more workers"
+            yield Problem("warning", statement, to_do, found.path, "task", run.task.id)
+        elif run is None and is_recorded and last > since and (last < time.time() - LATE_S or _is_often_missing(found, entry)):
+            statement = f"The periodic task {entry.name} was published {_ago(last)} ago, and no worker has received it"
+            to_do = f"{_backlog(found)}Check that a worker consumes its queue" if found.snapshot.workers else _START_A_WORKER
+            yield Problem("warning", statement, to_do, found.path, "schedule", path)
+
+
+def _is_often_missing(found: Namespace, entry: Entry) -> bool:
+    """Of an entry that is due more often than `LATE_S`: whether no worker has had any of its tasks for that long."""
+    interval, late = (entry.next or 0) - (entry.last or 0), time.time() - LATE_S
+    return 0 < interval <= LATE_S and entry.runs > 1 + LATE_S / interval and found.last_seen.get(entry.name, 0) < late
+
+
+def _busy_workers(found: Namespace) -> list[WorkerInfo]:
+    running = Counter(task.worker for task in found.tasks if task.state is State.RUNNING)
+    workers = (worker.info for worker in found.snapshot.workers if worker.info is not None)
+    return [info for info in workers if 0 < info.concurrency <= running[info.name]]
+
+
+def _backlog(found: Namespace) -> str:
+    """Return a sentence if a message may be behind others."""
+    busy = _busy_workers(found)
+    return f"All processes of {busy[0].name} are busy, so it may be behind a backlog. " if busy else ""
+
+
+def _busy(found: Namespace) -> Iterator[Problem]:
+    late = time.time() - LATE_S
+    ready = (task for task in found.tasks if task.state in PENDING and task.is_in_worker and task.due < time.time())
+    held = grouped(ready, attrgetter("worker"))
+    for info in _busy_workers(found) if held else ():
+        tasks = held.get(info.name, ())
+        if (oldest := min((max(task.since, task.due) for task in tasks), default=late)) < late:
+            statement = (
+                f"All processes of {info.name} are busy, {info.concurrency:,} of {info.concurrency:,}: it has "
+                f"{_count(len(tasks), 'more task', 'more tasks')}, the oldest for {_ago(oldest)}, and the broker may have more"
+            )
+            to_do = "Start more workers, or give long tasks a queue of their own"
+            yield Problem("warning" if oldest < time.time() - LONG_S else "notice", statement, to_do, found.path, "workers")
+
+
+def _retries(found: Namespace) -> Iterator[Problem]:
+    often = (task for task in found.tasks if task.retries >= RETRIES and task.state in (State.RUNNING, *PENDING))
+    for name, tasks in grouped(sorted(often, key=attrgetter("retries"), reverse=True), attrgetter("name")).items():
+        statement = f"{_count(len(tasks), 'task', 'tasks')} of {name} {'is' if len(tasks) == 1 else 'are'} retried again and again"
+        yield Problem("warning", f"{statement}, up to retry {tasks[0].retries:,}", _TRACEBACKS, found.path, "task", tasks[0].id)
+
+
 def _blocked_keys(found: Namespace) -> Iterator[Problem]:
     late, stuck = time.time() - LATE_S, list[TaskInfo]()
     for task in found.tasks:
         is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
-        elif task.last_duplicate > time.time() - LONG_S and task.since < late and task.state in (State.RUNNING, *PENDING):
-            what = f"has run for {_ago(task.since)}" if task.state is State.RUNNING else f"is {task.state}"
+        elif task.last_duplicate > time.time() - LONG_S and task.since < late and task.state is State.RUNNING:
             calls = _count(task.duplicates, "call", "calls")
-            statement = f"{calls} of {_call(task)} did not run, because a task with this key {what}"
-            yield Problem("notice", statement, "If that task hangs, revoke it", found.path, "task", task.id)
+            statement = f"{calls} of {_call(task)} did not run, because a task with this key has run for {_ago(task.since)}"
+            to_do = f"If that task hangs, stop it: {_terminate(task.id)}"
+            yield Problem("notice", statement, to_do, found.path, "task", task.id)
     for name, tasks in grouped(sorted(stuck, key=attrgetter("since")), attrgetter("name")).items():
         task = tasks[0]
         others = f", and {_count(len(tasks) - 1, 'other key is', 'other keys are')} blocked, too" if len(tasks) > 1 else ""
         statement = (
             f"`delay()` sends nothing for {_call(task)}: its task was queued {_ago(task.since)} ago, and no worker has it{others}"
         )
-        command = command_line("celery -A APP coord queue clear", name, *([task.key] if task.key and len(tasks) == 1 else []))
+        command = command_line("celery -A APP coord queue clear", name, task.key or "*")
         to_do = (
-            f"Check that a worker consumes its queue. If the message is lost, a call {PAUSE_S // 60} minutes after its due time "
-            f"sends it again; `{command}` frees the key at once"
+            f"{_backlog(found)}Check that a worker consumes its queue. If the message is lost, the first call after "
+            f"{PAUSE_S // 60} minutes sends it again; `{command}` frees this key at once"
         )
         yield Problem("warning" if task.since < late else "notice", statement, to_do, found.path, "task", task.id)
 
@@ -118,8 +195,15 @@ def _lost(found: Namespace) -> Iterator[Problem]:
         statement = (
             f"{_count(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}, whose last event was {_ago(last)} ago"
         )
-        to_do = "Check what they have done, and call them again. With `acks_late=True`, the broker delivers such a task again"
-        yield Problem("warning", statement, to_do, found.path, "state", State.LOST)
+        to_do = (
+            "If the worker is only frozen or cut off, they may still end. If it is dead, check what they have done, and call them "
+            "again. The broker delivers tasks with `acks_late` again, Redis after its `visibility_timeout` (1 h)"
+        )
+        back = [
+            each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last
+        ]
+        if not back or (back[0] or 0) > now - DIED_S:
+            yield Problem("notice" if back else "warning", statement, to_do, found.path, "state", State.LOST)
     named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
     replaced = min(now - DIED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
     for former in found.former_workers:
@@ -139,8 +223,14 @@ def _failures(found: Namespace) -> Iterator[Problem]:
             what = f"has failed {len(failed):,} times in a row, for {_ago(failed[-1].since)}"
             what = what if len(failed) > 1 else f"failed in its last run, {_ago(failed[0].since)} ago"
             level: Level = "warning" if len(failed) >= FAILURES else "notice"
-            statement = f"{name} {what}: {(failed[0].exception or failed[0].detail)[:120].replace('`', chr(39))}"
-            yield Problem(level, statement, "Its page has the tracebacks", found.path, "kind", name)
+            statement = f"{name} {what}: {_exception(failed[0])}"
+            yield Problem(level, statement, _TRACEBACKS, found.path, "kind", name)
+            continue
+        runs = [task for task in tasks[:RUNS] if task.since > now - RECENT_S]
+        failed = [task for task in runs if task.state is State.FAILED]
+        if name and len(failed) >= max(FAILURES, len(runs) / 10):
+            statement = f"{name} has failed in {len(failed)} of its last {len(runs)} runs: {_exception(failed[0])}"
+            yield Problem("warning", statement, _TRACEBACKS, found.path, "kind", name)
 
 
 def waiting_by_gate(found: Namespace) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
@@ -175,7 +265,7 @@ def _queues(found: Namespace) -> Iterator[Problem]:
             what = f"The task whose turn it is at {name} has not started yet"
             to_do = "It waits for another of its limits, or for a worker. If its message is lost, the next task follows by itself"
         elif is_lock:
-            what, to_do = f"The lock of {name} is held", "If its holder hangs, revoke it or break the lock"
+            what, to_do = f"The lock of {name} is held", "If its holder hangs, break the lock"
         else:
             what, to_do = (
                 f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
@@ -190,7 +280,9 @@ def _rates(found: Namespace) -> Iterator[Problem]:
     waiting = (task for task in found.tasks if task.state is State.WAITING and not task.path)
     for (name, reason), tasks in grouped(waiting, attrgetter("name", "detail")).items():
         to_do = "They start as fast as the rate allows" if "rate_limit" in reason else "Workers try them again by themselves"
-        statement = f"{_count(len(tasks), 'task', 'tasks')} of {name} cannot start yet: {reason.replace('`', chr(39))}"
+        key, most = Counter(task.key for task in tasks).most_common(1)[0]
+        of_key = f", {most:,} of them with the key {key}," if key else ""
+        statement = f"{_count(len(tasks), 'task', 'tasks')} of {name}{of_key} cannot start yet: {reason.replace('`', chr(39))}"
         yield Problem("notice", statement, to_do, found.path, "kind", name)
 
 
@@ -226,6 +318,15 @@ def _handlers(found: Namespace) -> Iterator[Problem]:
         else:
             to_do = f"A handler is slow, or fails: see the log of process {group.owner.pid} on {group.owner.host.partition(' ')[0]}"
         yield Problem("warning", statement, to_do, found.path, "topic", each.topic)
+
+
+def _exception(task: TaskInfo) -> str:
+    return (task.exception or task.detail)[:120].replace("`", "'")
+
+
+def _terminate(task_id: str) -> str:
+    """`revoke` alone does not stop a task that runs."""
+    return f"`{command_line('celery -A APP control terminate SIGTERM', task_id)}`"
 
 
 def _call(task: TaskInfo) -> str:

@@ -9,6 +9,8 @@ from coord_core import AsyncClient
 from coord_core.protocol.locks import BY_NAME, ListCursor, ListedLock
 
 NAMESPACES_MAX = 50
+#: The topic of the documentation's examples.  It is found also while no worker runs.
+EVENTS_TOPIC = "/celery/events"
 
 #: Values are listed in so many parts.  Each part ends at the first namespace that has many.
 _PARTS_MAX, _PART_ROWS = 2 * NAMESPACES_MAX, 500
@@ -24,8 +26,10 @@ class Projects:
     namespaces: Sequence[str] = ("",)
     #: What may be a `coord_beat_election` that is not in the usual place.
     schedules: Sequence[str] = ()
-    #: Topics with events that the caller knows of.
+    #: Topics with events, beside those that workers name.
     topics: Sequence[str] = ()
+    #: All that the client may read.  To ask for another one would leave a refusal in the audit log.
+    all_topics: frozenset[str] = frozenset()
     #: There are more than `NAMESPACES_MAX`.
     is_cut: bool = False
 
@@ -38,7 +42,13 @@ async def find_projects(client: AsyncClient) -> Projects:
     paths = [row.path.removeprefix(client.url.namespace) for row in (*others.rows, *values)] + [topic.path for topic in topics]
     namespaces = sorted({"", *(found[1] or found[2] or "" for path in paths if (found := _OF_PLUGIN.fullmatch(path)))})
     schedules = {found[1] for path in paths if (found := _OF_SCHEDULE.fullmatch(path)) and "/celery/beat/" not in path}
-    return Projects(namespaces[:NAMESPACES_MAX], sorted(schedules)[:NAMESPACES_MAX], is_cut=len(namespaces) > NAMESPACES_MAX)
+    all_topics = frozenset(topic.path for topic in topics)
+    of_events = sorted(
+        path for path in all_topics if path.endswith(EVENTS_TOPIC) and path[: -len(EVENTS_TOPIC)] in namespaces[:NAMESPACES_MAX]
+    )
+    return Projects(
+        namespaces[:NAMESPACES_MAX], sorted(schedules)[:NAMESPACES_MAX], of_events, all_topics, len(namespaces) > NAMESPACES_MAX
+    )
 
 
 async def _some_values(client: AsyncClient) -> list[ListedLock]:

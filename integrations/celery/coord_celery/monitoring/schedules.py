@@ -1,7 +1,7 @@
 """The periodic tasks that `celery beat -S coord` publishes, and when they are due next.
 
-The cluster has their progress also while no beat runs.  It does not have `beat_schedule`, so it does not know which task an entry
-publishes, and that an entry was removed there shows only when its due time passes.
+The cluster has their progress also while no beat runs.  It does not have `beat_schedule`, so only the events say which task an
+entry publishes.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from coord_celery.beat.due_times import EntryProgress
+from coord_celery.beat.due_times import EntryProgress, moment, task_id_at
 from coord_celery.beat.rules import next_due_ms
 from coord_celery.beat.sharded_map import Row, rows_in
 from coord_celery.beat.stored_progress import supersedes
@@ -38,9 +38,10 @@ class Entry:
     last: float | None
     #: None: it is disabled, has ended, or has a schedule that only its app can calculate.
     next: float | None
-    is_enabled: bool = True
-    #: A beat has started to publish its task, and has not finished.
-    is_open: bool = False
+    #: Why no beat would publish it: "disabled" or "removed".
+    inactive: str
+    #: That of its last due time.
+    task_id: str
 
     @property
     def is_overdue(self) -> bool:
@@ -63,7 +64,8 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     rows = await listed(client, prefix, ("value", "election"))
     values = await values_at(client, [path for path, row in rows.items() if row.kind == "value" and _SHARD.fullmatch(path)])
     # Thousands of entries take seconds.  Meanwhile, a console has to renew leases.
-    entries = await asyncio.to_thread(_entries_in, {path: value.value for path, value in values.items()}) if values else {}
+    shards = {path: value.value for path, value in values.items()}
+    entries = await asyncio.to_thread(_entries_in, shards, client.url.namespace) if shards else {}
     found = []
     for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
         row = rows.get(path)
@@ -72,7 +74,7 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     return found
 
 
-def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
+def _entries_in(shards: Mapping[str, bytes], namespace: str) -> dict[str, list[Entry]]:
     progress, disabled = dict[tuple[str, str], EntryProgress](), set[tuple[str, str]]()
     matches = [found for path in shards if (found := _SHARD.fullmatch(path))]
     for found in sorted(matches, key=lambda found: int(found[3] or 0)):
@@ -86,7 +88,7 @@ def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
                         progress[place] = own
     entries = dict[str, list[Entry]]()
     for (path, name), own in progress.items():
-        entries.setdefault(path, []).append(_entry(name, own, is_enabled=(path, name) not in disabled))
+        entries.setdefault(path, []).append(_entry(namespace + path, name, own, is_enabled=(path, name) not in disabled))
     for each in entries.values():
         each.sort(key=lambda entry: (entry.next is None, entry.next, entry.name))
     return entries
@@ -99,13 +101,12 @@ def _rows(content: bytes) -> Mapping[str, Row]:
         return {}
 
 
-def _entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
-    rule = progress.rule.rpartition(" since ")[0]
-    next_ms = (min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)) if is_enabled else None
-    times = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
-    return Entry(
-        name, _readable(rule), progress.detail, progress.runs, next(times), next(times), is_enabled, bool(progress.open_ms)
-    )
+def _entry(schedule: str, name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
+    rule, inactive = progress.rule.rpartition(" since ")[0], "removed" if progress.removed else "" if is_enabled else "disabled"
+    next_ms = None if inactive else min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)
+    last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
+    task_id = task_id_at(schedule, name, moment(progress.last_ms))
+    return Entry(name, _readable(rule), progress.detail, progress.runs, last, following, inactive, task_id)
 
 
 def _readable(rule: str) -> str:

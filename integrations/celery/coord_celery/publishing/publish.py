@@ -36,6 +36,7 @@ from coord_celery.events.duplicates import duplicates
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
     CONDITION_HEADER,
+    ENTRY_HEADER,
     JOINED_HEADER,
     NUMBER_HEADER,
     RESERVATION_HEADER,
@@ -169,6 +170,7 @@ def complete(call: PreparedCall) -> Any:
         send_again(task, found, headers, send)
         if _has_caller_with_own_id(task, options):
             send(task_id=task_id, headers={**headers, JOINED_HEADER: found.task_id})
+        duplicates.add(link, task.name, key, found.task_id, str(headers.get(ENTRY_HEADER) or ""))
         return _answer_duplicate(task, key, task_id, found.task_id)
     if found is None:
         return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)
@@ -321,7 +323,6 @@ def _is_stopped(found: KeyTaken, reads: read_first.Reads) -> bool:
 
 
 def _answer_duplicate(task: "SingletonTask", key: str, task_id: str, holder_task_id: str) -> Any:
-    duplicates.add(task.coord_link, task.name, key, holder_task_id)
     if task.singleton.on_duplicate == "raise":
         raise DuplicateTask(key, holder_task_id or None, f"{task.name} was not sent")
     if holder_task_id == task.request.id and task.name not in _own_duplicates:
