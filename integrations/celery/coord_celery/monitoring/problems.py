@@ -114,7 +114,11 @@ def _last_runs(found: Namespace) -> Iterator[Problem]:
         run, last = found.last_runs.get(entry.task_id), entry.last or 0
         if run is not None and run.was_sent and run.task is not None and run.task.state is State.REVOKED:
             statement = f"The periodic task {entry.name} did not run {_ago(last)} ago: {run.task.detail or 'it was revoked'}"
-            to_do = "If it has expired, give it a longer `expires`, or more workers"
+            to_do = (
+                "Give it a longer `expires`, or more workers"
+                if "expired" in run.task.detail
+                else "Its next due time is not affected"
+            )
             yield Problem("warning", statement, to_do, found.path, "task", run.task.id)
         elif run is None and is_recorded and last > since and (last < time.time() - LATE_S or _is_often_missing(found, entry)):
             statement = f"The periodic task {entry.name} was published {_ago(last)} ago, and no worker has received it"
