@@ -56,7 +56,7 @@ class Duplicates:
         # Reentrant, because a signal handler may publish a task.
         self._counting = RLock()
         #: The first wakes the thread.  The second also ends its pause, and then the thread.
-        self._work, self._exit = SimpleQueue[None](), SimpleQueue[None]()
+        self._work, self._stopping = SimpleQueue[None](), SimpleQueue[None]()
         self._thread: Thread | None = None
 
     def add(self, link: AppLink, name: str, key: str, task_id: str, entry: str = "") -> None:
@@ -77,7 +77,7 @@ class Duplicates:
         """Record what is left, for at most `EXIT_S`."""
         forks.generation()  # resets this object in a child whose fork called no hooks
         if self._thread is not None:
-            self._exit.put(None)
+            self._stopping.put(None)
             self._work.put(None)
             self._thread.join(EXIT_S)
 
@@ -86,7 +86,7 @@ class Duplicates:
         while not is_last:
             self._work.get()
             with contextlib.suppress(Empty):
-                self._exit.get(timeout=PAUSE_S)
+                self._stopping.get(timeout=PAUSE_S)
                 is_last = True
             self._publish()
 
