@@ -155,7 +155,7 @@ def _event_in(payload: bytes, decode: Any) -> Any:
         pass
     try:  # Python writes lone surrogates and NaN, which are no valid JSON
         return decode(json.dumps(json.loads(payload, parse_constant=lambda _: None), ensure_ascii=False).encode(errors="replace"))
-    except (ValueError, RecursionError):
+    except (ValueError, msgspec.MsgspecError, RecursionError):
         return None
 
 
