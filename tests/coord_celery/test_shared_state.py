@@ -141,6 +141,21 @@ def test_a_pause_that_only_the_wall_clock_counts_ends_the_lease_for_every_proces
     assert [slot.pid for slot in enforce(shared_state, boottime_ns())] == [sleeper.pid]
 
 
+def test_child_of_a_session_that_opens_during_the_check_lives_on(shared_state, sleeper, monkeypatch):
+    """The watchdog can be descheduled at any moment."""
+
+    def open_session_and_start_task():
+        shared_state.publish_lease(5, boottime_ns() + 100 * S)
+        slot = shared_state.claim()
+        slot.occupy(sleeper.pid)
+        slot.attach(5, 6)
+        slot.set_fence(LeaseFence.ABORT)
+        return [slot]
+
+    monkeypatch.setattr(type(shared_state), "occupied", lambda _: open_session_and_start_task())
+    assert enforce(shared_state, boottime_ns()) == []
+
+
 def test_child_that_holds_nothing_lives_on(shared_state, sleeper):
     take_slot(shared_state, sleeper.pid, fence=LeaseFence.NONE)
     assert enforce(shared_state, 1000 * S) == []
@@ -171,8 +186,8 @@ shared_state = SharedState(Path(sys.argv[1]))
 shared_state._words[1] = os.getpid()
 dog = watchdog.start(shared_state)
 child = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
+shared_state.publish_lease(5, boottime_ns() + int(float(sys.argv[2]) * 1e9))  # first, as in a worker
 slot = shared_state.claim(); slot.occupy(child.pid); slot.attach(5, 6); slot.set_fence(LeaseFence.ABORT)
-shared_state.publish_lease(5, boottime_ns() + int(float(sys.argv[2]) * 1e9))
 print(dog, child.pid, flush=True)
 signal.pause()
 """

@@ -43,8 +43,8 @@ SIGNALS = {LeaseFence.ABORT: signal.SIGKILL, LeaseFence.RAISE: LOST_SIGNAL}
 
 def enforce(shared_state: SharedState, now_ns: int) -> list[Slot]:
     """Signal every child whose lease is about to end; return the children that still existed."""
-    lease = shared_state.lease()
-    overdue = (slot for slot in shared_state.occupied() if slot.fence and slot.fence_at_ns(lease) <= now_ns)
+    # The lease is read after the fence.  Otherwise the fence could be of a session that has opened in between.
+    overdue = (slot for slot in shared_state.occupied() if slot.fence and slot.fence_at_ns(shared_state.lease()) <= now_ns)
     return [slot for slot in overdue if send(slot, SIGNALS[slot.fence])]
 
 
