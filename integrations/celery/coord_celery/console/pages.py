@@ -6,7 +6,7 @@ In their addresses, `project` is the namespace of an app, below that of the cons
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from http import HTTPStatus
 from operator import attrgetter
 from typing import Any
@@ -14,17 +14,15 @@ from typing import Any
 from starlette.routing import Route
 
 from coord_celery import paths
-from coord_celery.events.details import LimitInfo
 from coord_celery.monitoring.history import TIMELINE_MAX, TaskRecord, WholeEvent
+from coord_celery.monitoring.limits import read_limits
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problems import Problem, waiting_by_gate
+from coord_celery.monitoring.problems import Problem
 from coord_celery.monitoring.projects import find_projects
-from coord_celery.monitoring.snapshot import Gate, listed
 from coord_celery.monitoring.states import RECENT_S, State, TaskInfo
 from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
 from coord_celery.monitoring.timeline import timeline_of
-from coord_core import AsyncClient
 from coord_core.console.answers import PATIENCE_FIRST_S
 from coord_core.console.curves import Curve, curve_of
 from coord_core.console.rendering import count, short_duration
@@ -49,18 +47,9 @@ def link_to(visit: Visit, problem: Problem) -> str:
     return visit.link(_PATHS[problem.about], name=problem.subject) if problem.subject else visit.link("/work/workers")
 
 
-def common(overview: Overview) -> dict[str, Any]:
+def shared_facts(overview: Overview) -> dict[str, Any]:
     """Return the facts that all templates have."""
     return {"overview": overview, "states": tuple(State), "now": time.time()}
-
-
-@dataclass(frozen=True, slots=True)
-class LimitUse:
-    """A limit of a kind of task, and how full it is."""
-
-    info: LimitInfo
-    #: Its locks or semaphores that are in use, the fullest first, each with its key and the number of tasks that wait.
-    gates: Sequence[tuple[Gate, str, int]]
 
 
 class TaskPages:
@@ -79,12 +68,11 @@ class TaskPages:
 
     async def tasks(self, visit: Visit) -> Page:
         """List and search tasks."""
-        given = {name: visit.given(name).strip() for name in ("project", "name", "key", "worker", "find", "topic")}
+        given = {name: visit.given(name) for name in ("project", "name", "key", "worker", "find", "topic")}
         overview, state = await self.overview(visit, topic=given["topic"]), visit.given("state")
-        found = overview.tasks
-        for field, wanted in (("namespace", given["project"]), *((name, given[name]) for name in ("name", "key", "worker"))):
-            # Tasks of the same name in other projects are other tasks.
-            if wanted or (field == "namespace" and given["name"]):
+        found = overview.by_name.get((given["project"], given["name"]), ()) if given["name"] else overview.tasks
+        for field, wanted in {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}.items():
+            if wanted:
                 found = [task for task in found if getattr(task, field) == wanted]
         found = matching(found, given["find"])
         counts = Counter(task.state for task in found)
@@ -98,16 +86,16 @@ class TaskPages:
             "start": start,
             "total": len(rows),
         }
-        return Page("celery/tasks", {"it": common(overview) | facts}, refresh_s=3)
+        return Page("celery/tasks", {"it": shared_facts(overview) | facts}, refresh_s=3)
 
     async def task(self, visit: Visit) -> Page:
         overview, task_id, project = await self.overview(visit), visit.given("id"), visit.given("project")
         places = [project] if project else [each.path for each in overview.namespaces]
         # The page of a lock cannot tell the id "job.2" from a retry of "job".
-        ids = sorted(paths.task_ids_of(paths.parked_id(task_id, 0, 0)), key=len)
-        task = next(filter(None, (overview.by_id.get((place, each)) for each in (task_id, ids[0]) for place in places)), None)
+        ids = task_id, paths.task_id_of(paths.parked_id(task_id, 0, 0))
+        task = next(filter(None, (overview.by_id.get((place, each)) for each in ids for place in places)), None)
         if task is None:
-            return Page("celery/no_task", {"it": common(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
+            return Page("celery/no_task", {"it": shared_facts(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
         found, task_id = _namespace(overview, task.namespace), task.id
         record, events = TaskRecord(task_id), list[WholeEvent]()
         for topic, history in found.histories.items():
@@ -132,14 +120,14 @@ class TaskPages:
             ],
             "has_workers": bool(found.snapshot.workers),
         }
-        return Page("celery/task", {"it": common(overview) | facts}, refresh_s=3)
+        return Page("celery/task", {"it": shared_facts(overview) | facts}, refresh_s=3)
 
     async def kind(self, visit: Visit) -> Page:
         """Show all tasks of one name."""
         overview, name, project = await self.overview(visit), visit.given("name"), visit.given("project")
         tasks = overview.by_name.get((project, name), ())
         if not tasks:
-            return Page("celery/no_task", {"it": common(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
+            return Page("celery/no_task", {"it": shared_facts(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
         found, summary = _namespace(overview, project), overview.summaries[project, name]
         keys = {key: Summary.of(own) for key, own in grouped(tasks, attrgetter("key")).items() if key}
         failed = [task for task in tasks if task.state is State.FAILED]
@@ -148,13 +136,13 @@ class TaskPages:
             "name": name,
             "summary": summary,
             "curves": _curves(tasks, summary),
-            "limits": await visit.ask(("celery limits", project, name), lambda client: _limits(client, found, name, tasks)),
+            "limits": await visit.ask(("celery limits", project, name), lambda client: read_limits(client, found, name, tasks)),
             "keys": sorted(keys.items(), key=lambda each: (-each[1].pending, -_seconds_of(each[1]), each[0]))[:_ROWS],
             "keys_total": len(keys),
             "exceptions": list(grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail).items())[:_ROWS],
             "tasks": tasks[:_ROWS],
         }
-        return Page("celery/kind", {"it": common(overview) | facts}, refresh_s=3)
+        return Page("celery/kind", {"it": shared_facts(overview) | facts}, refresh_s=3)
 
     async def workers(self, visit: Visit) -> Page:
         overview = await self.overview(visit)
@@ -171,13 +159,14 @@ class TaskPages:
                 (task.namespace, task.worker) for task in overview.tasks if task.is_in_worker and task.state is not State.RUNNING
             ),
         }
-        return Page("celery/workers", {"it": common(overview) | facts}, refresh_s=3)
+        return Page("celery/workers", {"it": shared_facts(overview) | facts}, refresh_s=3)
 
     async def beat(self, visit: Visit) -> Page:
         overview, name = await self.overview(visit), visit.given("name")
         place = next(((each, own) for each in overview.namespaces for own in each.schedules if own.path == name), (None, None))
         return Page(
-            "celery/beat", {"it": common(overview) | {"name": name, "project": place[0], "schedule": place[1], "rows": _ENTRIES}}
+            "celery/beat",
+            {"it": shared_facts(overview) | {"name": name, "project": place[0], "schedule": place[1], "rows": _ENTRIES}},
         )
 
 
@@ -217,36 +206,3 @@ def _curves(tasks: Sequence[TaskInfo], total: Summary) -> Sequence[Curve]:
         curve("Duration", "median", lambda each: _median(each.duration), short_duration),
         curve("Waiting time", "median", lambda each: _median(each.waiting), short_duration),
     )
-
-
-async def _limits(client: AsyncClient, found: Namespace, name: str, tasks: Sequence[TaskInfo]) -> Sequence[LimitUse]:
-    """Return the limits that the events name, and those that the tasks hold or wait for."""
-    waiting = {gate.path: number for gate, number, _ in waiting_by_gate(found)}
-    declared = {info.path: info for history in found.histories.values() for info in history.limits.get(name, ())}
-    own_prefix = found.path + paths.task_prefixes(name)[1]
-    gates = {path: gate for path, gate in found.snapshot.gates.items() if path.startswith(own_prefix)}
-    uses = [_use(declared.pop("", LimitInfo()), gates, waiting)] if gates or "" in declared else []
-    for path in {task.path for task in tasks if task.path and task.state is State.WAITING and paths.resource_at(task.path) is None}:
-        if not any(_is_below(path, found.path + root) for root in declared):
-            declared[path.removeprefix(found.path)] = LimitInfo(path.removeprefix(found.path))
-    for root, info in list(declared.items())[:_ROWS]:
-        rows = await listed(client, found.path + root, ("lock", "semaphore")) if root.startswith("/") else {}
-        gates = {path: Gate(path) for path in waiting} | {path: Gate.of(path, row) for path, row in rows.items()}
-        uses.append(
-            _use(
-                info, {path: gate for path, gate in gates.items() if _is_below(path, found.path + root)}, waiting, found.path + root
-            )
-        )
-    return uses
-
-
-def _use(info: LimitInfo, gates: dict[str, Gate], waiting: dict[str, int], root: str = "") -> LimitUse:
-    rows = [
-        (gate, resource.key if (resource := paths.resource_at(path)) else path[len(root) + 1 :], waiting.get(path, 0))
-        for path, gate in gates.items()
-    ]
-    return LimitUse(info, sorted(rows, key=lambda row: (-row[2], -row[0].taken, row[1]))[:_ROWS])
-
-
-def _is_below(path: str, root: str) -> bool:
-    return path == root or path.startswith(f"{root}/")

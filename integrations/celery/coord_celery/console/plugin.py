@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coord_celery import paths
-from coord_celery.console.pages import TaskPages, common, link_to
+from coord_celery.console.pages import TaskPages, link_to, shared_facts
 from coord_celery.monitoring.monitor import matching
 from coord_celery.monitoring.problems import gate_text, waiting_by_gate
 from coord_celery.monitoring.snapshot import Reserved, reserved_keys
@@ -64,7 +64,7 @@ class CeleryPlugin(Plugin):
             (each, *gate, gate_text(gate[0].path, each.path)) for each in overview.namespaces for gate in waiting_by_gate(each)
         ]
         facts = {
-            **common(overview),
+            **shared_facts(overview),
             "kinds": sorted(overview.summaries.items())[:_KINDS],
             "running": overview.by_state.get(State.RUNNING, ())[::-1][:_ROWS],
             "gates": sorted(gates, key=lambda each: -each[2]),
@@ -76,7 +76,7 @@ class CeleryPlugin(Plugin):
     async def search(self, visit: Visit, text: str) -> Sequence[Section]:
         overview = await self._pages.overview(visit)
         found = matching(overview.tasks, text)
-        facts = {**common(overview), "text": text, "tasks": found[:_FOUND], "total": len(found)}
+        facts = {**shared_facts(overview), "text": text, "tasks": found[:_FOUND], "total": len(found)}
         return [Section("celery/found", facts)] if found or overview.loaded < 1 else []
 
     async def lock(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:

@@ -8,6 +8,7 @@
     timeline.py     the events of one task as sentences
     namespace.py    all of that for one namespace
     statistics.py   numbers of tasks, their durations and waiting times
+    limits.py       the limits of a kind of task, and how full they are
     problems.py     why tasks do not run, and what to do
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 
