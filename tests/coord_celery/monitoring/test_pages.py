@@ -129,6 +129,15 @@ def test_tasks_of_older_workers_run_while_the_worker_stands_by(stage, console):
 
 
 @in_one_namespace
+def test_tasks_of_a_worker_that_could_not_join_its_group_are_not_lost(stage, console):
+    """As after a long time with a full disk.  The advice for lost tasks is to call them again."""
+    stage.hold("", app_path("shop", "porter"))
+    pid = stage.client.lock(app_path("shop", "porter")).holder().owner.pid
+    stage.publish([each | {"pid": pid} for each in delivery("t", "started")])
+    assert console.states() == {"t": "running"}
+
+
+@in_one_namespace
 def test_long_queue_is_counted_whole_with_and_without_events(stage, console):
     """The cluster names only the first 1,000 tasks of a key."""
     ids = [f"t{number}" for number in range(1_030)]

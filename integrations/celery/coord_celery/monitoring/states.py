@@ -96,10 +96,11 @@ class Liveness:
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
         self._ids = {worker.info.id for worker in snapshot.workers if worker.info is not None}
-        self._older_pids = {worker.owner.pid for worker in snapshot.workers if worker.info is None}
+        #: Of workers that are not in their group: older ones, and those whose join the cluster has refused.
+        self._other_pids = {worker.owner.pid for worker in snapshot.workers if worker.info is None}
 
     def is_alive(self, worker: SeenWorker) -> bool:
-        if worker.id in self._ids or (not worker.id and worker.pid in self._older_pids):
+        if worker.id in self._ids or worker.pid in self._other_pids:
             return True
         is_joining = worker.last > self._snapshot.taken_at - JOINING_S
         return worker.status != "worker-offline" and (is_joining or self._snapshot.has_more_workers)
