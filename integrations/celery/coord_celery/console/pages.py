@@ -92,7 +92,7 @@ class TaskPages:
         overview, task_id, project = await self.overview(visit), visit.given("id"), visit.given("project")
         places = [project] if project else [each.path for each in overview.namespaces]
         # The page of a lock cannot tell the id "job.2" from a retry of "job".
-        ids = task_id, paths.task_id_of(paths.parked_id(task_id, 0, 0))
+        ids = task_id, min(paths.task_ids_of(paths.parked_id(task_id, 0, 0)), key=len)
         task = next(filter(None, (overview.by_id.get((place, each)) for each in ids for place in places)), None)
         if task is None:
             return Page("celery/no_task", {"it": shared_facts(overview) | {"id": task_id}}, status=HTTPStatus.NOT_FOUND)
