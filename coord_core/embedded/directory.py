@@ -51,11 +51,14 @@ class EmbeddedDirectory:
         """
         fd = os.open(self.path / _SERVING, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
+            # Clients trust the address from the moment of the exclusive lock, so a crashed node's must be gone by then. The shared
+            # lock proves that no process runs the node.
+            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            self.withdraw()
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(fd)
             return None
-        self.withdraw()
         os.pwrite(fd, f"{os.getpid():<31}\n".encode("ascii"), 0)
         return fd
 
@@ -67,7 +70,7 @@ class EmbeddedDirectory:
         draft.rename(self.path / _ADDRESS)
 
     def withdraw(self) -> None:
-        """Remove the address. Only for the process that runs the node."""
+        """Remove the address. Only while no other process can run the node."""
         (self.path / _ADDRESS).unlink(missing_ok=True)
 
     def address(self) -> str | None:
