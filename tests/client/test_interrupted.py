@@ -346,15 +346,16 @@ async def test_interrupted_close_frees_everything(node: list[str], shell: SyncSh
 
 
 @pytest.mark.more
-def test_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection() -> None:
+@pytest.mark.parametrize("target", ["client = ", ""], ids=["kept", "dropped"])
+def test_exception_of_a_signal_handler_is_not_lost_in_a_garbage_collection(target: str) -> None:
     """The signal comes during a long call of C code, which starts a collection.  Python ignores exceptions of its callbacks."""
-    script = """
-import json, signal, sys, coord_core
-coord_core.connect("coord://127.0.0.1:1")
-text = json.dumps([[]] * 1_000_000)
-signal.signal(signal.SIGALRM, lambda *_: sys.exit(7))
-signal.setitimer(signal.ITIMER_REAL, 0.005)
-json.loads(text)
+    script = f"""
+import _thread, gc, operator, signal, sys, coord_core
+gc.collect()
+gc.disable()
+{target}coord_core.connect("coord://127.0.0.1:1")
+signal.signal(signal.SIGINT, lambda *_: sys.exit(7))
+list(map(operator.call, [_thread.interrupt_main, gc.collect]))
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (7, "")

@@ -47,7 +47,7 @@ class Bridge:
         self._inner = AsyncClient(url, label=label, session_id=session_id, lease=lease, detached=detached)
         self._born = forks.generation()
         self._engine = _Engine(self._inner)
-        _engines.add(self._engine)
+        _engines.add(weakref.ref(self._engine, _engines.discard))
         weakref.finalize(self, self._engine.begin, self._engine.close_when_unused).atexit = False
 
     def __reduce__(self) -> NoReturn:
@@ -284,13 +284,14 @@ class _Engine:
             thread.stop()
 
 
-_engines: "weakref.WeakSet[_Engine]" = weakref.WeakSet()
+# No `WeakSet`: its callback is Python code, in which the exception of a signal handler would be lost (see `threads`).
+_engines: set[weakref.ref[_Engine]] = set()
 
 
 def close_all() -> None:
     """At interpreter exit: free what this process holds now, not after its TTL (for `coord_core` itself)."""
     threads.is_exiting = True
-    engines = [engine for engine in _engines if engine.born == forks.generation()]
+    engines = [engine for each in _engines.copy() if (engine := each()) and engine.born == forks.generation()]
     for engine in engines:
         timeout_s = _EXIT_TIMEOUT_S / len(engines)
         engine.close(timeout_s, timeout_s / 2, at_exit=True)
