@@ -4,7 +4,7 @@ The cluster needs a token, and its console has a certificate of a private author
 Under the lock, a worker prints its fencing token every 0.1 s, until it is told to stop or the file `done` exists.  It fails if the
 file `fail` exists.  A worker that is told to stop returns normally, so the module must report the lost lock.
 
-The cases mostly wait for leases and retries, so threads run many at a time, and each test waits for the result of one.
+The cases mostly wait for leases and retries, so threads run several at a time, and each test waits for the result of one.
 """
 
 import contextlib
@@ -42,6 +42,8 @@ WORKERS = Path(__file__).with_name("http_workers")
 NAMESPACE = "/app"
 #: For cases in which a lease runs out: the least that the shell recipe allows.  The others use a lease that outlasts the test.
 SHORT_TTL_S, LONG_TTL_S = 15, 600
+#: Each case starts processes.  If dozens do so at once on two slow cores, a short lease ends before its program has started.
+CASES_AT_ONCE = 6
 
 
 @dataclass
@@ -487,12 +489,11 @@ def results(request: pytest.FixtureRequest, secured: Cluster, go_worker: Path, t
     selected = [item.callspec.params for item in request.session.items if getattr(item, "function", None) is test_case]
     with coord_core.connect(secured.url) as client, secured.console() as (api, _):
         client.wait_connected(PATIENCE_S)
-        with ThreadPoolExecutor(32) as threads:
+        with ThreadPoolExecutor(CASES_AT_ONCE) as threads:
             started = {}
             for each in selected:
                 case, language = each["case"], each["language"]
                 started[case, language] = threads.submit(run_case, case, language, tmp_path_factory.mktemp(language))
-                time.sleep(0.05)  # spreads the load
             yield started
             threads.shutdown(cancel_futures=True)
 
