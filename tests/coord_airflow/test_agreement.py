@@ -90,6 +90,27 @@ def test_task_that_skips_does_not_wait_with_a_later_task(client: coord_core.Clie
         sensor.execute(context)
 
 
+async def test_task_that_was_marked_while_it_waits_leaves_the_lock_to_the_later_task(client: coord_core.Client):
+    """Its process runs until its next heartbeat.  The later task waits behind it, and would wait for its own run."""
+    sensor, context = sensor_before(None, deferrable=False)
+    stranger = client.lock("/orders")
+    await asyncio.to_thread(stranger.acquire)
+    marked = asyncio.create_task(asyncio.to_thread(sensor.execute, context))
+    await until(stranger.waiters, "the marked task waits")
+
+    def later_task() -> bool:
+        with turn_of(client, context):
+            stranger.release()
+            if granted := stranger.acquire(timeout=20):
+                stranger.release()
+            return granted is not None
+
+    try:
+        assert await asyncio.to_thread(later_task)
+    finally:
+        await marked
+
+
 def test_lock_that_later_tasks_can_find_is_kept_if_the_hand_off_fails(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     def fail(*_: Any) -> None:
         raise Unavailable("no leader")

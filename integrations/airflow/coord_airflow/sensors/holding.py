@@ -233,11 +233,14 @@ class HoldingSensor(HoldLimit, Interruptible):
             _log.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
             wait.publish(held)
         elif (held := self._acquire(client, session, timeout)) is not None:
+            # If a user has marked this task, a later one may have begun to wait behind it.  That one takes it for the run.
+            if not needs_turn and agreement.turn.acquire(0) is None:
+                self._has_turn = False
+                return None
             wait.others.forget(client)
             with agreement.sharing(held):
                 wait.publish(held)
-                if needs_turn:
-                    agreement.turn.release()
+                agreement.turn.release()
                 client.hand_off(self._unused_s())
             _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
         elif needs_turn and self.will_defer:
