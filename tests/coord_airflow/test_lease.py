@@ -72,6 +72,19 @@ def test_permit_in_quarantine_is_not_renewed(client: coord_core.Client):
         Lease(held, 1000, 60).renew(client)
 
 
+def test_release_just_as_the_run_ends_costs_only_the_quarantine(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+    """A task that has taken the lock again releases it after Airflow has stored its success, and so does the scheduler."""
+    from coord_airflow.run_end import _release_all
+
+    held = take_lock(hold=100)
+    unlock = ReleaseLockOperator(task_id="unlock", held=held)
+    monkeypatch.setattr("coord_airflow.run_end.remember_end", lambda *_: unlock.execute(instance()))
+    _release_all([held])
+    assert not client.lock("/orders").holder()
+    closure = client.lock("/orders").closure()
+    assert closure is None or closure.left_ms <= QUARANTINE_S * 1000
+
+
 def test_lease_follows_a_later_try_of_the_task_that_took_the_lock(client: coord_core.Client):
     """A user has cleared only `lock`, while a later task works."""
     lease = Lease(take_lock(hold=100), 1000, 60)

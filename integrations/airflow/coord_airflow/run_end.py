@@ -78,7 +78,8 @@ def _release(held: Mapping[str, Any]) -> None:
             return None
         if is_end_remembered(observer, held) and "semaphore" in held:
             return None  # Its release has a quarantine.
-        with session_of(held, hook, TTL_S) as client:
+        # The last task may release it at this moment.  The lock then stays closed for the TTL of this process.
+        with session_of(held, hook, QUARANTINE_S) as client:
             remember_end(observer, held)
             client.hand_off(QUARANTINE_S)  # Airflow may still have to end processes of the run.
     _log.info("%s has ended without releasing %s: it is free in %g s", held["session"]["label"], name_of(held), QUARANTINE_S)
