@@ -33,7 +33,11 @@ class Run:
 
     def wait(self, state: str = "success") -> None:
         run = f"{self._dag}/dagRuns/{self.run_id}"
-        seldom(lambda: self._api.call("GET", run)["state"] == state, f"the run is a {state}: {self.states()}")
+        try:
+            seldom(lambda: self._api.call("GET", run)["state"] == state, f"the run is a {state}")
+        except AssertionError as error:
+            error.add_note(f"it is {self._api.call('GET', run)['state']}, with the tasks {self.states()}")
+            raise
 
     def clear(self, task_id: str) -> None:
         """Clear a task and all tasks after it."""
