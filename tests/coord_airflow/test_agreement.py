@@ -1,6 +1,7 @@
 """The task that takes a run's lock agrees with the later tasks of its run, which can take it, too."""
 
 import asyncio
+import sys
 import time
 from typing import Any
 
@@ -8,7 +9,9 @@ import pytest
 from airflow.sdk import DAG, BaseOperator
 from coord_airflow.agreement import Agreement, can_be_overtaken
 from coord_airflow.compat import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException, TaskDeferred
+from coord_airflow.holding import HELD
 from coord_airflow.operators.lock import ReleaseLockOperator
+from coord_airflow.sensors.holding import Wait
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.session import TaskSession
 from coord_airflow.shape import section_from
@@ -109,6 +112,20 @@ async def test_task_that_was_marked_while_it_waits_leaves_the_lock_to_the_later_
         assert await asyncio.to_thread(later_task)
     finally:
         await marked
+
+
+@pytest.mark.parametrize("state", [None, "running"], ids=["marked", "overtaken"])
+@pytest.mark.usefixtures("client")
+def test_later_task_uses_the_lock_of_a_task_that_was_killed_with_the_turn(state: str | None, monkeypatch: pytest.MonkeyPatch):
+    """Airflow finds that a task was marked, and ends it, when the task stores its output."""
+    monkeypatch.setattr("coord_airflow.sensors.holding._TURN_S", 0)
+    sensor, context = sensor_before(state)
+    context["ti"].xcom_push = lambda key, *_, **__: key == HELD and sys.exit(143)
+    with pytest.raises(SystemExit):
+        sensor.execute(context)
+    held = sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
+    assert held is not None
+    assert held["session"] == TaskSession.of(context).plain()
 
 
 def test_lock_that_later_tasks_can_find_is_kept_if_the_hand_off_fails(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):

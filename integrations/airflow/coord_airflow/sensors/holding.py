@@ -68,7 +68,7 @@ class Wait:
     instead_of: str | None = None
     #: Whether the trigger got the lock, but no worker continued the task in time.
     had_turn: bool = False
-    #: Called with the output before other tasks of the run can use the lock.
+    #: Called with the output before the task gives up its turn.
     publish: Callable[[dict[str, Any]], None] = lambda _: None
 
 
@@ -224,14 +224,13 @@ class HoldingSensor(HoldLimit, Interruptible):
         agreement = Agreement(client, wait.instead_of or session.name)
         # The turn may be this task's own, from before it left its slot.
         needs_turn = bool(wait.instead_of) or agreement.turn.locked() or self._can_be_overtaken()
-        if needs_turn and agreement.turn.acquire(_TURN_S) is None:
-            self._report_holder(self.handle(client), session)
-            self._has_turn = False
-            return None
-        held = self._taken_by_another(agreement, session)
+        self._has_turn = not needs_turn or agreement.turn.acquire(_TURN_S) is not None
+        held = self._taken_by_another(agreement, session)  # also without the turn: a task may have been killed with it
         if held is not None:
             _log.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
             wait.publish(held)
+        elif not self._has_turn:
+            self._report_holder(self.handle(client), session)
         elif (held := self._acquire(client, session, timeout)) is not None:
             # If a user has marked this task, a later one may have begun to wait behind it.  That one takes it for the run.
             if not needs_turn and agreement.turn.acquire(0) is None:
