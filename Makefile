@@ -23,6 +23,10 @@ ON_DATABASE := tests/client/test_cluster.py tests/client/test_topics.py tests/cl
 # What real databases do at failovers, crashes and wrong settings.  `make test` and `make test-more` run these, too.
 OF_DATABASES := tests/engines tests/fencing $(wildcard $(addprefix tests/storage/test_,engine_* etcd* database_failover.py shared.py))
 
+# This test keeps two cores busy, so it runs alone.  Linux shares processor time by session, and each component of Airflow has its
+# own: tests beside it would stand still for seconds.
+BUSY_AIRFLOW := tests/coord_airflow/generated/test_runs.py
+
 ENGINES ?= postgresql pgbouncer mariadb etcd
 # The one of them for `make test-more`.  CI runs it as a step of its own.
 MORE_ENGINE ?= pgbouncer
@@ -93,6 +97,7 @@ $(VENV)/.browser: $(STAMP)
 
 test-more: setup deps-more $(VENV)/.browser $(DEPLOY_TOOLS)/.installed $(AIRFLOW_STAMP) ## run the longer tests that a build must pass: more kills, more combinations
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin  # finds what macOS lacks
+	$(AIRFLOW_BIN)/python -m pytest -q $(BUSY_AIRFLOW) -m 'more and not slow'
 	@$(MAKE) --no-print-directory -j 2 longer-tests longer-airflow-tests
 
 longer-tests:
@@ -102,7 +107,7 @@ longer-tests:
 # A whole Airflow mostly waits, so its tests run beside the others.
 longer-airflow-tests:
 	@mkdir -p build
-	@trap : INT; $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow -m 'more and not slow' >build/airflow-more.log 2>&1 || { cat build/airflow-more.log; exit 1; }
+	@trap : INT; $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow --ignore $(BUSY_AIRFLOW) -m 'more and not slow' >build/airflow-more.log 2>&1 || { cat build/airflow-more.log; exit 1; }
 	@echo "tests/coord_airflow: $$(tail -n 1 build/airflow-more.log)"
 
 test-engines: programs-on-engines ## run all tests of databases, and users' programs on each of ENGINES="postgresql mariadb etcd"
