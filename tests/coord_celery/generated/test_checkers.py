@@ -87,6 +87,14 @@ def test_call_that_has_run_needs_the_result_of_its_run():
     assert "STARTED for ever" in faults(check_served, sent(0) + run(0), [Result("STARTED")])
 
 
+def test_skipped_call_may_run_later_only_if_its_worker_was_killed():
+    skipped = sent(0) + no_run(0, "stored SUCCESS", "success")
+    found = history([*skipped, line("disaster", 0), *run(0)], [SKIPPED])
+    assert "but its result is ('SUCCESS', None)" in "".join(check_served(found))
+    killed = replace(found.scenario, setup=Setup("written", disaster="kill"))
+    assert not any(check_served(History(killed, found.lines, found.results, found.now)))
+
+
 def test_call_that_waits_for_ever_is_reported():
     assert "WAITING for ever" in faults(check_served, sent(0) + no_run(0), [Result("WAITING")])
 
