@@ -22,7 +22,7 @@ from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import HELD, WAITS, handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.lease import session_of
-from coord_airflow.session import QUARANTINE_S, TTL_S
+from coord_airflow.session import QUARANTINE_S
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError
 from coord_core.text import escape_log
 
@@ -69,16 +69,16 @@ def _release_all(values: list[Any]) -> None:
 
 
 def _release(held: Mapping[str, Any]) -> None:
+    """The TTL is short: if a task of the run releases the lock at this moment, it stays closed for the TTL of this process."""
     hook = CoordHook(held["coord_conn_id"])
     if "token" not in held:  # a place in a queue
-        with session_of(held, hook, TTL_S) as client:
+        with session_of(held, hook, QUARANTINE_S) as client:
             return client.close()
     with hook.open() as observer:
         if not handle_of(observer, held).is_held(held["token"]):
             return None
         if is_end_remembered(observer, held) and "semaphore" in held:
             return None  # Its release has a quarantine.
-        # The last task may release it at this moment.  The lock then stays closed for the TTL of this process.
         with session_of(held, hook, QUARANTINE_S) as client:
             remember_end(observer, held)
             client.hand_off(QUARANTINE_S)  # Airflow may still have to end processes of the run.
