@@ -3,11 +3,13 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -132,11 +134,17 @@ class Stack:
                 self.start(name)
 
     def has_heard_of_deferral(self, task: dict[str, Any]) -> bool:
-        """Return whether the scheduler knows that the process of a deferred task has ended.  `task`: as Airflow's API lists it."""
-        marks = ["TaskInstance Finished", f"task_id={task['task_id']},", f"run_id={task['dag_run_id']},", "state=deferred,"]
-        marks.append(f"try_number={task['try_number']},")
-        lines = (self._home / "scheduler.log").read_text(errors="replace").splitlines()
-        return any(all(mark in line for mark in marks) for line in lines)
+        """Return whether the scheduler is done with the end of a deferred task's process.  `task`: as Airflow's API lists it.
+
+        It always logs that it has received the executor's event, and has handled the event by its next heartbeat.  Its line
+        "TaskInstance Finished" is no use: if another component has locked the task's row, it drops the event without that line.
+        """
+        key = f"task_id='{task['task_id']}', run_id='{task['dag_run_id']}', try_number={task['try_number']},"
+        log = (self._home / "scheduler.log").read_text(errors="replace")
+        events = re.findall(rf"^(\S+) .*Received executor event with state success .*{re.escape(key)}", log, re.MULTILINE)
+        queued = datetime.fromisoformat(task["queued_when"])  # a try that was rescheduled has earlier events
+        heartbeat = datetime.fromisoformat(self._health()["scheduler"]["latest_scheduler_heartbeat"])
+        return any(queued < datetime.fromisoformat(received) < heartbeat for received in events)
 
     def _check_running(self) -> None:
         """Fail with the end of its log if a component has ended by itself."""
@@ -156,11 +164,14 @@ class Stack:
 
     def _is_healthy(self) -> bool:
         try:
-            with urlopen(f"{self.api}/api/v2/monitor/health", timeout=5) as answer:
-                health = json.load(answer)
+            health = self._health()
         except (URLError, OSError, ValueError):
             return False
         return all(health[part]["status"] == "healthy" for part in ("metadatabase", "scheduler", "dag_processor", "triggerer"))
+
+    def _health(self) -> dict[str, Any]:
+        with urlopen(f"{self.api}/api/v2/monitor/health", timeout=60) as answer:
+            return json.load(answer)
 
 
 def _stop(process: "subprocess.Popen[bytes]") -> None:
