@@ -18,6 +18,8 @@ Consoles = tuple[Console, Console]
 _numbers = count(1)
 #: Longer than any test.
 LONG_S = 300
+#: Ends during a test, but not before a busy machine has sent the repeat.
+SHORT_S = 15
 
 
 class Request:
@@ -257,14 +259,14 @@ async def outlive_the_first_wait(consoles: Consoles, kind: str, seed: int) -> No
     """Each program repeats its request with a longer wait.  It hangs up before, or not."""
     async with Queue(consoles, kind, seed) as queue:
         keys = [f"{seed}-{letter}" for letter in "abc"]
-        waits = [queue.random.choice((4, 5, LONG_S)) for _ in keys]
+        waits = [queue.random.choice((SHORT_S - 1, SHORT_S, LONG_S)) for _ in keys]
         for place, (key, wait) in enumerate(zip(keys, waits, strict=True)):
             first = await queue.take(key, wait)
             await queue.until_waiters(keys[: place + 1])
             if queue.random.random() < 0.5:
                 first.hang_up()
             await queue.take(key, LONG_S)
-        await asyncio.sleep(6)
+        await asyncio.sleep(SHORT_S + 1)
         assert await queue.state() == (["holder"], keys), (kind, seed)
 
 
