@@ -4,7 +4,7 @@ All processes append to one file for each task.  So if one line stands before an
 something ("made") is written before it, and a line that reports something ("returned", "revoke", "stored") after it.
 
     the caller      made, then returned, raised, or dropped (a commit had nothing to send)
-    the player      revoking, then revoke or terminate; kill, ready (it has seen a result), copy, disaster
+    the player      revoking, then revoke or terminate; kill, ready (it has seen a result), copy, disaster, restart
     signals         sent, received, prerun, success, failure, retry, postrun, revoked
     the task        the name of a hook, or body; then held, if it waits at a gate; then left
     the backend     stored

@@ -176,9 +176,10 @@ class _Judge:
         if any(not each.is_complete for each in self.attempt.runs):
             allowed |= self._allowed_without_run()  # the broker has delivered it again
         lines = self.attempt.lines
-        # A worker that is killed may not have sent its last acknowledgements.
-        was_killed = self.setup.disaster == "kill" and position(self.history.lines, "disaster") < position(lines, "body")
-        if position(lines, "success") < position(lines, "body") and (was_killed or first(self.history.of(self.call), "copy")):
+        skipped, ran = position(lines, "success"), position(lines, "body")
+        # A worker that is killed may not have sent its last acknowledgements.  With Redis, it stores them at once.
+        was_killed = self.setup.broker == "rabbitmq" and skipped < position(self.history.lines, "restart") < ran
+        if skipped < ran and (was_killed or first(self.history.of(self.call), "copy")):
             allowed.add(SKIPPED)  # a copy has run after the first delivery was skipped, and Celery never overwrites SUCCESS
         if self.result in allowed or (run.outcome and self._is_result_uncertain()):
             return None

@@ -110,10 +110,13 @@ class Stage:
             self.app.tasks["blocker"].delay(str(gate))
         return file
 
-    def start_disaster(self) -> None:
+    def _announce(self, event: str) -> None:
         for subject in self.app.subjects.values():
             if subject.log.path.exists():  # its scenario has started
-                subject.log.write("disaster")
+                subject.log.write(event)
+
+    def start_disaster(self) -> None:
+        self._announce("disaster")
         if self.setup.disaster == "kill":
             self._kill_workers()
         else:
@@ -127,6 +130,7 @@ class Stage:
             with self._channel() as channel:
                 tags = channel.client.zrange(channel.unacked_index_key, 0, -1)
             self.redeliver([tag.decode() for tag in reversed(tags)])
+        self._announce("restart")
         self._start_workers()
 
     def redeliver(self, tags: list[str]) -> None:

@@ -88,11 +88,15 @@ def test_call_that_has_run_needs_the_result_of_its_run():
 
 
 def test_skipped_call_may_run_later_only_if_its_worker_was_killed():
-    skipped = sent(0) + no_run(0, "stored SUCCESS", "success")
-    found = history([*skipped, line("disaster", 0), *run(0)], [SKIPPED])
-    assert "but its result is ('SUCCESS', None)" in "".join(check_served(found))
-    killed = replace(found.scenario, setup=Setup("written", disaster="kill"))
-    assert not any(check_served(History(killed, found.lines, found.results, found.now)))
+    skipped, restart = no_run(0, "stored SUCCESS", "success"), [line("disaster", 0), line("restart", 0)]
+
+    def served(lines):
+        found = history(sent(0) + lines + run(0), [SKIPPED])
+        scenario = replace(found.scenario, setup=Setup("written", broker="rabbitmq", disaster="kill"))
+        return "".join(check_served(History(scenario, found.lines, found.results, found.now)))
+
+    assert not served(skipped + restart)
+    assert "but its result is ('SUCCESS', None)" in served(restart + skipped)
 
 
 def test_call_that_waits_for_ever_is_reported():
