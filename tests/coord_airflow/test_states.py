@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
+from urllib.parse import urlencode
 
 import pytest
 from coord_airflow.compat import AIRFLOW
@@ -26,6 +27,10 @@ from tests.tiers import slow
 pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
 
 PAGE = Path(__file__).resolve().parents[2] / "integrations" / "airflow" / "states.md"
+#: Options of the clients.  A busy machine can stand still for seconds.
+PATIENT = {"ttl": "60s", "timeout": "60s"}
+#: Airflow builds an API server within the process for `tasks test`, and at a triggerer's first question.  That can take minutes.
+BUILDS_API_S = 400
 
 DAG_FILE = """
 import json, os, time
@@ -82,12 +87,12 @@ section("single", deferrable=True, dag={"default_args": {"max_active_tis_per_dag
 section("starts", deferrable=True, may_race=True)
 section("permits", deferrable=True, semaphore=True)
 section("retried", retries=1)
-section("late", retries=1, retry_delay=timedelta(seconds=25), hold=1)
-section("brief", hold=10)
+section("late", retries=1, retry_delay=timedelta(seconds=45), hold=20)
+section("brief", hold=25)
 section("kept", keeper=5)
 section("fast", fail_fast=True)
 section("skips", on_busy="skip")
-section("times_out", ttl=15, dag={"dagrun_timeout": timedelta(seconds=25)})
+section("times_out", ttl=15, dag={"dagrun_timeout": timedelta(seconds=75)})
 DAYS = {"schedule": "@daily", "start_date": datetime(2026, 1, 1), "end_date": datetime(2026, 1, 2)}
 section("days", deferrable=True, may_race=True, dag=DAYS)
 
@@ -139,7 +144,7 @@ LOCKED = """
 @pytest.fixture(scope="module")
 def client(cluster: RealCluster) -> Iterator[coord_core.Client]:
     nodes = ",".join(cluster.address(number) for number in range(3))
-    with coord_core.connect(f"coord://{nodes}/states") as client:
+    with coord_core.connect(f"coord://{nodes}/states?{urlencode(PATIENT)}") as client:
         yield client
 
 
@@ -156,7 +161,8 @@ def dags(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def stack(cluster: RealCluster, dags: Path) -> Iterator[Stack]:
     nodes = ",".join(cluster.address(number) for number in range(3))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps({"conn_type": "coord", "host": nodes, "schema": "states"}))
+        connection = {"conn_type": "coord", "host": nodes, "schema": "states", "extra": PATIENT}
+        patch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
         with Stack(dags.parent, parallelism=4) as stack:
             yield stack
 
@@ -256,7 +262,7 @@ def test_task_that_is_tested_alone_takes_the_lock(stack: Stack, api: Api, client
     with stack.only_api():  # a scheduler would start other tasks of the temporary run, which the command deletes at its end
         with section.lock:
             testing = subprocess.Popen([sys.executable, "-m", "airflow", "tasks", "test", "plain", "first"], env=stack.environment)
-            until(section.lock.waiters, 120, "it waits for the lock")
+            until(section.lock.waiters, BUILDS_API_S, "it waits for the lock")
             assert section.notes() == []
         assert testing.wait(120) == 0
     assert section.notes() == WORKED[:2]
@@ -276,7 +282,7 @@ def test_retried_task_still_has_the_lock(api: Api, section: Section):
 def test_task_that_is_retried_late_waits_for_the_lock(api: Api, section: Section):
     run = api.run("late", lock=section.path, fail=["first"])
     seldom(lambda: run.states()["first"] == "up_for_retry", "the first try has failed")
-    assert section.lock.acquire(timeout=20)
+    assert section.lock.acquire(timeout=40)
     until(section.lock.waiters, 120, "the next try waits")
     assert section.notes() == []
     section.lock.release()
@@ -305,7 +311,7 @@ def test_cleared_task_takes_the_lock_again(stack: Stack, api: Api, section: Sect
     grant = section.lock.acquire(timeout=60)
     assert grant is not None
     run.clear_tasks(**CLEARS[clear])
-    until(section.is_wanted, 120, "a task waits")
+    until(section.is_wanted, BUILDS_API_S, "a task waits")
     assert section.notes() == []
     section.give_way(stack, run)
     run.wait("failed" if clear == "a user clears one task" else "success")
@@ -378,7 +384,7 @@ def test_cleared_release_succeeds(api: Api, section: Section):
     run.wait()
     with section.lock:
         run.clear_tasks(task_ids=["unlock"], only_failed=False)
-        seldom(lambda: run.states()["unlock"] != "success", "it runs again")
+        seldom(lambda: any(task["try_number"] == 2 for task in run.tasks()), "it runs again")
         run.wait()
         assert run.states()["unlock"] == "success"
 
@@ -397,7 +403,7 @@ def test_paused_wait_gives_the_lock_back(stack: Stack, api: Api, section: Sectio
     try:
         section.give_way(stack, run)
         time.sleep(2)
-        section.is_free_within(60)
+        section.is_free_within(BUILDS_API_S)
     finally:
         api.pause(dag_id, False)
     run.wait()
@@ -481,7 +487,7 @@ def test_next_task_takes_the_lock_that_was_marked(api: Api, section: Section):
         until(section.is_wanted, 120, "it waits")
         run.mark("lock", "success")
         seldom(lambda: run.states()["first"] == "running", "the next task has started")
-        until(section.is_wanted, 120, "it waits, too")
+        until(lambda: any("plain.first" in each.owner.label for each in section.lock.waiters()), 120, "it waits, too")
         assert section.notes() == []
     run.wait()
     assert section.notes() == WORKED
