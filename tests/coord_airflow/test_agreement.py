@@ -10,6 +10,7 @@ from airflow.sdk import DAG, BaseOperator
 from coord_airflow.agreement import Agreement, can_be_overtaken
 from coord_airflow.compat import AirflowRescheduleException, AirflowSensorTimeout, AirflowSkipException, TaskDeferred
 from coord_airflow.holding import HELD
+from coord_airflow.lease import Lease
 from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.sensors.holding import Wait
 from coord_airflow.sensors.lock import LockSensor
@@ -114,18 +115,46 @@ async def test_task_that_was_marked_while_it_waits_leaves_the_lock_to_the_later_
         await marked
 
 
-@pytest.mark.parametrize("state", [None, "running"], ids=["marked", "overtaken"])
-@pytest.mark.usefixtures("client")
-def test_later_task_uses_the_lock_of_a_task_that_was_killed_with_the_turn(state: str | None, monkeypatch: pytest.MonkeyPatch):
-    """Airflow finds that a task was marked, and ends it, when the task stores its output."""
-    monkeypatch.setattr("coord_airflow.sensors.holding._TURN_S", 0)
-    sensor, context = sensor_before(state)
+MARKED_OR_OVERTAKEN = pytest.mark.parametrize("state", [None, "running"], ids=["marked", "overtaken"])
+
+
+def end_at_its_output(sensor: LockSensor, context: Any) -> dict[str, Any]:
+    """End the task when it stores its output, as Airflow does with a marked task.  Return what a later task then gets."""
     context["ti"].xcom_push = lambda key, *_, **__: key == HELD and sys.exit(143)
     with pytest.raises(SystemExit):
         sensor.execute(context)
     held = sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
     assert held is not None
     assert held["session"] == TaskSession.of(context).plain()
+    return held
+
+
+@MARKED_OR_OVERTAKEN
+def test_task_that_is_ended_at_its_output_does_not_delay_the_next_run(client: coord_core.Client, state: str | None):
+    held = end_at_its_output(*sensor_before(state))
+    Lease(held, 1000, 60).renew(client)
+    ReleaseLockOperator(task_id="unlock", held=held).execute(instance())
+    assert client.lock("/orders").acquire(0)
+
+
+@MARKED_OR_OVERTAKEN
+async def test_task_that_is_killed_with_the_turn_delays_no_later_task_or_try(
+    client: coord_core.Client, state: str | None, monkeypatch: pytest.MonkeyPatch
+):
+    """A later task works under the lock.  So the next try must be first in the queue when the killed one's session ends."""
+    monkeypatch.setattr("coord_airflow.sensors.holding._TURN_S", 0)
+    sensor, context = sensor_before(state, deferrable=False)
+    with monkeypatch.context() as killed:
+        killed.setattr(coord_core.DistributedLock, "release", lambda *_: sys.exit(137))
+        held = await asyncio.to_thread(end_at_its_output, sensor, context)
+    assert turn_of(client, context).locked()
+
+    lock = client.lock("/orders")
+    vars(context["ti"]).update(try_number=2, xcom_push=lambda *_: None)
+    next_try = asyncio.create_task(asyncio.to_thread(sensor.execute, context))
+    await until(lock.waiters, "the next try waits")
+    await asyncio.to_thread(lock.break_, held["token"], "instead of the end of its lease")
+    assert (await next_try)["token"] > held["token"]
 
 
 def test_lock_that_later_tasks_can_find_is_kept_if_the_hand_off_fails(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
@@ -153,3 +182,10 @@ def test_lock_is_kept_if_the_answer_to_a_hand_off_gets_lost(client: coord_core.C
     sensor, context = sensor_before()
     held = sensor.execute(context)
     assert tokens == [held["token"]] * 2
+
+
+def test_later_task_has_time_to_renew_the_lock_that_it_has_taken_again(client: coord_core.Client):
+    """Otherwise a slow worker would lose it before it starts to work, and take it again and again."""
+    sensor, context = sensor_before(hold=1)
+    held = sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
+    assert Lease(held, 1, 60).left_s(client) > 1

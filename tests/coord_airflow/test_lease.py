@@ -1,13 +1,14 @@
 """One rule for renewal: working tasks renew, nothing shortens a lease, and the end of a run releases its locks."""
 
 import asyncio
+import contextlib
 import json
 import random
 import signal
 import subprocess
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -19,7 +20,7 @@ from airflow.providers.standard.triggers.external_task import DagStateTrigger
 from airflow.sdk import DAG, BaseOperator, task
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 from coord_airflow.compat import AIRFLOW
-from coord_airflow.lease import Lease
+from coord_airflow.lease import Lease, session_of
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.plugins.sections import SectionListener
 from coord_airflow.sections import locked_section
@@ -83,6 +84,25 @@ def test_release_just_as_the_run_ends_costs_only_the_quarantine(client: coord_co
     assert not client.lock("/orders").holder()
     closure = client.lock("/orders").closure()
     assert closure is None or closure.left_ms <= QUARANTINE_S * 1000
+
+
+def test_place_in_a_queue_that_ends_during_a_release_costs_only_the_quarantine(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
+):
+    """The run remembers where it has waited, and that session has got the lock since then."""
+    from coord_airflow.run_end import _release_all
+
+    held = take_lock(hold=100)
+
+    @contextlib.contextmanager
+    def during_release(*arguments: Any) -> Iterator[coord_core.Client]:
+        with session_of(*arguments) as scheduler:
+            ReleaseLockOperator(task_id="unlock", held=held).execute(instance())
+            yield scheduler
+
+    monkeypatch.setattr("coord_airflow.run_end.session_of", during_release)
+    _release_all([{key: held[key] for key in ("session", "coord_conn_id")}])
+    assert 0 < client.lock("/orders").closure().left_ms <= QUARANTINE_S * 1000
 
 
 def test_lease_follows_a_later_try_of_the_task_that_took_the_lock(client: coord_core.Client):
@@ -328,7 +348,7 @@ def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(
 
 async def test_deferred_task_is_killed_if_its_lock_cannot_be_renewed(nobody: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("AIRFLOW_CONN_NOWHERE", json.dumps({"conn_type": "coord", "host": nobody, "extra": {"timeout": "100ms"}}))
-    monkeypatch.setattr("coord_airflow.lease._HOLD_S_MIN", 1)
+    monkeypatch.setattr("coord_airflow.lease.HOLD_S_MIN", 1)
     Query.is_done.clear()
     held = {"lock": "/orders", "token": 1, "session": TASK.plain(), "coord_conn_id": "nowhere"}
     with pytest.raises(coord_core.LockLost, match="could not be renewed"):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from coord_airflow.holding import handle_of
 from coord_airflow.session import TaskSession
 from coord_airflow.states import states_beside
-from coord_core.errors import LimitExceeded
+from coord_core.errors import CoordError, LimitExceeded
 
 if TYPE_CHECKING:
     from coord_airflow.shape import Section
@@ -31,22 +31,30 @@ class Agreement:
     """`name`: of the session of the task that usually takes the lock."""
 
     def __init__(self, client: "Client", name: str) -> None:
-        self.turn = client.lock(f"{name}/again")
+        # A later try must not wait for the turn of one that was killed: it must be in the lock's queue before that session ends.
+        self.turn = client.lock(f"{name}/again", takeover="fence")
         self._client = client
         self._record = client.value(f"{name}/taken")
 
     @contextlib.contextmanager
-    def sharing(self, held: Mapping[str, Any]) -> Iterator[None]:
+    def sharing(self, held: Mapping[str, Any], ttl: float) -> Iterator[None]:
         """Tell the other tasks that the run has the lock.  The body of the `with` statement hands the session off.
 
-        `held`: as the output of the task that usually takes the lock.
+        `held`: as the output of the task that usually takes the lock.  If the body raises, the run keeps it for `ttl` seconds.
         """
         try:
             with contextlib.suppress(LimitExceeded):  # there are too many values; usually that output is enough
                 self._record.set(json.dumps(held).encode(), ttl=_RECORDED_S)
             yield
         except BaseException:
-            self._client.abandon()  # `close` would release the lock, and another task may already work under it
+            try:
+                # Without a hand-off, the cluster would keep the lock closed for the lease of this process, even after a release.
+                with contextlib.suppress(CoordError):
+                    if self.turn.is_held_locally():
+                        self.turn.release()
+                    self._client.hand_off(ttl)
+            finally:
+                self._client.abandon()  # `close` would release the lock, and another task may already work under it
             raise
 
     def recorded(self) -> dict[str, Any] | None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 #: A lease is renewed when this part of it has passed.  Most tasks of a section then only read.
 _STEP = 0.1
 #: A working task can renew its lock in this many seconds, even if `hold` is less.
-_HOLD_S_MIN = 10.0
+HOLD_S_MIN = 10.0
 
 
 @dataclass
@@ -47,7 +47,7 @@ class Lease:
         return {"held": dict(self.held), "hold": self.hold, "ttl": self.ttl, "times_out": self.times_out}
 
     def hold_s(self) -> float:
-        return max(_HOLD_S_MIN, remaining_hold_s(self.hold, self.ttl, self.times_out))
+        return max(HOLD_S_MIN, remaining_hold_s(self.hold, self.ttl, self.times_out))
 
     def interval_s(self) -> float:
         """Return how often to call `renew`."""

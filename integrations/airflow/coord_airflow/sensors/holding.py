@@ -29,6 +29,7 @@ from coord_airflow.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
 from coord_airflow.holding import HELD, WAITS, name_of, render_order
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.lease import HOLD_S_MIN
 from coord_airflow.links import show_links
 from coord_airflow.run_lock import locks_beside, other_locks
 from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
@@ -237,10 +238,10 @@ class HoldingSensor(HoldLimit, Interruptible):
                 self._has_turn = False
                 return None
             wait.others.forget(client)
-            with agreement.sharing(held):
+            with agreement.sharing(held, self.ttl):
                 wait.publish(held)
                 agreement.turn.release()
-                client.hand_off(self._unused_s())
+                client.hand_off(max(self._unused_s(), HOLD_S_MIN if wait.instead_of else 0))
             _log.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
         elif needs_turn and self.will_defer:
             client.hand_off(self.handoff_ttl)
