@@ -10,6 +10,7 @@ from coord_core.client.runtime import url_check
 from coord_core.client.runtime.conversation import Conversation
 from coord_core.client.session.leader_link import Route
 from coord_core.client.session.settings import SessionConfig
+from coord_core.config.model import RaftTimes
 from coord_core.errors import WrongCluster
 from coord_core.health.verdict import FindingKind, judge
 from coord_core.protocol.administration import RemoveMember
@@ -17,16 +18,17 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import Told, Welcome
 from coord_core.protocol.queries import SessionState
 from tests.server.conftest import nodes
-from tests.server.support import OWNER, until
+from tests.server.support import OWNER, PATIENCE_S, until
 from tests.server.test_copies import copies, copy_cluster, is_recorded, start
 
 __all__ = ["copies", "nodes"]
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def patient(monkeypatch):
     """On a busy machine, a node may need longer than a client waits for it."""
-    monkeypatch.setattr(url_check, "ACCEPT_S_MAX", 1.0)
+    for name in ("ACCEPT_S_MAX", "CHECK_S_MAX", "LATE_S_MAX"):
+        monkeypatch.setattr(url_check, name, PATIENCE_S)
 
 
 @pytest.fixture
@@ -42,7 +44,7 @@ def in_order(monkeypatch):
 
 
 def url(*addresses):
-    return f"coord://{','.join(addresses)}"
+    return f"coord://{','.join(addresses)}?timeout={PATIENCE_S:.0f}s"
 
 
 async def unrelated(nodes, copies, names):
@@ -52,12 +54,14 @@ async def unrelated(nodes, copies, names):
 
 async def copied(nodes, copies, names):
     await copy_cluster(nodes, copies, *names)
-    await start(copies, *names)
+    # A client cannot notice a copy that has no leader.  So a busy machine must not cause an election.
+    fields = {"raft": RaftTimes(tick_ms=100, election_timeout_ms=3000, heartbeat_ms=200)} if len(names) > 1 else {}
+    await start(copies, *names, **fields)
     await until(lambda: is_recorded(copies), "the addresses of the copies")
-    await start(nodes, *names)
+    await start(nodes, *names, **fields)
 
 
-@pytest.mark.usefixtures("in_order")
+@pytest.mark.usefixtures("in_order", "patient")
 @pytest.mark.parametrize("names", [("n1",), pytest.param(("n1", "n2", "n3"), marks=pytest.mark.more)], ids=len)
 @pytest.mark.parametrize(("make", "words"), [(unrelated, "two different clusters"), (copied, "a copy of the other")])
 async def test_every_kind_of_call_fails_whichever_node_is_reached_first(nodes, copies, make, words, names):
@@ -75,6 +79,7 @@ async def test_every_kind_of_call_fails_whichever_node_is_reached_first(nodes, c
     assert {server.status().sessions for some in (nodes, copies) for server in some.running.values()} == {0}
 
 
+@pytest.mark.usefixtures("patient")
 async def test_blocking_client_fails_too(nodes, copies):
     await unrelated(nodes, copies, ("n1",))
 
@@ -86,7 +91,7 @@ async def test_blocking_client_fails_too(nodes, copies):
         await asyncio.to_thread(add)
 
 
-@pytest.mark.usefixtures("in_order")
+@pytest.mark.usefixtures("in_order", "patient")
 async def test_client_works_when_one_of_the_clusters_has_stopped(nodes, copies):
     await unrelated(nodes, copies, ("n1",))
     async with coord_core.AsyncClient(url(*(some.running["n1"].client_address for some in (copies, nodes)))) as client:
@@ -97,6 +102,7 @@ async def test_client_works_when_one_of_the_clusters_has_stopped(nodes, copies):
 
 
 @pytest.mark.more
+@pytest.mark.usefixtures("patient")
 async def test_connected_client_does_not_go_over_to_a_copy_that_starts_later(nodes, copies, caplog):
     await copied(nodes, copies, ("n1",))
     addresses = [some.running["n1"].client_address for some in (nodes, copies)]
@@ -122,6 +128,7 @@ async def test_other_names_of_members_and_dead_or_silent_addresses_are_no_error(
             assert (await client.status(0.5)).foreign == ()
 
 
+@pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("has_ids", [True, False], ids=["process ids", "database or older release"])
 @pytest.mark.parametrize(("chosen", "is_copy"), [("n2", False), ("n1", True)])
 async def test_load_balancer_that_follows_a_failover_is_no_copy(monkeypatch, has_ids, chosen, is_copy):

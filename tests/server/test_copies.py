@@ -49,11 +49,11 @@ async def copy_cluster(nodes: Nodes, copies: Nodes, *names: str) -> None:
         shutil.copytree(nodes.config(name).data_dir or "", copies.config(name).data_dir or "")
 
 
-async def start(nodes: Nodes, *names: str) -> Server:
+async def start(nodes: Nodes, *names: str, **fields: Any) -> Server:
     """Start nodes that find each other through the first one, and return their leader."""
-    first = await nodes.start(names[0])
+    first = await nodes.start(names[0], **fields)
     for name in names[1:]:
-        await nodes.start(name, join=(first.peer_address,))
+        await nodes.start(name, join=(first.peer_address,), **fields)
     return await nodes.leader()
 
 
