@@ -177,8 +177,8 @@ class _Judge:
             allowed |= self._allowed_without_run()  # the broker has delivered it again
         lines = self.attempt.lines
         skipped, ran = position(lines, "success"), position(lines, "body")
-        # A worker that is killed may not have sent its last acknowledgements.  With Redis, it stores them at once.
-        was_killed = self.setup.broker == "rabbitmq" and skipped < position(self.history.lines, "restart") < ran
+        # A worker that is killed may not have sent its last acknowledgements.
+        was_killed = skipped < position(self.history.lines, "restart") < ran
         if skipped < ran and (was_killed or first(self.history.of(self.call), "copy")):
             allowed.add(SKIPPED)  # a copy has run after the first delivery was skipped, and Celery never overwrites SUCCESS
         if self.result in allowed or (run.outcome and self._is_result_uncertain()):

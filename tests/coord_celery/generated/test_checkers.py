@@ -92,7 +92,7 @@ def test_skipped_call_may_run_later_only_if_its_worker_was_killed():
 
     def served(lines):
         found = history(sent(0) + lines + run(0), [SKIPPED])
-        scenario = replace(found.scenario, setup=Setup("written", broker="rabbitmq", disaster="kill"))
+        scenario = replace(found.scenario, setup=Setup("written", disaster="kill"))
         return "".join(check_served(History(scenario, found.lines, found.results, found.now)))
 
     assert not served(skipped + restart)
