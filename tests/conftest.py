@@ -1,4 +1,4 @@
-"""Pytest hooks and fixtures for all tests."""
+"""Pytest hooks and fixtures for all tests.  `tests/support/tiers.py` decides which tests run when."""
 
 import faulthandler
 import gc
@@ -6,14 +6,15 @@ import itertools
 import logging
 import os
 import signal
-from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import pytest
 from _pytest.faulthandler import fault_handler_stderr_fd_key
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture.providers import HypothesisProvider
+from hypothesis.internal.constants_ast import Constants
 
 from tests.support.databases.left_out import reason_for
 from tests.support.databases.selected_engine import VARIABLE as ENGINE
@@ -27,9 +28,12 @@ _namespaces = itertools.count()
 # Airflow has an environment of its own: `.venv-airflow`.
 collect_ignore = [] if find_spec("airflow") else ["coord_airflow"]
 
-# Turn off Hypothesis's deadline: the time of one example depends on the machine, not on the code.
-settings.register_profile("untimed", deadline=None)
-settings.load_profile("untimed")
+# Hypothesis draws the same examples in each run, unless `--hypothesis-profile search` is given.  It has no time limits, because
+# the time of an example depends on the machine.
+_UNTIMED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow], "print_blob": True}
+settings.register_profile("search", derandomize=False, max_examples=1000, **_UNTIMED)
+settings.register_profile("repeatable", derandomize=True, database=None, **_UNTIMED)
+settings.load_profile("repeatable")
 
 # A shell's background jobs and nohup ignore these signals, and every process that a test starts would inherit that.  Handlers are
 # not inherited.
@@ -43,31 +47,28 @@ for _ignored in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
 TEST_S_MAX, FIXTURES_S_MAX = 400, 60
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_configure() -> None:
+    """Keep Hypothesis from drawing the constants of imported modules: they depend on the tests that this process has run before.
+
+    Hypothesis has no setting for this.
+    """
+    if settings.default.derandomize:
+        HypothesisProvider._local_constants = Constants()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Tests that share a module's fixture run in one process.  Otherwise every process would start a cluster.
 
     On an engine, some tests are left out.
     """
-    _mark_later_variants(items)
     for item in items:
         if isinstance(item, pytest.Function) and item.get_closest_marker("xdist_group") is None and _has_module_fixture(item):
             item.add_marker(pytest.mark.xdist_group(item.module.__name__))
         fixtures = getattr(item, "fixturenames", ())
         if os.environ.get(ENGINE) and (reason := reason_for(item.nodeid, fixtures)):
             item.add_marker(pytest.mark.skip(f"not on an engine: {reason}"))
-
-
-def _mark_later_variants(items: list[pytest.Item]) -> None:
-    """Leave the variants of a test that go beyond its `quick` number to `make test-more`."""
-    quick: Counter[str] = Counter()
-    for item in items:
-        limit = item.get_closest_marker("quick")
-        if limit is not None and not any(map(item.get_closest_marker, ("more", "slow"))):
-            test = item.nodeid.partition("[")[0]
-            quick[test] += 1
-            if quick[test] > limit.args[0]:
-                item.add_marker(pytest.mark.more)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -160,10 +161,10 @@ def etcd_server() -> "Iterator[Etcd]":
 
 @pytest.fixture(scope="session")
 def shared_cluster() -> "Iterator[Dev]":
-    """Three nodes for all tests of this process that leave them running."""
+    """One node for all tests of this process that leave it running.  It has no peers, so a stall causes no election."""
     from tests.support.dev_cluster import CALM_COORD, Dev
 
-    dev = Dev("--nodes", "3", command=CALM_COORD)
+    dev = Dev("--nodes", "1", command=CALM_COORD)
     yield dev
     assert dev.stop() == 0
 

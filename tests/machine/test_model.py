@@ -18,11 +18,10 @@ from coord_core.types import LogIndex
 from tests.machine.model import Model
 from tests.machine.traffic import Traffic
 from tests.simulator.invariants import check
-from tests.support.seeds import seeds
 
 STEPS = 1_200
 CHOSEN = os.environ.get("COORD_MACHINE_SEEDS")
-each_seed = pytest.mark.parametrize("seed", [*map(int, CHOSEN.split(","))]) if CHOSEN else seeds(2, 12, first=1)
+each_seed = pytest.mark.parametrize("seed", [*map(int, CHOSEN.split(","))] if CHOSEN else range(1, 13))
 
 # A limit of unanswered requests that is small enough for random clients to reach it.
 WINDOW = 6
@@ -51,6 +50,7 @@ def _run_random_traffic(machine: Machine, seed: int, steps: int = STEPS) -> list
 
 
 @pytest.mark.usefixtures("small_window")
+@pytest.mark.quick(2)
 @each_seed
 def test_machine_answers_as_the_naive_model_does(seed: int) -> None:
     """Exactly-once, FIFO, timeouts, cancels, ended sessions: every response equals the model's, in the same order."""
@@ -73,6 +73,7 @@ def test_machine_answers_as_the_naive_model_does(seed: int) -> None:
 
 
 @pytest.mark.usefixtures("small_window")
+@pytest.mark.quick(2)
 @each_seed
 def test_every_request_is_granted_at_most_once_and_tokens_of_a_lock_only_rise(seed: int) -> None:
     """The two guarantees that a fencing guard relies on, checked without the model."""
@@ -130,6 +131,7 @@ def test_random_traffic_covers_the_intended_cases() -> None:
     assert [name for name in expected if seen[name] < 10] == [], seen
 
 
+@pytest.mark.quick(2)
 @each_seed
 def test_two_machines_with_the_same_entries_answer_the_same_and_have_the_same_digest(seed: int) -> None:
     """Replicas differ in nothing but the moment at which they apply."""

@@ -10,11 +10,11 @@ import pytest
 
 from coord_core.raft.messages import EntryKind
 from tests.raft.chaos import Chaos
-from tests.support.seeds import seeds
 
 
 @pytest.mark.parametrize("size", [3, 5])
-@seeds(4, 25)
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", range(25))
 def test_no_schedule_violates_raft_guarantees(seed: int, size: int):
     """Figure 3, and liveness once the network and the disks behave."""
     chaos = Chaos(seed, size)

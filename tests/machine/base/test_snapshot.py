@@ -24,7 +24,6 @@ from tests.machine.driver import OWNER, Log, Process
 from tests.machine.snapshotting import restored, written
 from tests.machine.traffic import ClaimTraffic, GatheringTraffic, ParkingTraffic, StreamTraffic, TopicTraffic, Traffic
 from tests.simulator.invariants import check
-from tests.support.seeds import seeds
 
 
 class Writer:
@@ -54,7 +53,8 @@ class Writer:
 
 
 @pytest.mark.parametrize("kind", [Traffic, StreamTraffic, ClaimTraffic, GatheringTraffic, TopicTraffic, ParkingTraffic])
-@seeds(2, 8)
+@pytest.mark.quick(2)
+@pytest.mark.parametrize("seed", range(8))
 def test_snapshot_is_consistent_while_entries_are_applied(seed: int, kind: type[Traffic]) -> None:
     """A snapshot that mixes two indexes causes requests to be applied twice, or false expiries, after a restore."""
     traffic, machine = kind(seed), Machine()

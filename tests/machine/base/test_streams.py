@@ -19,7 +19,6 @@ from coord_core.types import FencingToken, LogIndex, RequestNumber
 from tests.machine.driver import Log, Process, changes, code
 from tests.machine.snapshotting import restored, written
 from tests.machine.traffic import StreamTraffic
-from tests.support.seeds import seeds
 
 
 @pytest.fixture
@@ -279,7 +278,8 @@ def test_snapshot_contains_the_subscriptions_and_the_buffered_records(log: Log, 
     ]
 
 
-@seeds(4, 30)
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", range(30))
 def test_replaying_the_records_gives_the_current_state(seed: int) -> None:
     """Under random traffic, the records of a group and of an election add up to the state that a query returns."""
     traffic, log = StreamTraffic(seed), Log(check_every=5)

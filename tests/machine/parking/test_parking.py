@@ -38,7 +38,6 @@ from coord_core.types import FencingToken, LogIndex, RequestNumber
 from tests.machine.driver import OWNER, Log, Process, code
 from tests.machine.snapshotting import restored, written
 from tests.machine.traffic import ParkingTraffic
-from tests.support.seeds import seeds
 
 LOT = "/lot"
 
@@ -715,7 +714,8 @@ class World:
         worker.expire()
 
 
-@seeds(3, 25)
+@pytest.mark.quick(3)
+@pytest.mark.parametrize("seed", range(25))
 def test_all_parked_messages_are_processed_despite_random_failures(seed: int) -> None:
     """No piece is lost or stuck, whichever process dies when.  The invariants are checked after every entry."""
     world = World(seed)
@@ -757,7 +757,8 @@ def test_consumer_can_release_a_queue_of_parked_messages_that_no_longer_exists(l
     assert log.open().call(ParkingRelease(LOT)).result == Done()
 
 
-@seeds(4, 30)
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", range(30))
 def test_stored_records_match_the_parked_messages_under_random_traffic(seed: int) -> None:
     """Every stored message was emitted as a record of its segment, in order and without gaps, and is deleted with the segment."""
     traffic, log = ParkingTraffic(seed), Log(check_every=5)

@@ -20,7 +20,6 @@ from tests.storage.sample_data import (
     random_batches,
     state,
 )
-from tests.support.seeds import seeds
 
 
 def write_until_killed(directory: Path, seed: int, acknowledged: int) -> None:
@@ -53,7 +52,8 @@ def killed_after(directory: Path, seed: int, writes: int) -> int:
         return seen + len(acknowledgements.readall())
 
 
-@seeds(4, 36)
+@pytest.mark.quick(4)
+@pytest.mark.parametrize("seed", range(36))
 def test_acknowledged_writes_survive_sigkill(tmp_path: Path, seed: int) -> None:
     """The kill can come anywhere: before BEGIN, while the log's end is replaced, between COMMIT and the commit marker.
 
