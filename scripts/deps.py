@@ -1,4 +1,4 @@
-"""Installs what tests need, from Debian or Ubuntu: nothing for `make test`, `more` for `make test-more`, or `image`."""
+"""Installs what tests need, from Debian or Ubuntu: nothing for `make test`, `more` for `make test-more`, `image` or `model`."""
 
 import os
 import shutil
@@ -32,7 +32,7 @@ IMAGE = {name: name for name in ("podman", "debootstrap", "runc", "iptables")} |
     "netavark": "/usr/lib/podman/netavark",
     "aardvark-dns": "/usr/lib/podman/aardvark-dns",
 }
-GROUPS = {"": TEST, "more": TEST | MORE, "image": IMAGE}
+GROUPS = {"": TEST, "more": TEST | MORE, "image": IMAGE, "model": {"default-jre-headless": "java"}}
 #: Tests start their own servers.  Debian starts these as services, too.
 SERVICES = {"rabbitmq-server": "rabbitmq-server", "prometheus": "prometheus", "pgbouncer": "pgbouncer", "etcd-server": "etcd"}
 

@@ -2,14 +2,13 @@
 
 import argparse
 import os
-import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from scripts.environment import ROOT, install
+from scripts.environment import ROOT, install, install_from_conda_forge
 
 BUILD = ROOT / "build" / "engines"
 VENV = ROOT / ".venv"
@@ -37,13 +36,7 @@ def installed(name: str) -> Path:
     folder = BUILD / name
     stamp = folder / ".installed"
     if not stamp.exists():
-        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
-        if conda is None:
-            sys.exit("install micromamba, mamba or conda first: https://mamba.readthedocs.io")
-        print("installing", name, flush=True)
-        shutil.rmtree(folder, ignore_errors=True)
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        subprocess.run([conda, "create", "--quiet", "--yes", "--prefix", folder, *channel, *PACKAGES[name]], check=True)
+        install_from_conda_forge(folder, *PACKAGES[name])
         if name == "patroni":
             pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--root-user-action=ignore"]
             subprocess.run([*pip, PATRONI], check=True)

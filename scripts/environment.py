@@ -4,6 +4,7 @@
 so it runs before there is an environment.
 """
 
+import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -40,6 +41,22 @@ def install(folder: Path, pins: Path, extras: str, packages: Sequence[str] = (),
     if not (has_uv and install_with(uv)) and not install_with(pip):
         sys.exit(f"the packages for {folder} cannot be installed")
     stamp.touch()
+
+
+def find_conda() -> str | None:
+    """Return a program that installs packages from conda-forge, if there is one."""
+    return next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+
+
+def install_from_conda_forge(folder: Path, *packages: str) -> None:
+    """Replace `folder` with an environment that has these packages."""
+    conda = find_conda()
+    if conda is None:
+        sys.exit(f"{', '.join(packages)} comes from conda-forge, so install micromamba first: https://mamba.readthedocs.io")
+    print("installing", *packages, "(conda-forge)", flush=True)
+    shutil.rmtree(folder, ignore_errors=True)
+    channel = ["--override-channels", "--channel", "conda-forge"]
+    subprocess.run([conda, "create", "--quiet", "--yes", "--prefix", folder, *channel, *packages], check=True)
 
 
 if __name__ == "__main__":

@@ -4,27 +4,19 @@
 from Debian.  It needs micromamba, mamba or conda.  The servers listen on loopback, and your own kubeconfig is not used.
 """
 
-import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 from scripts import deps
+from scripts.environment import ROOT, install_from_conda_forge
 
-ROOT = Path(__file__).resolve().parent.parent
 PREFIX = ROOT / "build" / "kubernetes"
 VERSION = "1.34.3"
 
 
 def install() -> None:
-    if any(PREFIX.glob(f"conda-meta/kubernetes-server-{VERSION}-*.json")):
-        return
-    installer = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
-    if installer is None:
-        sys.exit("Kubernetes comes from conda-forge, so install micromamba first: https://mamba.readthedocs.io")
-    packages = [f"kubernetes-{part}={VERSION}" for part in ("server", "client")]
-    options = ["--yes", "--quiet", "--prefix", str(PREFIX), "--override-channels", "--channel", "conda-forge"]
-    subprocess.run([installer, "create", *options, *packages], check=True)
+    if not any(PREFIX.glob(f"conda-meta/kubernetes-server-{VERSION}-*.json")):
+        install_from_conda_forge(PREFIX, *(f"kubernetes-{part}={VERSION}" for part in ("server", "client")))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Runs tests with other versions: `lowest` packages, `mwaa`'s pins, newer `pythons`, the oldest `airflow`, or `airflow-celery`."""
+"""Runs tests with other versions: `lowest` packages, `mwaa`'s pins, newer `pythons`, the oldest `airflow`, or `airflow-celery`.
+
+With `--short`, `lowest`, `pythons` and `airflow` run only the few tests that each build has time for.
+"""
 
 import shutil
 import signal
@@ -8,23 +11,22 @@ import tomllib
 from pathlib import Path
 
 from scripts import deps
-from scripts.environment import ROOT, create, install
+from scripts.environment import PROJECT, ROOT, create, find_conda, install, install_from_conda_forge
 
-#: The tests that use most of the packages, apart from Celery.
-TESTS = [
+QUICK = "not more and not slow"
+PARALLEL = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
+#: The tests of a short run.  They use most of the packages, the private names of Celery, and a real worker.
+SHORT_TESTS = [
     "tests/cli/test_main.py",
     "tests/client/test_client.py",
+    "tests/client/blocking/test_thread_pools.py",
     "tests/server/monitoring/test_monitoring.py",
     "tests/storage/sqlite/test_migrate.py",
     "tests/coord_tooz/test_url.py",
-]
-#: The plugin uses methods of Celery and kombu that are not public, so all its tests run with their oldest releases.
-CELERY = "tests/coord_celery"
-CELERY_TESTS = [
     "tests/coord_celery/test_app.py",
+    "tests/coord_celery/test_private_names.py",
     "tests/coord_celery/events/test_components.py",
-    "tests/coord_celery/worker/test_worker.py::test_task_runs_under_a_lock_that_is_labelled_with_its_task_id",
-    "tests/coord_celery/worker/test_worker.py::test_killed_pool_process_frees_its_lock_at_once",
+    "tests/coord_celery/worker/test_worker.py",
 ]
 #: The tests of `CoordHook`, which works with older releases of Airflow than the rest of the provider:
 #: docs/adr/0040-older-airflow.md.
@@ -51,14 +53,23 @@ def _run_tests(environment: Path, marks: str, *arguments: str) -> None:
         sys.exit(f"tests have failed in {environment.relative_to(ROOT)}")
 
 
+def _is_short() -> bool:
+    return sys.argv[2:] == ["--short"]
+
+
+def _chosen_tests() -> list[str]:
+    """Return the arguments of pytest for `lowest` and `pythons`: by default, all quick tests."""
+    return SHORT_TESTS if _is_short() else sys.argv[2:] or PARALLEL
+
+
 def lowest() -> None:
-    """Test the oldest packages that pyproject.toml allows; five minutes.  Further arguments replace the tests."""
+    """Test the oldest packages that pyproject.toml allows.  Further arguments replace the tests."""
     environment = BUILD / "lowest"
     shutil.rmtree(environment, ignore_errors=True)
     pip, uv = create(environment)
     subprocess.run([*pip, "uv"], check=True)
     subprocess.run([*uv, "--resolution", "lowest-direct", "--editable", f"{ROOT}[dev,redis]"], check=True)
-    _run_tests(environment, "not slow and not more", *(sys.argv[2:] or ["-n", "4", "--dist", "loadgroup", *TESTS, CELERY]))
+    _run_tests(environment, QUICK, *_chosen_tests())
 
 
 def mwaa_pins() -> dict[str, dict[str, str]]:
@@ -98,29 +109,48 @@ def mwaa() -> None:
             Path(pins).write_text("".join(f"{package}=={version}\n" for package, version in images[release].items()))
         if subprocess.run([*pip, "--constraint", pins, "--editable", *wanted, *MWAA_TOOLS], check=False).returncode:
             sys.exit(f"coord cannot be installed under the constraints of Airflow {release}")
-        _run_tests(environment, "not slow and not more", *tests)
+        _run_tests(environment, QUICK, *tests)
+
+
+def supported_pythons() -> list[str]:
+    """Return the versions that pyproject.toml names, from the oldest to the newest."""
+    classifiers = tomllib.loads(PROJECT.read_text())["project"]["classifiers"]
+    return [line.rpartition(" ")[2] for line in classifiers if line.startswith("Programming Language :: Python :: 3.")]
+
+
+def _get_python(version: str) -> str:
+    """Return the path of this version of Python.  If it is not on the PATH, it comes from conda-forge, or else from uv."""
+    folder = BUILD / "pythons" / version
+    for python in (shutil.which(f"python{version}"), shutil.which(folder / "bin" / "python")):
+        # pyenv has a program for each version, which fails unless that version is selected.
+        if python and subprocess.run([python, "-c", ""], check=False, stderr=subprocess.DEVNULL).returncode == 0:
+            return python
+    if find_conda():
+        install_from_conda_forge(folder, f"python={version}")
+        return str(folder / "bin" / "python")
+    pip, (uv, *_) = create(BUILD / "pythons" / "uv")
+    subprocess.run([*pip, "uv"], check=True)
+    subprocess.run([uv, "venv", "--quiet", "--clear", "--python", version, folder], check=True)
+    return str(folder / "bin" / "python")
 
 
 def pythons() -> None:
-    """Test each newer Python, also those of pyenv; a minute each.  Variants without the global interpreter lock end with t."""
-    found = [shutil.which(f"python3.{minor}") for minor in (12, 13, 14)]
-    found += [str(path) for path in sorted(Path.home().glob(".pyenv/versions/3.1[2-4].*[0-9]/bin/python3"))]
-    for python in filter(None, found):
-        if subprocess.run([python, "-c", ""], check=False, stderr=subprocess.DEVNULL).returncode == 0:
-            environment = BUILD / "other-python"
-            shutil.rmtree(environment, ignore_errors=True)
-            install(environment, PINS / "dev.txt", "dev", python=python)
-            _run_tests(environment, "not slow and not more", *TESTS, *CELERY_TESTS)
+    """Test each supported Python but the oldest, which CI uses; `--short`: the newest.  Other arguments replace the tests."""
+    for version in supported_pythons()[-1 if _is_short() else 1 :]:
+        print(f"Python {version}", flush=True)
+        environment = BUILD / f"python-{version}"
+        install(environment, PINS / "dev.txt", "dev", python=_get_python(version))
+        _run_tests(environment, QUICK, *_chosen_tests())
 
 
 def airflow() -> None:
-    """Run DAGs with the oldest releases of Airflow that we support; some minutes."""
-    install(
-        BUILD / "airflow-oldest", PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")]
-    )
-    install(BUILD / "airflow-2", PINS / "airflow-2.txt", "dev", ["apache-airflow"])
-    _run_tests(BUILD / "airflow-oldest", "not slow", "tests/coord_airflow")
-    _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
+    """Run DAGs with the oldest supported Airflow.  Without `--short`, also run longer tests, and test the hook with Airflow 2."""
+    oldest = BUILD / "airflow-oldest"
+    install(oldest, PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")])
+    _run_tests(oldest, QUICK if _is_short() else "not slow", "tests/coord_airflow")
+    if not _is_short():
+        install(BUILD / "airflow-2", PINS / "airflow-2.txt", "dev", ["apache-airflow"])
+        _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
 
 
 def airflow_celery() -> None:

@@ -18,8 +18,8 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # .ci/run interrupts a step that hangs at minute 87, and needs a moment to print what has failed.
-    timeout-minutes: 95
+    # .ci/run interrupts a step that hangs at minute 80, and needs a moment to print what has failed.
+    timeout-minutes: 85
     steps:
       - uses: actions/checkout@v4
         with:

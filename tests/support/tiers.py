@@ -2,8 +2,8 @@
 
     quick   no marker, or `smoke`   make test
     more    `more`                  make test-more
-    slow    `slow`                  make test-all PARTS=slow
-    search  `search`                make test-all PARTS=search
+    slow    `slow`                  make test-slow, nightly
+    search  `search`                make test-search, nightly
 
 The rule: a quick test starts no interpreter, because that costs as much as fifty other tests.  Only fixtures that several tests
 share may do so, and the few `smoke` tests.

@@ -1,0 +1,41 @@
+# The parts of `make test-all`, each as a job of its own.  To repeat one, run `make PART` on your own machine.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - test-slow
+          - test-slow-airflow
+          - test-search
+          - test-engines
+          - test-lowest
+          - test-pythons
+          - test-airflows
+          - test-deploy
+          - test-model
+          - test-bench
+          - mutants
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the tests of upgrades take earlier releases from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # Containers, network namespaces and small disks need root.  The runner has conda, for the programs from conda-forge.
+      - run: sudo env "PATH=$PATH" make ${{ matrix.part }}
