@@ -1,5 +1,7 @@
 """`CpuYielder` yields the core to other threads, unless they keep it busy."""
 
+import os
+
 from coord_core.server.loop import NO_YIELD_S, SLOW_YIELD_S, CpuYielder
 
 
@@ -44,5 +46,5 @@ def test_yielder_does_nothing_without_sched_yield():
     CpuYielder(None).yield_cpu()
 
 
-def test_sched_yield_is_available_on_this_system():
-    CpuYielder().yield_cpu()
+def test_yielder_uses_the_systems_sched_yield_by_default():
+    assert CpuYielder()._sched_yield is os.sched_yield

@@ -76,6 +76,10 @@ async def test_leave_and_resign_sent_from_a_later_session_do_nothing(node: list[
         member._client = candidacy._client = successor
         await member.leave()
         await candidacy.resign()
+        assert [each.member for each in await successor.group("/g").members()] == [member.member]
+        leader = await successor.election("/e").leader()
+        assert leader is not None
+        assert leader.candidate == candidacy.candidate
 
 
 async def test_listeners_are_notified_of_joins_and_leaves(shell: Shell, node: list[str]) -> None:

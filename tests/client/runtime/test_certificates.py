@@ -5,10 +5,12 @@ import contextlib
 import ssl
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from coord_core.client.runtime.tls import tls_of
+from coord_core.client.session.session import ClientSession
 from coord_core.client.url import parse_url
 from coord_core.config import TlsConfig
 from coord_core.errors import Unavailable
@@ -75,9 +77,11 @@ async def test_refused_certificate_does_not_delay_the_first_call(
         await nodes.start(name, join=(first.peer_address,), tls=ours.issue(name), token="s3cret")
     await nodes.leader_after_startup()
     leader = (await nodes.leader()).client_address
-    client = shell.make(url(leader, ours.file, theirs.issue("worker")))
-    shell.clients.append(client)
-    await shell.go(client.wait_connected, 20)
+    with patch.object(ClientSession, "repeat_connection", autospec=True, side_effect=ClientSession.repeat_connection) as repeat:
+        client = shell.make(url(leader, ours.file, theirs.issue("worker")))
+        shell.clients.append(client)
+        await shell.go(client.wait_connected, 20)
+    repeat.assert_called()
     report = await shell.go(client.status, TIMEOUT_S)
     assert all(node.error is None for node in report.nodes)
 

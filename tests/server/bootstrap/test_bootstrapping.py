@@ -204,7 +204,8 @@ async def test_node_that_requests_to_join_just_before_the_bootstrap_joins_the_ne
 
 async def test_node_with_explicit_initial_members_does_not_first_wait_for_an_existing_cluster(nodes: Nodes) -> None:
     """It waits for the founders anyway.  A node that names only itself has explicitly chosen a new cluster."""
-    nodes.running["n1"] = await Server(nodes.config("n1", init=True, founders=("n1",)), listen_first_s=TIMEOUT_S * 2).start()
+    server = Server(nodes.config("n1", init=True, founders=("n1",)), listen_first_s=24 * 3600)
+    nodes.running["n1"] = await asyncio.wait_for(server.start(), TIMEOUT_S)
     await nodes.leader_after_startup()
 
 

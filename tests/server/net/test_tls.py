@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import sys
 import urllib.request
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -121,8 +122,8 @@ async def test_a_certificate_of_another_authority_is_refused(nodes: Nodes, autho
     assert foreign.cert is not None
     context.load_cert_chain(foreign.cert, foreign.key)
     client = await RawClient.dial(first.peer_address, ssl=context)
-    with pytest.raises((AssertionError, ssl.SSLError)):
-        assert isinstance(await client.greet(hello(role="join", token="s3cret")), Welcome)
+    with suppress(ssl.SSLError):  # the client gets a TLS alert or a closed connection, but no message
+        assert await client.greet(hello(role="join", token="s3cret")) is None
 
 
 async def test_node_does_not_send_its_token_to_an_unverified_server(nodes: Nodes, authority: Authority, tmp_path: Path) -> None:
