@@ -15,11 +15,12 @@ from celery.app import base
 
 PLUGIN = Path(__file__).parents[2] / "integrations/celery/coord_celery"
 
-#: Name -> parameters of the function, or "attribute"; and the module that uses it.
+#: Name -> parameters of the function, or "attribute"; and the module that uses it.  If another class than its owner sets an
+#: attribute, the entry names that class.
 NAMES = {
     "celery._state:get_current_worker_task": ("()", "running/runner.py"),
     "celery.app.utils:HIDDEN_SETTINGS": ("attribute", "settings.py"),
-    "celery.app.base:Celery._decorated": ("attribute", "tasks/task.py"),
+    "celery.app.base:Task._decorated": ("attribute set by Celery", "tasks/task.py"),
     "celery.app.base:Celery._preconf": ("attribute", "settings.py"),
     "celery.app.base:Celery._preconf_set_by_auto": ("attribute", "settings.py"),
     "celery.app.base:Celery._tasks": ("attribute", "workflows/starter.py"),
@@ -42,7 +43,7 @@ NAMES = {
 }
 #: Like `NAMES`, for private names that Celery and kombu have only from 5.7 on.  The plugin can do without them.
 NAMES_OF_5_7 = {
-    "celery.app.task:Task._dump_pydantic_arguments": ("attribute", "tasks/task.py"),
+    "celery.app.base:Task._dump_pydantic_arguments": ("attribute set by Celery", "tasks/task.py"),
     "kombu.transport.redis:Channel._brpop_read": ("(self, **options)", "safe_redis.py"),
     "kombu.transport.redis:Channel._brpop_sent_at": ("attribute", "safe_redis.py"),
     "kombu.transport.redis:Channel._brpop_start": ("(self, timeout=None)", "safe_redis.py"),
@@ -50,7 +51,7 @@ NAMES_OF_5_7 = {
     "kombu.transport.redis:Channel._in_poll": ("attribute", "safe_redis.py"),
     "kombu.transport.redis:Channel._q_for_pri": ("(self, queue, pri)", "safe_redis.py"),
     "kombu.transport.redis:Channel._queue_cycle": ("attribute", "safe_redis.py"),
-    "kombu.transport.redis:MultiChannelPoller._restore_messages_tref": ("attribute", "safe_redis.py"),
+    "kombu.transport.redis:MultiChannelPoller._restore_messages_tref": ("attribute set by Transport", "safe_redis.py"),
     "kombu.transport.redis:MultiChannelPoller.maybe_restore_messages": ("(self)", "safe_redis.py"),
     "kombu.transport.redis:Transport._deliver": ("(self, message, queue)", "safe_redis.py"),
 }
@@ -61,12 +62,15 @@ ALL = NAMES | NAMES_OF_5_7
 def test_celery_and_kombu_still_have_each_private_name_that_the_plugin_uses(name):
     module, _, path = name.partition(":")
     *owners, last = path.split(".")
-    owner = __import__(module, fromlist=["*"])
-    for each in owners:
-        owner = getattr(owner, each)
     shape, _ = ALL[name]
-    if shape == "attribute":  # some attributes exist only on instances
-        assert re.search(rf"\b{last}\b", inspect.getsource(inspect.getmodule(owner)))
+    _, _, setter = shape.partition(" set by ")
+    owner = __import__(module, fromlist=["*"])
+    for each in [setter] if setter else owners:
+        owner = getattr(owner, each)
+    if setter:  # by an assignment, or in the namespace of a new class
+        assert re.search(rf"\.{last} = |['\"]{last}['\"]: ", inspect.getsource(owner))
+    elif shape == "attribute":  # some attributes exist only on instances
+        assert hasattr(owner, last) or re.search(rf"^ +self\.{last}(: .+)? = ", inspect.getsource(owner.__init__), re.MULTILINE)
     else:
         assert str(inspect.signature(getattr(owner, last))) == shape
 
