@@ -1,4 +1,4 @@
-"""The import contracts, the cost of imports, and a few rules for the source that no linter checks."""
+"""The imports, their cost, and a few rules for the source that no linter checks."""
 
 import ast
 import re
@@ -12,9 +12,7 @@ from types import ModuleType
 import grimp
 import pytest
 from importlinter.api import read_configuration
-from importlinter.contracts.acyclic_siblings import AcyclicSiblingsContract
 from importlinter.contracts.forbidden import ForbiddenContract
-from importlinter.contracts.layers import LayersContract
 
 import coord_core
 import coord_core.fencing
@@ -25,60 +23,20 @@ PURE = ("raft", "machine", "replica", "protocol")
 FORBIDDEN_CALLS = re.compile(r"\b(time\.(time|monotonic)|datetime\.now|random\.(random|choice|randint)|uuid4|os\.urandom)\(")
 
 CONFIGURATION = read_configuration(str(ROOT / "pyproject.toml"))
-CONTRACTS = {options["name"]: options for options in CONFIGURATION["contracts_options"]}
-CONTRACT_TYPES = {"acyclic_siblings": AcyclicSiblingsContract, "forbidden": ForbiddenContract, "layers": LayersContract}
 PACKAGES = CONFIGURATION["session_options"]["root_packages"]
 
-#: For each contract: imports that must break it.  A module called `new` does not exist yet.
-VIOLATIONS = {
-    "Each package imports only from the layers below it": [
-        "coord_core.config.load -> coord_core.server.server",
-        "coord_core.health.verdict -> coord_core.config.load",
-        "coord_core.system.forks -> coord_core.client.url",
-        "coord_core.new -> coord_core.errors",
-    ],
-    "Installed packages do not import the tests": ["coord_core.testing.proxies -> tests"],
-    "The client does not import the server's packages": ["coord_core.client.url -> coord_core.raft.node"],
-    "Each part of the client imports only from the layers below it": ["coord_core.client.url -> coord_core.client.for_plugins"],
-    "Each part of the state machine imports only from the layers below it": [
-        "coord_core.machine.base.entry -> coord_core.machine.machine"
-    ],
-    "Fencing does not import the client, the server or the protocol": ["coord_core.fencing.sql -> coord_core.protocol.base"],
-    "Pure modules do not import I/O, clocks, threads or logging": ["coord_core.raft.node -> time"],
-    "The plugins and the console import only the listed modules of the core": [
-        "coord_celery.link -> coord_core.client.runtime.driver",
-        "coord_celery.link -> coord_core.client.new",
-        "coord_celery.link -> coord_core.cli.main",
-        "coord_airflow.guard -> coord_core.client.session.session",
-        "coord_airflow -> coord_core.new",
-        "coord_tooz.driver -> coord_core.client.blocking.threads",
-        "coord_core.console.app -> coord_core.client.runtime.driver",
-        "coord_core.console.app -> coord_core.server.server",
-    ],
-    "The core imports no plugin, and no plugin imports another": [
-        "coord_core.cli.commands.console -> coord_celery.console.plugin",
-        "coord_core.console.app -> coord_airflow.holding",
-        "coord_tooz.driver -> coord_celery.paths",
-    ],
-    "Each part of the Celery plugin imports only from the layers below it": [
-        "coord_celery.tasks.task -> coord_celery.app",
-        "coord_celery.running.runner -> coord_celery.tasks.task",
-        "coord_celery.new -> coord_celery.paths",
-    ],
-    "Each part of the Airflow provider imports only from the layers below it": [
-        "coord_airflow.runs.run_lock -> coord_airflow.sensors.holding",
-        "coord_airflow.new -> coord_airflow.compat",
-    ],
-    "Subpackages and modules form no cycle, not even for type checkers": [
-        "coord_core.cli.output -> coord_core.cli.commands.status",
-        "coord_core.replica.effects -> coord_core.replica.snapshots.snapshot_sender",
-        "coord_core.server.progress -> coord_core.server.bootstrap.joining",
-        "coord_core.storage.api -> coord_core.storage.sqlite.sqlite",
-        "coord_airflow.runs.lease -> coord_airflow.runs.run_lock",
-        "coord_celery.monitoring.history -> coord_celery.monitoring.states",
-        "coord_tooz.groups -> coord_tooz.driver",
-    ],
-}
+#: The contract that allows imports by wildcards, and imports that it must refuse.  A module called `new` does not exist yet.
+ALLOW_LIST = "The plugins and the console import only the listed modules of the core"
+NOT_ALLOWED = [
+    ("coord_celery.link", "coord_core.client.runtime.driver"),
+    ("coord_celery.link", "coord_core.client.new"),
+    ("coord_celery.link", "coord_core.cli.main"),
+    ("coord_airflow.guard", "coord_core.client.session.session"),
+    ("coord_airflow", "coord_core.new"),
+    ("coord_tooz.driver", "coord_core.client.blocking.threads"),
+    ("coord_core.console.app", "coord_core.client.runtime.driver"),
+    ("coord_core.console.app", "coord_core.server.server"),
+]
 
 #: The imports of coord's modules by `import_module`, which import-linter does not see.
 IMPORTS_BY_NAME = {
@@ -90,40 +48,23 @@ IMPORTS_BY_NAME = {
 }
 
 
-@pytest.fixture(scope="module")
-def graph() -> grimp.ImportGraph:
-    return grimp.build_graph(*PACKAGES, include_external_packages=True, cache_dir=None)
-
-
-def is_kept(name: str, graph: grimp.ImportGraph) -> bool:
-    """Check one contract.  That changes the graph."""
-    options = CONTRACTS[name]
-    return CONTRACT_TYPES[options["type"]](name, CONFIGURATION["session_options"], options).check(graph, verbose=False).kept
-
-
 def module_name(path: Path) -> str:
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[2:] if parts[0] == "integrations" else parts).removesuffix(".__init__")
 
 
-@pytest.mark.parametrize("name", CONTRACTS)
-def test_import_contract_is_kept(graph: grimp.ImportGraph, name: str):
-    assert is_kept(name, deepcopy(graph)), "`lint-imports` shows the imports that break it"
-
-
-def test_each_contract_has_a_violation_to_test():
-    assert {name for name, imports in VIOLATIONS.items() if imports} == set(CONTRACTS)
-
-
-@pytest.mark.parametrize(
-    ("name", "violation"), [pytest.param(name, each, id=each) for name, imports in VIOLATIONS.items() for each in imports]
-)
-def test_forbidden_import_breaks_its_contract(graph: grimp.ImportGraph, name: str, violation: str):
-    importer, imported = violation.split(" -> ")
-    assert all(each in graph.modules or each.endswith(".new") or each == "tests" for each in (importer, imported))
-    changed = deepcopy(graph)
-    changed.add_import(importer=importer, imported=imported, line_number=1, line_contents=f"import {imported}")
-    assert not is_kept(name, changed)
+@pytest.mark.more
+def test_wildcards_do_not_allow_the_plugins_to_import_internal_modules():
+    """`lint-imports` checks the contracts, but it also passes if a wildcard allows too much."""
+    (options,) = [each for each in CONFIGURATION["contracts_options"] if each["name"] == ALLOW_LIST]
+    contract = ForbiddenContract(ALLOW_LIST, CONFIGURATION["session_options"], options)
+    graph = grimp.build_graph(*PACKAGES, include_external_packages=True, cache_dir=None)
+    for importer, imported in NOT_ALLOWED:
+        assert importer in graph.modules
+        assert imported in graph.modules or imported.endswith(".new")
+        changed = deepcopy(graph)
+        changed.add_import(importer=importer, imported=imported, line_number=1, line_contents=f"import {imported}")
+        assert not contract.check(changed, verbose=False).kept, f"{importer} may import {imported}"
 
 
 def test_modules_form_no_cycle_at_run_time():
