@@ -9,13 +9,14 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
-from pathlib import Path
+from functools import cache
+from pathlib import Path, PurePath
 from tempfile import TemporaryDirectory
 
-from tests.mutants.edits import ROOT, Edit, changed_sources
+from tests.mutants.edits import ROOT, Mismatch, Sources
 
 #: Timeout for one run.  No test or seed range needs a tenth of it.
 TIMEOUT_S = 300
@@ -25,7 +26,7 @@ _BROKEN_PROGRAM_PATTERN = re.compile(
     r"(NameError|UnboundLocalError|AttributeError|TypeError|SyntaxError|IndentationError|ImportError|ModuleNotFoundError)\b"
     r"|Failed: Timeout"
 )
-_REASON_PATTERN = re.compile(r"^(?:FAILED|ERROR) .*? - (.*)", re.MULTILINE)
+_FAILURE_PATTERN = re.compile(r"^(?:FAILED|ERROR) (sim [a-z ]+ [\d.]+|[^\s\[]+(?:\[.*?\])?) - (.*)", re.MULTILINE)
 _SEED_RANGE_PATTERN = re.compile(r"sim (?P<mix>[a-z ]+) (?P<first>\d+)\.\.(?P<last>\d+)(?:: (?P<message>.+))?")
 
 
@@ -42,9 +43,11 @@ class Outcome:
     catcher: str
     status: RunStatus
     #: The failure message of the test or simulator run that caught the bug.
-    reason: str
-    seconds: float
-    output: str
+    reason: str = ""
+    #: The one variant of a test or the one seed that failed, written as a catcher.
+    failed: str = ""
+    seconds: float = 0.0
+    output: str = ""
 
 
 def seeds_of(catcher: str) -> tuple[str, ...] | None:
@@ -53,11 +56,38 @@ def seeds_of(catcher: str) -> tuple[str, ...] | None:
     return None if found is None else (found["mix"], found["first"], found["last"], found["message"] or "")
 
 
-def run_catchers(*catchers: str, edits: Iterable[Edit] = ()) -> Outcome:
-    """Run one range of seeds, or some tests together, in a process with these changes.  Raises `EditMismatch`."""
+@cache
+def current_tests() -> Mapping[str, frozenset[str]]:
+    """Return the names of the tests in each test file."""
+    pattern = re.compile(r"^(?:async )?def (test_\w+)", re.MULTILINE)
+    return {
+        path.relative_to(ROOT).as_posix(): frozenset(pattern.findall(path.read_text(encoding="utf-8")))
+        for path in ROOT.glob("tests/**/test_*.py")
+    }
+
+
+def resolve_catcher(catcher: str, tests: Mapping[str, frozenset[str]]) -> str:
+    """Return what to run for a catcher: its test, wherever it is now, or else its whole file.  Raises `Mismatch`."""
+    if seeds_of(catcher) is not None:
+        return catcher
+    path, _, name = catcher.partition("::")
+    if name in tests.get(path, ()):
+        return catcher
+    moved_tests = [f"{each}::{name}" for each, names in tests.items() if name in names]
+    if len(moved_tests) == 1:
+        return moved_tests[0]
+    files = [path] if path in tests else [each for each in tests if PurePath(each).name == PurePath(path).name]
+    files = [each for each in files if PurePath(each).is_relative_to(PurePath(path).parent)] or files
+    if len(files) != 1:
+        raise Mismatch(f"{catcher} is gone: {len(moved_tests)} tests and {len(files)} files have its name")
+    return files[0]
+
+
+def run_catchers(*catchers: str, changed: Sources | None = None) -> Outcome:
+    """Run either ranges of seeds or tests, in a process with the changed modules, until one fails."""
     began = time.monotonic()
     with TemporaryDirectory(prefix="mutant-") as directory:
-        for module, source in changed_sources(edits).items():
+        for module, source in (changed or {}).items():
             (Path(directory) / f"{module}.py").write_text(source, encoding="utf-8")
         path = os.pathsep.join(map(str, (Path(__file__).parent / "hook", ROOT, ROOT / "integrations" / "celery")))
         try:
@@ -71,26 +101,25 @@ def run_catchers(*catchers: str, edits: Iterable[Edit] = ()) -> Outcome:
                 timeout=TIMEOUT_S,
                 check=False,
             )
-            status, reason, output = *classify_run(ended.returncode, ended.stdout), ended.stdout
+            status, reason, failed, output = *classify_run(ended.returncode, ended.stdout), ended.stdout
         except subprocess.TimeoutExpired:
-            status, reason, output = RunStatus.BROKEN, f"did not end within {TIMEOUT_S} s", ""
-    return Outcome(", ".join(catchers), status, reason, time.monotonic() - began, output)
+            status, reason, failed, output = RunStatus.BROKEN, f"did not end within {TIMEOUT_S} s", "", ""
+    return Outcome(", ".join(catchers), status, reason, failed, time.monotonic() - began, output)
 
 
 def _command_arguments(catchers: tuple[str, ...], directory: str) -> list[str]:
-    seeds = seeds_of(catchers[0])
-    if seeds is not None:
-        return ["-m", "tests.mutants.seeds", *seeds]
-    return ["-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", f"--basetemp={directory}/tmp", *catchers]
+    if seeds_of(catchers[0]) is not None:
+        return ["-m", "tests.mutants.seeds", *catchers]
+    return ["-m", "pytest", "-x", "-q", "-rfE", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={directory}/tmp", *catchers]
 
 
-def classify_run(code: int, output: str) -> tuple[RunStatus, str]:
-    """Return the status for a catcher's exit code and output, and the reason."""
+def classify_run(code: int, output: str) -> tuple[RunStatus, str, str]:
+    """Return the status for a catcher's exit code and output, the reason, and the test or seed that failed."""
     if code == 0:
-        return RunStatus.PASSED, ""
-    reasons = _REASON_PATTERN.findall(output)
-    reason = reasons[-1].strip() if reasons else ""
+        return RunStatus.PASSED, "", ""
+    failures = _FAILURE_PATTERN.findall(output)
+    failed, reason = map(str.strip, failures[-1]) if failures else ("", "")
     # Pytest ends with 1 if tests failed, and with another code if it could not run them.
     if code != 1 or not reason:
-        return RunStatus.BROKEN, reason or f"ended with {code}: {output.strip()[-300:]}"
-    return (RunStatus.BROKEN if _BROKEN_PROGRAM_PATTERN.match(reason) else RunStatus.FAILED), reason
+        return RunStatus.BROKEN, reason or f"ended with {code}: {output.strip()[-300:]}", failed
+    return (RunStatus.BROKEN if _BROKEN_PROGRAM_PATTERN.match(reason) else RunStatus.FAILED), reason, failed

@@ -1,10 +1,11 @@
 """`make mutants` must not count a bug as caught if the edit changed nothing, or if the program doesn't run."""
 
+from pathlib import Path
+
 import pytest
 
-from tests.mutants import edits
-from tests.mutants.catchers import RunStatus, classify_run, seeds_of
-from tests.mutants.edits import Edit, EditMismatch, changed_sources
+from tests.mutants.catchers import RunStatus, classify_run, resolve_catcher, run_catchers, seeds_of
+from tests.mutants.edits import Edit, Mismatch, changed_sources
 from tests.mutants.table import read
 
 LOG = '''
@@ -23,15 +24,16 @@ class Log:
 def cut(log):
     log.cut(1)
 '''
-
-
-@pytest.fixture(autouse=True)
-def _sources(monkeypatch):
-    monkeypatch.setattr(edits, "_sources", lambda: {"coord.log": LOG, "coord.other": "def cut(log):\n    pass\n"})
+SOURCES = {"coord.log": LOG, "coord.other": "def cut(log):\n    pass\n"}
+TESTS = {
+    "tests/a/test_log.py": frozenset({"test_cut", "test_both"}),
+    "tests/b/test_disk.py": frozenset({"test_both"}),
+    "tests/c/d/test_log.py": frozenset(),
+}
 
 
 def changed(*replacements: Edit) -> str:
-    return changed_sources(replacements)["coord.log"]
+    return changed_sources(replacements, SOURCES)["coord.log"]
 
 
 def test_edit_location_is_found_by_its_syntax() -> None:
@@ -63,7 +65,7 @@ def test_several_edits_of_one_module_are_all_applied() -> None:
 )
 def test_edit_that_does_not_match_exactly_once_is_an_error(edit: Edit, message: str) -> None:
     """When the sources change, an outdated entry of the table must fail loudly."""
-    with pytest.raises(EditMismatch, match=message):
+    with pytest.raises(Mismatch, match=message):
         changed(edit)
 
 
@@ -92,9 +94,9 @@ def test_bug_entry_is_parsed_like_a_diff() -> None:
     [
         (0, "1 passed", RunStatus.PASSED),
         (1, "FAILED tests/a.py::test_a - assert 2 == 1", RunStatus.FAILED),
-        (1, "FAILED seed 7 - Violation: n1 voted twice in term 3", RunStatus.FAILED),
+        (1, "FAILED sim cuts 7..7 - Violation: n1 voted twice in term 3", RunStatus.FAILED),
         (1, "FAILED tests/a.py::test_a - NameError: name 'x' is not defined", RunStatus.BROKEN),
-        (1, "FAILED seed 1 - AttributeError: 'NoneType' object has no attribute 'term'", RunStatus.BROKEN),
+        (1, "FAILED sim cuts 1..1 - AttributeError: 'NoneType' object has no attribute 'term'", RunStatus.BROKEN),
         (1, "FAILED tests/a.py::test_a - Failed: Timeout (>120.0s) from pytest-timeout.", RunStatus.BROKEN),
         (1, "Traceback (most recent call last):", RunStatus.BROKEN),
         (2, "ERROR tests/a.py - SyntaxError: invalid syntax", RunStatus.BROKEN),
@@ -112,3 +114,48 @@ def test_seed_range_is_distinguished_from_a_test_name() -> None:
     assert seeds_of("sim small appends 3..9") == ("small appends", "3", "9", "")
     assert seeds_of("sim cuts 1..40: took effect twice|is held") == ("cuts", "1", "40", "took effect twice|is held")
     assert seeds_of("tests/raft/test_log.py::test_sim") is None
+
+
+@pytest.mark.parametrize("failed", ["sim small appends 7..7", "tests/a.py::test_a", "tests/a.py::test_a[fast path - 1]"])
+def test_failed_test_or_seed_is_reported_for_the_run_without_the_bug(failed: str) -> None:
+    assert classify_run(1, f"FAILED {failed} - assert [2] - 1")[1:] == ("assert [2] - 1", failed)
+
+
+def test_edit_has_the_newest_commit_of_its_own_lines() -> None:
+    """A change of the title or of a catcher says nothing about the names in the edit."""
+    text = "1. A bug\n    by sim cuts 1..1\n    in cut\n    - 1\n    + 2\n    in clear\n    + return\n"
+    (bug,) = read(text, ["new", "new", "old", "middle", "old", "old", "uncommitted"], ["new", "middle", "old"])
+    assert [edit.commit for edit in bug.edits] == ["middle", ""]
+
+
+@pytest.mark.parametrize(
+    ("catcher", "resolved"),
+    [
+        ("tests/a/test_log.py::test_both", "tests/a/test_log.py::test_both"),
+        ("tests/b/test_disk.py::test_cut", "tests/a/test_log.py::test_cut"),
+        ("tests/a/test_log.py::test_gone", "tests/a/test_log.py"),
+        ("tests/test_disk.py::test_gone", "tests/b/test_disk.py"),
+        ("tests/c/test_log.py::test_gone", "tests/c/d/test_log.py"),
+    ],
+)
+def test_catcher_follows_a_moved_or_renamed_test(catcher: str, resolved: str) -> None:
+    assert resolve_catcher(catcher, TESTS) == resolved
+
+
+@pytest.mark.parametrize(
+    "catcher", ["tests/test_gone.py::test_gone", "tests/test_gone.py::test_both", "tests/test_log.py::test_gone"]
+)
+def test_catcher_that_is_gone_or_ambiguous_is_an_error(catcher: str) -> None:
+    with pytest.raises(Mismatch):
+        resolve_catcher(catcher, TESTS)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("source", "status"), [("VALUE = 1", RunStatus.PASSED), ("VALUE = 2", RunStatus.FAILED), ("", RunStatus.BROKEN)]
+)
+def test_catcher_runs_with_the_changed_module(tmp_path: Path, source: str, status: RunStatus) -> None:
+    test = tmp_path / "test_value.py"
+    test.write_text("def test_value():\n    import coord_core.types\n    assert coord_core.types.VALUE == 1\n")
+    outcome = run_catchers(str(test), changed={"coord_core": "", "coord_core.types": source})
+    assert outcome.status is status, outcome.output
