@@ -1,7 +1,13 @@
-"""Fixtures that run a real broker, a real cluster and real workers as subprocesses."""
+"""Fixtures that run a real broker, a real cluster and real workers as subprocesses.
+
+Sessions and requests last a minute or more, so that a stall of the machine changes no result.  A test that kills a process ends its
+session with `Shop.end_sessions`.  The tests of `busy_shop` and of RabbitMQ are in the xdist group "celery", so that only one
+process starts these.
+"""
 
 import contextlib
 import itertools
+import json
 import shutil
 import signal
 import subprocess
@@ -9,12 +15,13 @@ import sys
 import uuid
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 import redis
 from celery import Celery
+from celery.backends import cache
 from coord_celery import init_app, singleton_task
 from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
@@ -23,13 +30,48 @@ import coord_core
 from tests.coord_celery.processes import children_of, is_running, with_our_path
 from tests.coord_celery.rabbitmq import RabbitMQ
 from tests.coord_celery.shop import make_app
-from tests.support.dev_cluster import read_json_lines
+from tests.support.tiers import slow
 from tests.support.waiting import until
 
 _names = itertools.count()
 
-#: For tests that must pass with every broker.
-on_both_brokers = pytest.mark.parametrize("broker_url", ["redis", pytest.param("rabbitmq", marks=pytest.mark.more)], indirect=True)
+#: For tests that must pass with every broker.  `brokers/test_rabbitmq.py` has the cases that run with RabbitMQ in every build.
+on_both_brokers = pytest.mark.parametrize("broker_url", ["redis", slow("rabbitmq")], indirect=True)
+
+#: Timeouts after which the plugin continues without an answer.  Tests that need one to end set it themselves.
+SHORT_TIMEOUTS = (
+    "events.consumers.START_TIMEOUT_S",
+    "events.consumers.STOP_TIMEOUT_S",
+    "publishing.ended.RESPONSE_TIMEOUT_S",
+    "running.admission.SAME_TASK_WAIT_S",
+    "waiting.task_dispatcher.STOP_S",
+    "workflows.holding._ENTER_TIMEOUT_S",
+    "workflows.lease._WAIT_S",
+)
+#: The timeouts of `busy_shop`'s worker.  A test that relies on one of an hour fails, so the tests need not measure time.
+WORKER_TIMEOUTS = {
+    "pool.arrival_order.ARRIVAL_S": 45,
+    "pool.arrival_order.RESPONSE_TIMEOUT_S": 45,
+    "publishing.ended.RESPONSE_TIMEOUT_S": 45,
+    "running.admission.SAME_TASK_WAIT_S": 3600,
+    "waiting.lost_turns.LOST_S": 3600,
+}
+
+
+@pytest.fixture(autouse=True)
+def _long_timeouts(monkeypatch):
+    for name in SHORT_TIMEOUTS:
+        monkeypatch.setattr(f"coord_celery.{name}", 60.0)
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_results():
+    """Empty the result backend `cache+memory://`, which all apps of a process share.  Some tests choose the same task ids."""
+    cache._DUMMY_CLIENT_CACHE.clear()
+
+
+def url_of_new_namespace(cluster):
+    return f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}?ttl=60s&timeout=60s"
 
 
 @pytest.fixture(scope="session")
@@ -70,7 +112,7 @@ def responds_to_ping(client):
 def app(cluster):
     """Return an app with a namespace of its own and a broker in memory, for tasks that run in the test's process."""
     app = init_app(Celery("app", broker=f"memory://{uuid.uuid4().hex}", backend="cache+memory://", set_as_current=False))
-    app.conf.update(coord_url=f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}", task_default_queue=uuid.uuid4().hex)
+    app.conf.update(coord_url=url_of_new_namespace(cluster), task_default_queue=uuid.uuid4().hex)
     yield app
     app.coord_link.close()
 
@@ -145,6 +187,9 @@ class Shop:
     app: Celery
     client: coord_core.Client
     workers: list["Worker"] = field(default_factory=list)
+    #: The runs by task id and fencing token, from the first `_bytes_read` bytes of the log.
+    _runs: dict[tuple[str, int], Run] = field(default_factory=dict)
+    _bytes_read: int = 0
 
     def task(self, name):
         return self.app.tasks[f"tests.coord_celery.shop.{name}"]
@@ -165,15 +210,23 @@ class Shop:
 
     def runs(self):
         """Return all runs so far, in order of their start."""
-        runs = {}
-        for facts in read_json_lines(Path(self.environment["SHOP_LOG"])):
+        runs = self._runs
+        for facts in self._new_lines():
             name = facts["task_id"], facts["token"]
             if facts["event"] == "start":
                 runs[name] = Run(facts["key"], facts["token"], facts["pid"], facts["task_id"], facts["at"])
             elif facts["event"] == "end":
                 runs[name].end = facts["at"]
             runs[name].seen = facts["at"]
-        return sorted(runs.values(), key=lambda run: run.start)
+        return sorted(map(replace, runs.values()), key=lambda run: run.start)
+
+    def _new_lines(self):
+        """Return the complete lines that the log has gained since the last call."""
+        with open(self.environment["SHOP_LOG"], "a+b") as log:
+            log.seek(self._bytes_read)
+            lines = [line for line in log.read().splitlines(keepends=True) if line.endswith(b"\n")]
+        self._bytes_read += sum(map(len, lines))
+        return map(json.loads, lines)
 
     def runs_of(self, name):
         """Return the runs for one name."""
@@ -214,7 +267,7 @@ class Shop:
             pieces = [piece.id for key in (status.keys if status else ()) for piece in lot.waiting(key.key)]
             return all(any(piece.startswith(result.id) for piece in pieces) for result in results)
 
-        until(are_parked, "they wait")
+        until(are_parked, "they wait", poll_s=0.025)
 
     def revoke(self, task_id):
         """Revoke a task, and wait until the workers know it."""
@@ -224,6 +277,13 @@ class Shop:
             return len(self.app.control.revoke(task_id, destination=workers, reply=True, timeout=5) or ()) == len(workers)
 
         until(do_all_know, "every worker answers")
+
+    def end_sessions(self, *dead):
+        """End the sessions of dead workers or processes now, as the cluster would after their TTL."""
+        pids = {process.pid for process in dead}
+        for row in self.client.list_sessions(limit=100_000).rows if pids else ():
+            if row.owner is not None and row.owner.pid in pids:
+                self.client.end_session(row.session, force=True)
 
 
 @dataclass
@@ -244,7 +304,7 @@ class Worker:
         self.pid = self.process.pid
 
     def wait_ready(self):
-        until(lambda: self._log_contains(" ready.") or self._has_exited(), "the worker is ready", timeout_s=120)
+        until(lambda: self._log_contains(" ready.") or self._has_exited(), "the worker is ready", timeout_s=120, poll_s=0.05)
         until(lambda: self._log_contains("is open") or self._has_exited(), "the worker has its session")
 
     def _log_contains(self, text):
@@ -270,13 +330,13 @@ class Worker:
         self.process.wait(60)
 
 
-def open_shop(directory, broker_url, redis_socket, cluster, *, ttl="15", margin="2", url=None, **environment):
+def open_shop(directory, broker_url, redis_socket, cluster, *, ttl="60", margin="2", url=None, **environment):
     name = uuid.uuid4().hex[:12]
     settings = with_our_path(
         SHOP_BROKER=broker_url,
         SHOP_RESULTS=f"redis+socket://{redis_socket}",
         SHOP_QUEUE=name,
-        SHOP_COORD_URL=url or cluster.url,
+        SHOP_COORD_URL=url or f"{cluster.url}?timeout=60s",
         SHOP_NAMESPACE=name,
         SHOP_TTL=ttl,
         SHOP_MARGIN=margin,
@@ -285,7 +345,6 @@ def open_shop(directory, broker_url, redis_socket, cluster, *, ttl="15", margin=
         **environment,
     )
     app = make_app(settings)
-    # The long TTL and timeout let the test's locks and requests survive an election on a machine that stalls for seconds.
     client = coord_core.connect(f"{cluster.url.rstrip('/')}/{name}?ttl=60s&timeout=60s")
     return Shop(directory, settings, app, client)
 
@@ -295,6 +354,7 @@ def close_shop(shop):
         if worker.process.poll() is None:
             worker.process.send_signal(signal.SIGCONT)
             worker.kill()
+    shop.end_sessions(*shop.workers)
     shop.app.coord_link.close()
     shop.app.close()
     shop.client.close()
@@ -302,10 +362,10 @@ def close_shop(shop):
 
 @pytest.fixture
 def make_shop(tmp_path, broker_url, redis_socket, cluster):
-    """Open a shop with the given settings."""
+    """Open a shop with the given settings.  A fixture that starts its `cluster` must come before this one."""
     shops = []
 
-    def make(**settings):
+    def make(cluster=cluster, **settings):
         shops.append(open_shop(tmp_path, broker_url, redis_socket, cluster, **settings))
         return shops[-1]
 
@@ -319,26 +379,29 @@ def shop(make_shop):
     return make_shop()
 
 
-@pytest.fixture(scope="session")
-def busy_shops(tmp_path_factory, redis_socket, cluster):
-    """Open each `busy_shop` when the first test needs it."""
-    shops = {}
-
-    def busy_shop_at(broker_url):
-        if broker_url not in shops:
-            shops[broker_url] = open_shop(tmp_path_factory.mktemp("shop"), broker_url, redis_socket, cluster)
-            shops[broker_url].start_worker("-c", "3")
-        return shops[broker_url]
-
-    yield busy_shop_at
-    for shop in shops.values():
+def _run_busy_shop(directory, broker_url, redis_socket, cluster):
+    shop = open_shop(directory, broker_url, redis_socket, cluster, SHOP_CONSTANTS=json.dumps(WORKER_TIMEOUTS))
+    try:
+        shop.start_worker("-c", "3")
+        yield shop
+    finally:
         close_shop(shop)
 
 
+@pytest.fixture(scope="session")
+def busy_shop_on_redis(tmp_path_factory, redis_socket, cluster):
+    yield from _run_busy_shop(tmp_path_factory.mktemp("shop"), f"redis+socket://{redis_socket}", redis_socket, cluster)
+
+
+@pytest.fixture(scope="session")
+def busy_shop_on_rabbitmq(tmp_path_factory, rabbitmq, redis_socket, cluster):
+    yield from _run_busy_shop(tmp_path_factory.mktemp("shop"), rabbitmq.url, redis_socket, cluster)
+
+
 @pytest.fixture
-def busy_shop(busy_shops, broker_url):
+def busy_shop(request, broker_url):
     """A shop with one worker of three processes, shared by all tests that don't change it."""
-    return busy_shops(broker_url)
+    return request.getfixturevalue("busy_shop_on_redis" if broker_url.startswith("redis") else "busy_shop_on_rabbitmq")
 
 
 @pytest.fixture

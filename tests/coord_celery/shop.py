@@ -5,6 +5,7 @@ log shows what really happened, independently of results and locks.
 """
 
 import asyncio
+import importlib
 import json
 import os
 import pickle
@@ -16,7 +17,6 @@ from celery import Celery, Task, current_task
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.messages import ATTEMPT_HEADER, TaskMessage
-from coord_celery.running import admission, conflict_policy
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
@@ -119,14 +119,10 @@ def make_app(environment):
         worker_lost_wait=0.2,
         coord_url=environment.get("SHOP_COORD_URL", "coord://127.0.0.1:1/?timeout=300ms"),
         coord_namespace=environment.get("SHOP_NAMESPACE"),
-        coord_session_ttl=float(environment.get("SHOP_TTL", "15")),
+        coord_session_ttl=float(environment.get("SHOP_TTL", "60")),
         coord_lease_margin=float(environment.get("SHOP_MARGIN", "2")),
     )
     app.conf.update(json.loads(environment.get("SHOP_SETTINGS", "{}")))
-    if wait_s := environment.get("SHOP_SAME_TASK_WAIT"):
-        admission.SAME_TASK_WAIT_S = float(wait_s)
-    if pause_s := environment.get("SHOP_PAUSE"):
-        conflict_policy.REQUEUE_S_MAX = float(pause_s)
     if "SHOP_QUEUES" in environment:
         arguments = {"x-queue-type": "quorum"} if app.conf.task_default_queue_type == "quorum" else None
         app.conf.task_queues = [
@@ -213,10 +209,6 @@ def declare_tasks(app):
 
     @limited_task(app, shared=False, bind=True, limit=1, unique_on=("name",), on_full="skip")
     def limited_or_skipped(self, name, gate=None):
-        return work(self, gate)
-
-    @limited_task(app, shared=False, bind=True, rate_limit="1/s", unique_on=("name",))
-    def paced(self, name, gate=None):
         return work(self, gate)
 
     @limited_task(app, shared=False, bind=True, rate_limit="5/s", unique_on=("name",))
@@ -357,4 +349,14 @@ def declare_tasks(app):
         raise ValueError(why)
 
 
+def set_constants(constants):
+    """Change constants of the plugin in this process, such as `{"waiting.lost_turns.LOST_S": 3600}`."""
+    for path, value in constants.items():
+        module_name, _, name = path.rpartition(".")
+        module = importlib.import_module(f"coord_celery.{module_name}")
+        assert hasattr(module, name), path
+        setattr(module, name, value)
+
+
+set_constants(json.loads(os.environ.get("SHOP_CONSTANTS", "{}")))
 app = make_app(os.environ)

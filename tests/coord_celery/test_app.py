@@ -164,6 +164,7 @@ print(json.dumps({"threads": threading.active_count(), "sockets": len(sockets)})
 """
 
 
+@pytest.mark.more
 def test_import_init_and_eager_calls_open_nothing():
     """Celery apps are imported by web servers, schedulers, shells and before forks."""
     process = subprocess.run(
@@ -247,6 +248,7 @@ os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
+@pytest.mark.more
 def test_a_child_connects_by_itself_also_if_its_fork_called_no_hooks():
     """As in uWSGI, whose workers publish tasks.  Python survives such a fork only in a process without other busy threads."""
     assert (
@@ -256,7 +258,7 @@ def test_a_child_connects_by_itself_also_if_its_fork_called_no_hooks():
 
 def exit_code(child):
     """Return how a child process ended; one that hangs is killed."""
-    end = time.monotonic() + 30
+    end = time.monotonic() + 60
     while time.monotonic() < end:
         ended, status = os.waitpid(child, os.WNOHANG)
         if ended:

@@ -19,7 +19,7 @@ def blocking_job(begun, leave):
 
     def act():
         begun.set()
-        leave.wait(20)
+        leave.wait(60)
 
     return act
 
@@ -28,7 +28,7 @@ def done(cleanup):
     """Wait until the cleanup thread has worked through its queue."""
     past = threading.Event()
     cleanup.put("the end", past.set)
-    assert past.wait(20)
+    assert past.wait(60)
 
 
 @pytest.mark.parametrize("error", [errors.Unavailable("x"), errors.OutcomeUnknown("x"), errors.Busy("x")])
@@ -77,7 +77,7 @@ def test_full_queue_drops_the_job_and_logs_it(monkeypatch, caplog):
     monkeypatch.setattr(module, "JOBS_MAX", 1)
     cleanup, begun, leave = CleanupThread(), threading.Event(), threading.Event()
     cleanup.put("one", blocking_job(begun, leave))
-    assert begun.wait(20)
+    assert begun.wait(60)
     cleanup.put("two", lambda: None)
     cleanup.put("three", lambda: None)
     assert "left to expire: three" in caplog.text
@@ -93,14 +93,14 @@ def test_signal_handler_can_put_a_job_while_another_is_being_put():
             cleanup.put("the handler's", ran.set)
 
     threading.Thread(target=put, daemon=True).start()
-    assert ran.wait(20)
+    assert ran.wait(60)
 
 
 def test_forked_child_starts_with_an_empty_queue():
     """The parent finishes its own jobs, so each job is done once."""
     cleanup, begun, leave = CleanupThread(), threading.Event(), threading.Event()
     cleanup.put("held", blocking_job(begun, leave))
-    assert begun.wait(20)
+    assert begun.wait(60)
     cleanup.put("waiting", lambda: None)
     pid = os.fork()
     if pid == 0:

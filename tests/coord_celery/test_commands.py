@@ -12,8 +12,6 @@ from coord_celery.commands.main import coord
 
 from tests.coord_celery.command_line import invoke
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture
 def run(shop):

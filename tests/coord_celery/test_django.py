@@ -9,7 +9,7 @@ import pytest
 
 from tests.coord_celery.processes import with_our_path
 
-pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
+pytestmark = pytest.mark.more
 
 PROJECT = "tests.coord_celery.django_shop"
 

@@ -16,7 +16,7 @@ def test_tasks_can_be_sent_through_a_database_broker(tmp_path: Path) -> None:
     with producer_for(app) as producer:
         producer.publish({"id": "a"}, routing_key="tasks", declare=[Queue("tasks", routing_key="tasks")])
     with app.connection_for_read() as connection, connection.SimpleQueue("tasks") as queue:
-        assert queue.get(timeout=10).payload == {"id": "a"}
+        assert queue.get(timeout=60).payload == {"id": "a"}
 
 
 def test_publisher_confirms_are_requested_from_rabbitmq() -> None:

@@ -16,7 +16,6 @@ from tests.coord_celery.queued import run, run_next
 from tests.released import releases
 
 
-@pytest.mark.xdist_group("celery")
 @pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 @pytest.mark.parametrize("how", ["parked", "put_back"])
 def test_task_that_a_worker_of_an_earlier_release_has_resent_runs(app, release, how):

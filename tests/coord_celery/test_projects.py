@@ -20,16 +20,15 @@ from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 
 import coord_core
+from tests.coord_celery.conftest import url_of_new_namespace
 from tests.coord_celery.queued import run_next
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 
 @pytest.fixture
 def declare(cluster):
     """Declare the task `cleanup` in an app of this name, with a broker of its own."""
-    url, started = f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}", []
+    url, started = url_of_new_namespace(cluster), []
 
     def declare(project, broker=None, decorator=singleton_task, **options):
         app = init_app(Celery(project, broker=broker or f"memory://{uuid.uuid4().hex}", backend="cache+memory://"))
@@ -150,6 +149,7 @@ def test_task_that_has_waited_goes_to_the_broker_of_its_own_project(declare, dis
         publish(self, message, **options)
 
     monkeypatch.setattr(TaskDispatcher, "_publish", record_call)
+    monkeypatch.setattr("coord_celery.waiting.task_dispatcher.TAKEOVER_S", 60)
     first, second = declare("app", "memory://h/1"), declare("app", "memory://h/2")
     ids = [task.delay().id for task in (first, second)]
     with lock_of(first):

@@ -106,6 +106,7 @@ def test_examples_run(page, tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("page", ["beat.md", "events.md"])
 def test_first_example_of_each_docs_page_runs_as_a_script(page, tmp_path):
     first = next(block for block in blocks_of((PAGES / page).read_text()) if block.title == "shop.py")

@@ -15,7 +15,7 @@ from tests.support.dev_cluster import read_json_lines
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
+pytestmark = pytest.mark.more
 
 
 def publish(shop, release, when):
@@ -36,7 +36,7 @@ def worker(shop, release):
 
 @pytest.mark.parametrize(
     ("direction", "broker_url"),
-    [("upgrade", "redis"), ("downgrade", "rabbitmq"), slow("upgrade", "rabbitmq"), slow("downgrade", "redis")],
+    [("upgrade", "redis"), slow("downgrade", "rabbitmq"), slow("upgrade", "rabbitmq"), slow("downgrade", "redis")],
     indirect=["broker_url"],
 )
 def test_tasks_of_one_release_run_with_the_workers_of_the_other(shop, tmp_path, direction):

@@ -33,6 +33,15 @@ class Beats:
         self.processes.append(process)
         return process
 
+    def wait_killed(self, *victims):
+        """Wait until these beats have killed themselves, in any order.  End each one's session, so that the next beat leads."""
+        left = set(victims)
+        while left:
+            dead = until(lambda: {each for each in left if each.poll() is not None}, "a beat dies", timeout_s=120, poll_s=0.05)
+            assert {each.returncode for each in dead} == {-signal.SIGKILL}
+            self.shop.end_sessions(*dead)
+            left.difference_update(dead)
+
     def election(self):
         return self.shop.client.election("/celery/beat/shop")
 
@@ -43,12 +52,16 @@ class Beats:
 
     def wait_for_candidates(self, number):
         """Wait until the election has `number` candidates, including the leader."""
-        until(lambda: self.leader() and 1 + len(self.election().candidates()) == number, f"{number} beats stand in the election")
+        until(
+            lambda: self.leader() and 1 + len(self.election().candidates()) == number,
+            f"{number} beats stand in the election",
+            poll_s=0.1,
+        )
 
     def wait_published(self, more):
         """Wait until `more` further due times have been published."""
         number = len(published(self.shop)) + more
-        until(lambda: len(published(self.shop)) >= number, f"{more} more due times are published")
+        until(lambda: len(published(self.shop)) >= number, f"{more} more due times are published", poll_s=0.1)
 
     def assert_complete(self):
         """Assert that every due time was published once."""

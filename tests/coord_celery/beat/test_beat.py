@@ -8,8 +8,6 @@ import pytest
 from tests.coord_celery.beat.beat_processes import Beats
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("beat")
-
 INSTANTS = ("before-intent", "after-intent", "after-publish")
 
 
@@ -17,7 +15,7 @@ INSTANTS = ("before-intent", "after-intent", "after-publish")
 def make_beats(make_shop):
     made = []
 
-    def make(*, ttl="15", every=0.5):
+    def make(*, ttl="60", every=1):
         made.append(Beats(make_shop(ttl=ttl, margin=str(float(ttl) / 4)), every))
         return made[-1]
 
@@ -30,10 +28,8 @@ def make_beats(make_shop):
 @pytest.mark.more
 def test_every_due_time_is_published_once_whenever_the_leader_is_killed(make_beats):
     """The kill comes before it stores the intent to publish, before the publish, or before it records the publish."""
-    beats = make_beats(ttl="1")
-    victims = [beats.start(dies=f"{instant} 1") for instant in INSTANTS]
-    for victim in victims:  # each victim becomes the leader in turn, and then kills itself
-        assert victim.wait(120) == -signal.SIGKILL
+    beats = make_beats()
+    beats.wait_killed(*[beats.start(dies=f"{instant} 1") for instant in INSTANTS])  # each leads in turn, and then kills itself
     beats.start()
     beats.wait_published(3)
     beats.assert_complete()
@@ -58,7 +54,7 @@ def test_every_due_time_is_published_once_whenever_the_leader_is_paused(make_bea
 @pytest.mark.more
 def test_standby_takes_over_at_once_from_a_beat_that_is_shut_down(make_beats):
     """The takeover comes long before the session expires."""
-    beats = make_beats(ttl="100")
+    beats = make_beats(ttl="3600")
     beats.start(), beats.start()
     beats.wait_for_candidates(2)
     beats.wait_published(2)
@@ -70,7 +66,7 @@ def test_standby_takes_over_at_once_from_a_beat_that_is_shut_down(make_beats):
     beats.assert_complete()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_paused_leader_stands_by_when_it_wakes_up(make_beats):
     """It publishes nothing that the new leader has published."""
     beats = make_beats(ttl="1")

@@ -3,18 +3,17 @@
 import json
 import subprocess
 import sys
-import uuid
 from importlib.util import find_spec
 
 import pytest
 
+from tests.coord_celery.conftest import url_of_new_namespace
 from tests.coord_celery.manual import PAGES
 from tests.coord_celery.processes import with_our_path
 from tests.docs.pages import blocks_of
 from tests.support.waiting import until
 
 pytestmark = [
-    pytest.mark.xdist_group("beat"),
     pytest.mark.more,
     pytest.mark.skipif(not find_spec("django_celery_beat"), reason="needs django-celery-beat: see constraints/dev.in"),
 ]
@@ -80,7 +79,7 @@ def test_beat_warns_of_periodic_tasks_until_they_are_moved(tmp_path, cluster):
     """The beat also notices a periodic task that is created while it runs."""
     (script,) = (block for block in blocks_of((PAGES / "beat.md").read_text()) if block.title == "move_entries.py")
     (tmp_path / script.title).write_text(script.text)
-    (tmp_path / "settings.py").write_text(f'{SETTINGS}CELERY_COORD_URL = "{cluster.url.rstrip("/")}/{uuid.uuid4().hex}"')
+    (tmp_path / "settings.py").write_text(f'{SETTINGS}CELERY_COORD_URL = "{url_of_new_namespace(cluster)}"')
     (tmp_path / "shop.py").write_text(SHOP)
     place = {"cwd": tmp_path, "env": with_our_path(DJANGO_SETTINGS_MODULE="settings")}
 

@@ -17,8 +17,6 @@ from coord_celery.signing import Keyring
 from coord_core import errors
 from tests.coord_celery.beat.plans import FOLLOW, HOUR, MORNING, plan_of, publish
 
-pytestmark = pytest.mark.xdist_group("beat")
-
 TOKYO = ZoneInfo("Asia/Tokyo")
 AT = datetime(2027, 3, 10, tzinfo=UTC)
 NAIVE = datetime(2027, 3, 10, 8, 30)  # noqa: DTZ001 - in the entry's time zone
@@ -44,7 +42,7 @@ def zoned(value, zone):
     return value
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(2)
 @pytest.mark.parametrize(
     ("schedule", "options", "expected"),
     [
@@ -105,6 +103,7 @@ def test_signature_of_an_entry_covers_its_time_bounds(shop, entries):
     assert "does not match" in entries.list()[0].fault
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize(
     ("schedule", "options", "message"),
     [

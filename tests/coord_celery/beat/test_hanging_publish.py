@@ -12,15 +12,14 @@ from coord_celery.beat.scheduler import Scheduler
 from tests.coord_celery.queued import published
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("beat")
-
-TICK = {"task": "tests.coord_celery.shop.follow", "schedule": 0.2, "args": [None], "options": {"catch_up": "all"}}
+#: A beat catches up with 100 due times at most, so this entry is complete after a stall of up to 50 s.
+TICK = {"task": "tests.coord_celery.shop.follow", "schedule": 0.5, "args": [None], "options": {"catch_up": "all"}}
 
 
 @pytest.fixture
 def beats(make_shop):
     """Two beats in this process: the first one leads, and the other one is ready to take over."""
-    shop = make_shop(ttl="9")
+    shop = make_shop(ttl="15")
     shop.app.conf.beat_schedule = {"tick": TICK}
     made = []
     try:
@@ -30,7 +29,7 @@ def beats(make_shop):
             until(
                 lambda number=number: len(shop.client.election("/celery/beat/shop").candidates()) == number, "they are candidates"
             )
-        until(lambda: [made[0].tick()] and published(shop), "the first one publishes")
+        until(lambda: [made[0].tick()] and published(shop), "the first one publishes", poll_s=0.05)
         yield shop, *made
     finally:
         for beat in made:
@@ -49,7 +48,7 @@ def before_publish():
 def assert_complete(shop):
     """Assert that every due time was published once."""
     found = published(shop)
-    assert list(found) == list(range(min(found), max(found) + 1, 200))
+    assert list(found) == list(range(min(found), max(found) + 1, 500))
     assert [len(ids) for ids in found.values()] == [1] * len(found)
 
 
@@ -68,12 +67,12 @@ def test_redis_that_stops_responding_gets_each_task_once(beats, before_publish, 
     before_publish(stop_server)
     try:
         until(lambda: [first.tick()] and stopped.is_set(), "the first one sends a task")
-        until(lambda: [first.tick()] and election.leader().epoch > epoch, "it lets the other one lead")
+        until(lambda: [first.tick()] and election.leader().epoch > epoch, "it lets the other one lead", poll_s=0.05)
         second.tick()
     finally:
         os.kill(server, signal.SIGCONT)
-    number = len(published(shop)) + 5
-    until(lambda: [first.tick(), second.tick()] and len(published(shop)) >= number, "they publish again")
+    number = len(published(shop)) + 3
+    until(lambda: [first.tick(), second.tick()] and len(published(shop)) >= number, "they publish again", poll_s=0.05)
     assert_complete(shop)
 
 
@@ -92,11 +91,11 @@ def test_beat_whose_publish_hangs_lets_another_one_lead(beats, before_publish):
         ticking = thread.submit(until, lambda: [first.tick()] and hangs.is_set(), "it hangs, and goes on")
         try:
             assert hangs.wait(90)
-            number = len(published(shop)) + 5
-            until(lambda: [second.tick()] and len(published(shop)) >= number, "the other one publishes")
+            number = len(published(shop)) + 3
+            until(lambda: [second.tick()] and len(published(shop)) >= number, "the other one publishes", poll_s=0.05)
         finally:
             goes_on.set()
         ticking.result()
     number = len(published(shop)) + 2
-    until(lambda: [first.tick(), second.tick()] and len(published(shop)) >= number, "they go on")
+    until(lambda: [first.tick(), second.tick()] and len(published(shop)) >= number, "they go on", poll_s=0.05)
     assert_complete(shop)

@@ -70,7 +70,7 @@ async def test_beat_exits_if_it_was_interrupted_while_reading_a_rabbitmq_respons
 
     await asyncio.to_thread(interrupt)
     try:
-        await asyncio.wait_for(asyncio.to_thread(scheduler.close), 20)
+        await asyncio.wait_for(asyncio.to_thread(scheduler.close), 60)
     finally:
         broker.close()
         await cluster.stop()

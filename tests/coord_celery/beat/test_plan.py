@@ -16,8 +16,6 @@ from coord_celery.signing import Keyring
 from coord_core import errors
 from tests.coord_celery.beat.plans import FOLLOW, HOUR, MORNING, plan_of, publish
 
-pytestmark = pytest.mark.xdist_group("beat")
-
 TICK = {"task": FOLLOW, "schedule": 0.2, "args": [None]}
 
 

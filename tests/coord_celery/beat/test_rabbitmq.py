@@ -19,7 +19,6 @@ from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.xdist_group("celery"),
-    pytest.mark.more,
     pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True),
 ]
 
@@ -58,6 +57,7 @@ def due_times_in(shop, queue):
     return sorted(set(found))
 
 
+@pytest.mark.slow
 def test_no_scheduled_run_is_lost_if_the_broker_is_killed(start_beat, rabbitmq):
     """The broker stops responding during a publish, and is killed.  Unconfirmed tasks are published again."""
     # A beat catches up with at most 100 due times, and on a busy machine the broker takes minutes to start.
@@ -73,7 +73,7 @@ def test_no_scheduled_run_is_lost_if_the_broker_is_killed(start_beat, rabbitmq):
         with ThreadPoolExecutor(1) as thread:
             ticking = thread.submit(tick_until, back.is_set, "the broker is back")
             try:
-                assert sending.wait(30)
+                assert sending.wait(60)
                 assert not sent.wait(0.5), "the task counts as sent without a confirmation"
             finally:
                 rabbitmq.stop(signal.SIGKILL)
@@ -91,12 +91,13 @@ def test_no_scheduled_run_is_lost_if_the_broker_is_killed(start_beat, rabbitmq):
     assert found == list(range(found[0], found[-1] + 1, 2000))
 
 
+@pytest.mark.more
 def test_guarded_task_that_two_beats_have_published_runs_once(make_shop):
     """The first beat is killed before it has stored that the broker has the task."""
-    shop = make_shop(ttl="3", margin="1")
+    shop = make_shop()
     worker, beats = shop.start_worker("-c", "1"), Beats(shop, every=1, task="in_turn")
     try:
-        assert beats.start(dies="after-publish 1").wait(120) == -signal.SIGKILL
+        beats.wait_killed(beats.start(dies="after-publish 1"))
         (task_id,) = re.findall("task id (.*)", (shop.directory / "beat0.log").read_text())
         shop.run_of(task_id, ended=True)
         beats.start()
@@ -109,6 +110,7 @@ def test_guarded_task_that_two_beats_have_published_runs_once(make_shop):
     assert [run.task_id for run in shop.runs()].count(task_id) == 1
 
 
+@pytest.mark.slow
 def test_full_queue_holds_up_only_its_own_tasks(start_beat, rabbitmq):
     shop, tick_until = start_beat(tick=TICK, full={**TICK, "options": {**TICK["options"], "queue": "full"}})
     tick_until(lambda: runs(shop, "full"), "the queue exists")

@@ -11,8 +11,6 @@ from kombu import Exchange, Queue
 from coord_core import errors
 from tests.coord_celery.shop import make_app
 
-pytestmark = pytest.mark.xdist_group("beat")
-
 
 @pytest.fixture
 def database(redis_socket):

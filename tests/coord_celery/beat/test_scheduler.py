@@ -28,8 +28,6 @@ from tests.coord_celery.queued import published
 from tests.coord_celery.shop import make_app
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("beat")
-
 FOLLOW = "tests.coord_celery.shop.follow"
 GUARDED = "tests.coord_celery.shop.guarded"
 TICK = {"task": FOLLOW, "schedule": 0.2, "args": [None]}
@@ -47,7 +45,7 @@ class Beat:
             self.scheduler.tick()
             return condition()
 
-        return until(ticked, what)
+        return until(ticked, what, poll_s=0.05)
 
     def wait_published(self, number, name="tick"):
         self.until(lambda: len(published(self.shop, name)) >= number, f"{number} due times of {name} are published")
@@ -229,6 +227,7 @@ def test_entry_list_includes_periodic_tasks_added_at_app_finalization(shop):
     assert [entry.name for entry in BeatEntries(app).list()] == ["late"]
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize(
     ("act", "message"),
     [
@@ -379,8 +378,10 @@ def test_task_is_published_when_the_broker_can_be_reached_again(shop, start_beat
 def test_beat_that_cannot_reach_the_broker_lets_another_one_lead(shop, start_beat):
     """The other beat publishes the due times that this one left open."""
     cut_off = start_beat(app=make_app({**shop.environment, "SHOP_BROKER": "redis+socket:///nowhere"}), tick=TICK)
-    cut_off.until(cut_off.leads, "the one without a broker leads")
+    election = shop.client.election("/celery/beat/shop")
+    until(election.leader, "the one without a broker leads")
     other = start_beat(tick=TICK)
+    until(election.candidates, "the other one stands by")  # a transfer that fails is repeated only after two TTLs
     cut_off.until(lambda: other.scheduler.tick() is not None and published(shop), "the other one publishes")
     assert other.leads()
     cut_off.until(lambda: not cut_off.leads(), "the first one notices it")

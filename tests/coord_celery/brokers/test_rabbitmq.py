@@ -1,20 +1,20 @@
 """Behaviour specific to RabbitMQ: unacknowledged messages, immediate redelivery, consumer timeouts and rejected messages.
 
-Tests for both RabbitMQ and Redis are in the other files, marked `on_both_brokers`.
+Tests for both RabbitMQ and Redis are in the other files, marked `on_both_brokers`.  They run with RabbitMQ only nightly.
 """
 
 import json
-import os
+import random
 
 import pytest
 from celery import states
 
 from tests.coord_celery.conftest import assert_no_overlap
+from tests.coord_celery.publishing.new_task import until_new
 from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.xdist_group("celery"),
-    pytest.mark.more,
     pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True),
 ]
 
@@ -31,6 +31,17 @@ def wait(name):
     return wait
 
 
+@pytest.mark.more
+def test_duplicate_of_a_running_task_is_not_sent(busy_shop, name):
+    gate, guarded = busy_shop.gate(), busy_shop.task("guarded")
+    first = guarded.delay(name, gate)
+    busy_shop.run_of(first.id)
+    assert guarded.delay(name).id == first.id
+    busy_shop.open_gate(gate)
+    assert first.get(timeout=60) < until_new(guarded, first.id, name).get(timeout=60)
+
+
+@pytest.mark.more
 def test_broker_holds_no_message_of_a_parked_task(make_shop, rabbitmq, name, wait):
     """The message is neither in the queue nor unacknowledged, so more tasks can wait than workers prefetch.
 
@@ -46,6 +57,7 @@ def test_broker_holds_no_message_of_a_parked_task(make_shop, rabbitmq, name, wai
     assert tokens == sorted(tokens)
 
 
+@pytest.mark.slow
 def test_task_that_the_broker_refuses_is_sent_again_until_it_is_accepted(busy_shop, rabbitmq, name, wait):
     """Its queue is full when the dispatcher sends it.  Without confirmations it would be lost without an error."""
     (worker,) = busy_shop.workers
@@ -60,20 +72,24 @@ def test_task_that_the_broker_refuses_is_sent_again_until_it_is_accepted(busy_sh
     assert result.get(timeout=60)
 
 
+@pytest.mark.more
 def test_task_of_a_killed_worker_runs_again_as_soon_as_its_lock_is_free(make_shop):
     """The broker delivers it at once, while the dead worker's session still has the lock: it waits."""
-    shop = make_shop(ttl="10", margin="1")
+    shop = make_shop()
     victim = shop.start_worker("-c", "1")
     gate = shop.gate()
     first = shop.task("in_turn_acknowledged_late").delay("k", gate)
     run = shop.run_of(first.id)
     shop.start_worker("-c", "1")
     victim.kill()
+    shop.wait_parked(first)
+    shop.end_sessions(victim)
     shop.open_gate(gate)
     assert first.get(timeout=60) > run.token
     assert_no_overlap(shop.runs(), killed=[(run.pid, run.seen)])
 
 
+@pytest.mark.more
 def test_delayed_task_returns_to_its_quorum_queue(make_shop):
     """RabbitMQ keeps the task in its delay queues, from which it arrives with another exchange and routing key."""
     settings = {
@@ -86,10 +102,10 @@ def test_delayed_task_returns_to_its_quorum_queue(make_shop):
     gate = shop.gate()
     first = shop.task("in_turn").delay("k", gate)
     shop.run_of(first.id)
-    large = shop.task("in_turn").delay("k", None, os.urandom(300_000).hex())
+    large = shop.task("in_turn").delay("k", None, random.Random(0).randbytes(300_000).hex())
     until(lambda: large.state == states.RETRY, "it is too large to be parked, and put back")
     shop.open_gate(gate)
-    assert first.get(timeout=60) < large.get(timeout=40)
+    assert first.get(timeout=60) < large.get(timeout=60)
 
     gate = shop.gate()
     retried = shop.task("retried").delay("k", 1, 2, gate=gate)
@@ -99,6 +115,7 @@ def test_delayed_task_returns_to_its_quorum_queue(make_shop):
     assert retried.get(timeout=60)
 
 
+@pytest.mark.slow
 def test_task_that_exceeds_rabbitmqs_consumer_timeout_runs_only_once(make_shop, rabbitmq):
     """RabbitMQ closes the channel of a worker that does not acknowledge in time, and redelivers the running task."""
     allow = lambda ms: rabbitmq.control("eval", f"application:set_env(rabbit, consumer_timeout, {ms}).")  # noqa: E731

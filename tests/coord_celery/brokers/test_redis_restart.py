@@ -29,7 +29,6 @@ def test_closing_a_channel_whose_redis_connection_is_already_closed_does_not_rai
 
 
 @pytest.mark.more
-@pytest.mark.xdist_group("celery")
 def test_worker_continues_after_a_redis_restart(tmp_path, redis_socket, cluster):
     socket = tmp_path / "own.sock"
 

@@ -26,6 +26,7 @@ def app(redis_socket):
     queues = {uuid.uuid4().hex: {}, uuid.uuid4().hex: {}}
     # Use separate Redis keys, because a visibility timeout of 0 makes every message count as lost.
     options = {"visibility_timeout": 0, "unacked_key": uuid.uuid4().hex, "unacked_index_key": uuid.uuid4().hex}
+    options["unacked_mutex_key"] = uuid.uuid4().hex  # the workers of other tests take the default one
     app.conf.update(task_queues=queues, task_default_queue=next(iter(queues)), broker_transport_options=options)
     yield app
     app.close()
@@ -46,7 +47,7 @@ def receive(worker, number):
     connection, received = worker
 
     def has_received():
-        connection.drain_events(timeout=1)
+        connection.drain_events(timeout=60)
         return len(received) >= number
 
     until(has_received, "the messages come")
@@ -55,6 +56,7 @@ def receive(worker, number):
 
 def test_messages_come_in_order_from_all_queues_and_with_priorities(app, server, worker):
     first, second = app.conf.task_queues
+    worker[0].default_channel.visibility_timeout = 3600  # no message of this test is lost
     sent = [app.send_task("task", queue=first).id for _ in range(5)]
     assert receive(worker, 5) == sent
     for number, (queue, priority) in enumerate([(first, 0), (second, 0), (first, 9), (second, 9)]):
@@ -91,8 +93,8 @@ def test_worker_receives_tasks_after_mingle(app):
     """Celery's "mingle" looks for other workers on the same connection, and stops before Redis answers its last BRPOP."""
     sent = app.send_task("task")
     with app.connection_for_read() as connection:
-        app.control.inspect(timeout=0.1, connection=connection).ping()
-        assert connection.default_channel._in_poll
+        mingle = app.control.inspect(timeout=0.1, connection=connection).ping
+        until(lambda: [mingle()] and connection.default_channel._in_poll, "a BRPOP is left unanswered")
         received = []
         consumer = app.amqp.TaskConsumer(connection.default_channel, on_message=received.append)
         SafeFetcher(connection.default_channel).install(consumer.queues)

@@ -12,7 +12,7 @@ from coord_core.server.ports import reserve
 from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("celery")]
+pytestmark = pytest.mark.more
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ def publish():
     until(lambda: "WAITING" in {result.state for result in sent}, "one waits")
     GATE.touch()
     until(lambda: TaskResult.objects.filter(status="SUCCESS").count() == 3, "all have run")
-    return [AsyncResult(result.id, app=app).get(timeout=1) for result in sent]
+    return [AsyncResult(result.id, app=app).get(timeout=60) for result in sent]
 
 
 call_command("migrate", verbosity=0)

@@ -6,7 +6,7 @@ SECRET_KEY = "of a test"
 USE_TZ = True
 INSTALLED_APPS = ["django_celery_results", "tests.coord_celery.django_shop"]
 DATABASES = {
-    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{os.environ['SHOP_DIRECTORY']}/db", "OPTIONS": {"timeout": 20}}
+    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{os.environ['SHOP_DIRECTORY']}/db", "OPTIONS": {"timeout": 60}}
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 

@@ -4,7 +4,6 @@ import asyncio
 import json
 import queue
 import threading
-import uuid
 from unittest.mock import Mock
 
 import pytest
@@ -24,6 +23,7 @@ import coord_core
 from coord_core.client.resources.topic_data import check_batch
 from coord_core.protocol.topics import APPENDED_MAX, HEADERS_MAX, PAYLOAD_BYTES_MAX
 from coord_core.system import forks
+from tests.coord_celery.conftest import url_of_new_namespace
 
 
 async def test_full_buffer_replaces_dropped_events_with_a_gap_count():
@@ -128,7 +128,7 @@ def test_handlers_of_one_group_must_have_the_same_start_option():
 @pytest.fixture
 def app(cluster):
     app = init_app(Celery("parts", broker="memory://", set_as_current=False))
-    app.conf.update(coord_url=f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}", coord_events_topic="/events")
+    app.conf.update(coord_url=url_of_new_namespace(cluster), coord_events_topic="/events")
     yield app
     app.coord_link.close()
 
@@ -174,7 +174,7 @@ def test_message_that_is_not_an_event_is_skipped(app):
         assert received_events.get(timeout=60) == "worker-online"
     finally:
         groups.stop()
-    TopicReceiver(handlers={"*": handle_event}, app=app).capture(limit=1, timeout=20)
+    TopicReceiver(handlers={"*": handle_event}, app=app).capture(limit=1, timeout=60)
     assert received_events.get_nowait() == "worker-online"
 
 
@@ -194,7 +194,7 @@ def test_monitor_continues_after_a_malformed_event(app, strange):
     with coord_core.connect(app.conf.coord_url) as client:
         client.topic("/events").publish(json.dumps(strange).encode())
         client.topic("/events").publish_all(online("w1"))
-    TopicReceiver(handlers={"*": state.event}, app=app).capture(limit=1, timeout=20)
+    TopicReceiver(handlers={"*": state.event}, app=app).capture(limit=1, timeout=60)
     assert [*state.workers] == ["w1"]
 
 
@@ -249,10 +249,10 @@ def test_receiver_reads_a_topic_that_was_created_again_from_its_start(app):
     with coord_core.connect(app.conf.coord_url) as client:
         topic = client.topic("/events")
         topic.publish_all(online("old-1", "old-2"))
-        receiver.capture(limit=2, timeout=20)
+        receiver.capture(limit=2, timeout=60)
         topic.delete()
         topic.publish_all(online("new-1", "new-2", "new-3"))
-        receiver.capture(limit=3, timeout=20)
+        receiver.capture(limit=3, timeout=60)
     assert received_events == ["old-1", "old-2", "new-1", "new-2", "new-3"]
 
 

@@ -20,8 +20,6 @@ from tests.coord_celery.events.handler_processes import handler_environment, pro
 from tests.coord_celery.queued import waiting_at_the_broker
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 TOPIC = "/celery/events"
 MANY = 100_000
 
@@ -30,8 +28,8 @@ MANY = 100_000
 def make_recorded_shop(make_shop):
     """Open a shop whose workers record; more settings of Celery as arguments."""
 
-    def make(*, ttl="15", **settings):
-        shop = make_shop(ttl=ttl, margin="1")
+    def make(**settings):
+        shop = make_shop()
         settings = {"coord_events_topic": TOPIC, **settings}
         shop.environment["SHOP_SETTINGS"] = json.dumps(settings)
         shop.app.conf.update(settings)
@@ -175,7 +173,7 @@ def publish_event(shop, kind, task_id):
 @pytest.mark.more
 def test_handlers_resume_where_a_killed_process_stopped(make_recorded_shop, start_listener):
     """Every event reaches its handler; only uncommitted events are delivered again."""
-    shop = make_recorded_shop(ttl="4")  # the next process waits until the killed process's session expires
+    shop = make_recorded_shop()
     for number in range(15):
         publish_event(shop, "task-succeeded", f"task-{number}")
     victim = start_listener(shop, "billing", LISTENERS_DIE_OF="task-20")
@@ -184,9 +182,10 @@ def test_handlers_resume_where_a_killed_process_stopped(make_recorded_shop, star
         publish_event(shop, "task-succeeded", f"task-{number}")
     publish_event(shop, "task-failed", "failed")
     assert victim.wait(60) == -signal.SIGKILL
+    shop.end_sessions(victim)
     assert len({task_id for task_id, _ in processed_events(shop, "billing")}) == 20
 
-    successor = start_listener(shop, SHOP_TTL="15")
+    successor = start_listener(shop)
     until(lambda: len({task_id for task_id, _ in processed_events(shop, "billing")}) == 40, "all are worked off")
     assert len(processed_events(shop, "billing")) <= 45
 

@@ -10,7 +10,6 @@ import runpy
 import subprocess
 import sys
 import threading
-import uuid
 from collections import Counter
 from dataclasses import dataclass
 
@@ -23,6 +22,7 @@ from coord_celery.events.receiver import TopicReceiver
 
 import coord_core
 from coord_core import errors
+from tests.coord_celery.conftest import url_of_new_namespace
 from tests.coord_celery.processes import with_our_path
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ def no_handlers_and_short_pauses(monkeypatch):
 @pytest.fixture
 def app(cluster):
     app = init_app(Celery("handlers", broker="memory://", set_as_current=False))
-    app.conf.update(coord_url=f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}", coord_events_topic=TOPIC)
+    app.conf.update(coord_url=url_of_new_namespace(cluster), coord_events_topic=TOPIC)
     yield app
     app.coord_link.close()
 
@@ -76,7 +76,7 @@ def wait_caught_up(topic, *groups):
         status = topic.info()
         return status is None or {*groups} <= {group.name for group in status.groups if group.committed == status.end}
 
-    until(have_caught_up, "the groups have caught up", timeout_s=30, poll_s=0.005)
+    until(have_caught_up, "the groups have caught up", poll_s=0.005)
 
 
 # --- kinds of handlers, and the exceptions that they raise ------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class DrawnHandler:
 STEPS = 20
 
 
-@pytest.mark.quick(3)
+@pytest.mark.quick(1, more=7)
 @pytest.mark.parametrize("seed", range(40))
 def test_each_event_reaches_each_handler_or_the_dead_letter_topic(app, client, topic, seed):
     """Between the events, the process stops and starts, and the topic is deleted."""
@@ -312,7 +312,7 @@ def test_async_handlers_of_all_groups_share_one_event_loop(app, topic):
             wait_caught_up(topic, "a", "b")
     assert loops == [loops[0]] * 4
     assert all(isinstance(task.exception(), SystemExit) for task in tasks)
-    assert asyncio.run_coroutine_threadsafe(asyncio.sleep(0, "runs"), loops[0]).result(30) == "runs"
+    assert asyncio.run_coroutine_threadsafe(asyncio.sleep(0, "runs"), loops[0]).result(60) == "runs"
 
 
 GREEN_PROGRAM = """
@@ -358,7 +358,7 @@ assert answers == [b"line\\n"] * 60
 """
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"])
 def test_async_handlers_work_in_a_monkey_patched_process(patch):
     subprocess.run([sys.executable, "-c", patch + GREEN_PROGRAM], env=with_our_path(), timeout=60, check=True)
@@ -368,7 +368,7 @@ def test_async_handlers_work_in_a_monkey_patched_process(patch):
 def test_receiver_runs_each_kind_of_handler(app, topic, kind):
     received_events = []
     record(topic, 1)
-    TopicReceiver(handlers={"task-failed": kind(received_events.append)}, app=app).capture(limit=1, timeout=20)
+    TopicReceiver(handlers={"task-failed": kind(received_events.append)}, app=app).capture(limit=1, timeout=60)
     assert [event["uuid"] for event in received_events] == ["1"]
 
 

@@ -1,4 +1,7 @@
-"""Generated scenarios keep the plugin's promises.  Each test plays a range of seeds on one set of workers."""
+"""Generated scenarios keep the plugin's promises.  Each test plays a range of seeds on one set of workers.
+
+A seed does not repeat the timing of its scenario, so these tests are a search.
+"""
 
 import pytest
 
@@ -7,9 +10,11 @@ from tests.coord_celery.generated.player import play
 from tests.coord_celery.generated.stage import Servers
 from tests.support.dev_cluster import CALM_COORD, Dev
 
-QUICK = [range(20), range(1000, 1016)]
-MORE = [
-    range(20, 60),
+pytestmark = pytest.mark.search
+
+SEEDS = [
+    range(60),
+    range(1000, 1016),
     range(2000, 2030),
     range(3000, 3012),
     range(4000, 4020),
@@ -19,8 +24,8 @@ MORE = [
 ]
 
 
-def _param_for_seeds(seeds, *marks):
-    return pytest.param(seeds, id=f"{setup_of(seeds[0]).name}-{seeds[0]}-{seeds[-1]}", marks=marks)
+def _param_for_seeds(seeds):
+    return pytest.param(seeds, id=f"{setup_of(seeds[0]).name}-{seeds[0]}-{seeds[-1]}")
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +37,7 @@ def own_cluster():
 
 
 @pytest.mark.filterwarnings("ignore:the task .* has a cooldown")
-@pytest.mark.parametrize("seeds", [*map(_param_for_seeds, QUICK), *(_param_for_seeds(seeds, pytest.mark.more) for seeds in MORE)])
+@pytest.mark.parametrize("seeds", [*map(_param_for_seeds, SEEDS)])
 def test_generated_scenarios_violate_no_guarantee(seeds, own_cluster, redis_socket, tmp_path, request):
     rabbitmq_url = request.getfixturevalue("rabbitmq").url if setup_of(seeds[0]).broker == "rabbitmq" else None
     failures = play(list(seeds), Servers(own_cluster, f"redis+socket://{redis_socket}", rabbitmq_url), tmp_path)

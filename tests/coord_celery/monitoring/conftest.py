@@ -13,13 +13,18 @@ from tests.support.dev_cluster import read_json_lines
 
 
 class Console:
-    """A console in a thread of its own.  Each page is read anew, but the index of the events stays."""
+    """A console in a thread of its own.  Each page is read anew, but the index of the events stays.
+
+    A page waits a minute for the cluster, instead of showing older or fewer facts after a second.
+    """
 
     def __init__(self, url):
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
-        self._app = create_app(url)
+        self._app = create_app(url if "?" in url else f"{url}?timeout=60s")
+        answers, get = self._app.state.answers, self._app.state.answers.get
+        answers.get = lambda *args, **options: get(*args, **options | {"first_s": 60})
 
     def get(self, path):
         async def get():
@@ -50,8 +55,11 @@ def states_in(page):
 
 
 @pytest.fixture
-def consoles():
+def consoles(monkeypatch):
     """Return a function that opens a console."""
+    for name in ("answers.REFRESH_TIMEOUT_S", "pages.cluster.REFRESH_TIMEOUT_S", "visit.STATUS_TIMEOUT_S"):
+        monkeypatch.setattr(f"coord_core.console.{name}", 60.0)
+    monkeypatch.setattr("coord_celery.console.pages._HISTORY_TIMEOUT_S", 60.0)
     opened = []
     yield lambda url: opened.append(Console(url)) or opened[-1]
     for console in opened:
@@ -59,10 +67,10 @@ def consoles():
 
 
 @pytest.fixture
-def monitored_shop(make_shop):
-    """A shop with the tasks of `tasks.py` that records events, and whose sessions end soon."""
+def monitored_shop(make_shop, request):
+    """A shop with the tasks of `tasks.py` that records events.  A parameter sets the TTL of its sessions."""
     settings = json.dumps({"coord_events_topic": "/celery/events", "worker_prefetch_multiplier": 2})
-    return make_shop(ttl="5", margin="1", SHOP_MONITORED="1", SHOP_SETTINGS=settings)
+    return make_shop(ttl=getattr(request, "param", "60"), margin="1", SHOP_MONITORED="1", SHOP_SETTINGS=settings)
 
 
 @pytest.fixture

@@ -4,16 +4,14 @@ import json
 import subprocess
 import sys
 import threading
-import uuid
 from types import SimpleNamespace
 
 import pytest
 from coord_celery.events import duplicates
 
 import coord_core
+from tests.coord_celery.conftest import url_of_new_namespace
 from tests.coord_celery.processes import with_our_path
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 PATCHES = {
     "none": "",
@@ -50,7 +48,7 @@ task.delay()
 @pytest.mark.more
 @pytest.mark.parametrize("library", PATCHES)
 def test_publisher_leaks_no_files_and_records_the_last_duplicates_at_its_exit(cluster, library):
-    url = f"{cluster.url.rstrip('/')}/{uuid.uuid4().hex}"
+    url = url_of_new_namespace(cluster)
     output = subprocess.check_output([sys.executable, "-c", PATCHES[library] + PUBLISHER], env=with_our_path(URL=url), timeout=120)
     assert int(output) < 10
     with coord_core.connect(url) as client:

@@ -16,8 +16,6 @@ from tests.coord_celery.monitoring.conftest import end, last_lines, states_in
 from tests.coord_celery.monitoring.tasks import KINDS
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 STEPS = 45
 #: From outside, a task in the broker's queue cannot be distinguished from one that a worker has prefetched.
 PENDING = {"queued", "waiting", "retrying"}
@@ -106,7 +104,9 @@ class Story:
             raise AssertionError(f"{error}: {seen[-1:]}") from error
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.slow if seed else pytest.mark.more) for seed in range(12)])
+@pytest.mark.search
+@pytest.mark.parametrize("monitored_shop", ["5"], ids=["short TTL"], indirect=True)
+@pytest.mark.parametrize("seed", range(12))
 def test_each_task_is_shown_in_its_real_state(monitored_shop, console, consoles, cluster, seed):
     story = Story(monitored_shop, console, seed)
     story.start_worker()

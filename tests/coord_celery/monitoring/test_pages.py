@@ -18,8 +18,6 @@ from tests.coord_celery.monitoring.conftest import states_in
 from tests.coord_celery.monitoring.stage import LOCK, Stage, delivery, parked
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture(autouse=True)
 def _disable_join_grace_period(monkeypatch):
@@ -61,6 +59,7 @@ def test_task_and_key_are_parsed_from_a_path(task, key):
         assert resource_at(f"/shop{path}") == ("/shop", task, key, part)
 
 
+@pytest.mark.quick(1)
 def test_task_state_is_derived_from_its_events(stage, console):
     dropped = {"exception": "Ignore('a copy has run')", "coord": {"not_run": True}}
     sent_back = {"coord": {"not_run": True, "comes_again": True, "reason": "rate_limit is reached"}}
@@ -137,6 +136,7 @@ def test_tasks_of_a_worker_that_could_not_join_its_group_are_not_lost(stage, con
     assert console.states() == {"t": "running"}
 
 
+@pytest.mark.more
 @in_one_namespace
 def test_long_queue_is_counted_completely_with_and_without_events(stage, console):
     """The cluster lists only the first 1,000 tasks of a key."""
@@ -153,10 +153,11 @@ def test_long_queue_is_counted_completely_with_and_without_events(stage, console
         assert console.states("find=runs") == {"first": "running"}
 
 
+@pytest.mark.quick(1)
 def test_first_page_explains_why_tasks_do_not_run(stage, console, project):
     stage.reserve("blocking", ago=100)
     stage.park("parked-1", "parked-2", path=lock_path("shop.mail", ""))
-    row = {"rule": "every 3600 since 0", "until_ms": round(time.time() - 9_000) * 1000, "runs": 12}
+    row = {"rule": "every 3600 since 0", "until_ms": round(time.time() - 9_001) * 1000, "runs": 12}
     stage.client.value("/celery/beat/shop/progress/3").set(json.dumps({"nightly": row, "off": row}).encode())
     stage.client.value("/celery/beat/shop/entries/3").set(json.dumps({"off": {"enabled": False}}).encode())
     stage.publish(
@@ -293,7 +294,7 @@ async def _stand_by(client):
 
 @in_one_namespace
 def test_tasks_with_one_name_in_two_projects_stay_apart(stage, console, url):
-    with coord_core.connect(f"{url}/billing") as client:
+    with coord_core.connect(f"{url}/billing?timeout=60s") as client:
         Stage(client).publish(delivery("same", "started", "failed"))
     stage.publish(delivery("same", "started", "succeeded"))
     assert console.states("project=/shop&name=shop.sync") == {"same": "succeeded"}
@@ -323,6 +324,7 @@ def test_task_history_is_not_shown_until_it_is_fully_loaded(stage, console, monk
     assert set(until(console.states, "it is read").values()) == {"succeeded"}
 
 
+@pytest.mark.more
 @in_one_namespace
 def test_malformed_events_and_urls_break_no_page(stage, console):
     odd = [None, -1, 1e308, "x" * 5_000, "<script>\u202e", [], {"a": 1}, True, float("nan"), "9999-12-31T23:59:59+00:00"]

@@ -15,8 +15,6 @@ from coord_celery.beat.stored_progress import StoredProgress
 import coord_core
 from tests.coord_celery.monitoring.stage import Stage, delivery
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 BEAT = "/celery/beat/shop"
 
 
@@ -49,6 +47,7 @@ def was_due(stage, namespace, ago, every=86_400, **more):
     return task_id_at(namespace + BEAT, "nightly", moment(due_ms))
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize(
     ("last_event", "on_first_page", "in_schedule"),
     [
@@ -75,9 +74,9 @@ def test_frequent_beat_entry_is_reported_only_if_no_worker_receives_any_of_its_t
 
 def test_beat_that_leads_and_does_not_publish_is_reported(stage, console, namespace):
     """This happens if its broker is down.  An entry that was removed from the schedule is not published either."""
-    was_due(stage, namespace, 7_200, every=3_600)
+    was_due(stage, namespace, 7_201, every=3_600)
     assert "The beat does not publish: nightly was due 1 h" in console.get("/").text
-    was_due(stage, namespace, 7_200, every=3_600, removed=True)
+    was_due(stage, namespace, 7_201, every=3_600, removed=True)
     assert "Nobody waits" in console.get("/").text
 
 

@@ -8,9 +8,10 @@ from coord_celery import singleton_workflow
 
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.monitoring.conftest import end, last_lines
+from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
+pytestmark = pytest.mark.more
 
 
 def start(monitored_shop, kind, key=7):
@@ -33,7 +34,7 @@ def page_with(console, path, *texts):
     return pages[-1]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", slow("threads")])
 def test_pages_show_the_history_of_each_task(monitored_shop, console, pool):
     worker = monitored_shop.start_worker("-c", "5", "-P", pool)
     first = start(monitored_shop, "in_turn")
@@ -81,7 +82,7 @@ def test_pages_show_the_history_of_each_task(monitored_shop, console, pool):
     assert second.id in invoke(monitored_shop.app, "tasks", "ValueError", "--state", "failed")[1]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", slow("gevent")])
 def test_time_limit_and_failed_workflow_leave_no_task_pending(monitored_shop, console, pool):
     monitored_shop.start_worker("-c", "2", "-P", pool)
     plain = monitored_shop.app.tasks["monitored.plain"]

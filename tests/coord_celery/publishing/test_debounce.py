@@ -19,8 +19,6 @@ from coord_core import errors
 from tests.coord_celery.interleavings import Play, Process, end_steps_at_requests, orders
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
@@ -72,7 +70,7 @@ def test_last_call_runs_and_all_callers_get_its_result(sync, ran, order):
         run(sync, messages[index])
         assert results[0].state == (states.SUCCESS if ran else states.PENDING)
     assert ran == ["c"]
-    assert [result.get(timeout=30) for result in results] == ["c"] * 3
+    assert [result.get(timeout=60) for result in results] == ["c"] * 3
     assert other.id != results[0].id
 
 
@@ -96,12 +94,13 @@ def test_call_during_a_run_starts_a_new_debounce_period(app, ran):
 
     first = sync.delay("first")
     run_next(sync)
-    assert first.get(timeout=30) == sync.delay("third").id != first.id
+    assert first.get(timeout=60) == sync.delay("third").id != first.id
     run_next(sync)
     run_next(sync)
     assert ran == ["first", "third"]
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("options", [{"debounce": 3, "max_wait": 10}, {"debounce": 0.5}])
 def test_steady_calls_behind_a_backlog_still_run(declare, ran, clock, options):
     """A call each second, and each message reaches a worker 5 s late."""
@@ -173,6 +172,7 @@ def test_slow_runs_do_not_pile_up(sync, ran, clock):
     assert ran == ["0", "5"]
 
 
+@pytest.mark.more
 def test_lost_messages_do_not_block_later_calls_or_accumulate_state(sync, ran, clock):
     for _ in range(WINDOWS_MAX + 3):
         sync.delay(7, "replaced")
@@ -182,7 +182,7 @@ def test_lost_messages_do_not_block_later_calls_or_accumulate_state(sync, ran, c
     assert len(windows.read(sync.coord_link, "/celery/singleton/sync/account=7/windows")[1].windows) == WINDOWS_MAX
     result = sync.delay(7, "last")
     run_next(sync)
-    assert (ran, result.get(timeout=30)) == (["last"], "last")
+    assert (ran, result.get(timeout=60)) == (["last"], "last")
 
 
 def test_older_call_gets_the_result_of_a_newer_one_that_ran_first(sync, ran, clock):
@@ -192,7 +192,7 @@ def test_older_call_gets_the_result_of_a_newer_one_that_ran_first(sync, ran, clo
     for message in reversed(queued(sync)):
         run(sync, message)
     assert older.id != newer.id
-    assert (ran, older.get(timeout=30)) == (["newer"], "newer")
+    assert (ran, older.get(timeout=60)) == (["newer"], "newer")
 
 
 def test_older_call_fails_if_a_newer_one_ran_first_and_its_result_is_gone(sync, clock):
@@ -221,7 +221,7 @@ def test_retry_never_replaces_a_newer_call(app, ran, is_overtaken, options):
     for message in queued(sync)[:: -1 if is_overtaken else 1]:
         run(sync, message)
     assert ran == (["old", "new"] if is_overtaken else ["old", "old", "new"])
-    assert (old.get(timeout=30), new.get(timeout=30)) == ("new" if is_overtaken else "old", "new")
+    assert (old.get(timeout=60), new.get(timeout=60)) == ("new" if is_overtaken else "old", "new")
 
 
 def test_failed_publish_keeps_the_older_call(sync, ran, monkeypatch):
@@ -324,7 +324,8 @@ def test_members_of_a_chain_and_calls_with_a_countdown_are_not_debounced(sync, r
 # --- generated -------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 100))])
+@pytest.mark.quick(1, more=3)
+@pytest.mark.parametrize("seed", range(100))
 def test_debounce_guarantees_hold_for_any_order_of_deliveries(declare, ran, clock, seed):
     """Messages arrive in any order, at any time and more than once."""
     rng = random.Random(seed)
@@ -354,7 +355,7 @@ def test_debounce_guarantees_hold_for_any_order_of_deliveries(declare, ran, cloc
     while messages.extend(queued(sync)) or messages or parked(sync.app):
         deliver(may_repeat=False) if messages else dispatch(sync.app)
     assert ran == sorted(set(ran), key=int)
-    assert all(int(result.get(timeout=30)) >= number for number, result in enumerate(results))
+    assert all(int(result.get(timeout=60)) >= number for number, result in enumerate(results))
     assert sync.coord_status(7) is None
 
 
@@ -373,7 +374,7 @@ def test_call_that_races_with_the_start_of_the_debounced_run_is_not_lost(declare
         play.run(lambda _: None)
         for message in queued(sync):
             run(sync, message)
-        assert [result.get(timeout=30) for result in results[1:]] == ["b"] * callers, str(play)
+        assert [result.get(timeout=60) for result in results[1:]] == ["b"] * callers, str(play)
         assert ran[-1] == "b", str(play)
         assert len(ran) <= 1 + callers, str(play)
     assert account > 20

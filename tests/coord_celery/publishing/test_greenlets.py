@@ -49,13 +49,9 @@ print(len(sent), refused, cleaned)
 """
 
 
-@pytest.mark.parametrize(
-    ("library", "is_patched_first"),
-    [
-        ("gevent", True),
-        *(pytest.param(*case, marks=pytest.mark.more) for case in [("gevent", False), ("eventlet", True), ("eventlet", False)]),
-    ],
-)
+@pytest.mark.more
+@pytest.mark.parametrize("library", PATCH)
+@pytest.mark.parametrize("is_patched_first", [True, False])
 async def test_greenlets_publish_singleton_tasks(library, is_patched_first):
     """The app can be imported before the patch, as by `gunicorn --preload -k gevent`."""
     parts = (PATCH[library], APP, PUBLISH) if is_patched_first else (APP, PATCH[library], PUBLISH)

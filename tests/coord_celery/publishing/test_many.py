@@ -15,8 +15,6 @@ from coord_core import AsyncDistributedValue, Client, errors
 from tests.coord_celery.queued import lock_of, run_next, take
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def accounts(*numbers):
     return [(number,) for number in numbers]
@@ -52,7 +50,7 @@ def test_calls_are_sent_in_order_and_run(app, declare, ran):
     results = sync.delay_many(iter(calls))
     assert reserved(app) == [1, 2, 4]
     assert [run_next(sync) for _ in calls] == ids(results)
-    assert [result.get(timeout=30) for result in results] == ran == ["tuple", "signature", "unchecked", "list"]
+    assert [result.get(timeout=60) for result in results] == ran == ["tuple", "signature", "unchecked", "list"]
     assert (reserved(app), sync.delay_many([])) == ([], [])
 
 
@@ -163,7 +161,7 @@ def test_failed_send_frees_the_later_keys_and_notifies_their_duplicates(app, dec
     with pytest.raises(error) as raised:
         sync.delay_many(accounts(1, 2, 3, 4))
     assert (ids([other, *raised.value.coord_results]), reserved(app)) == (sent(sync), [1, 3])
-    assert "was not sent" in str(duplicates[0].get(timeout=30, interval=0.01, propagate=False))
+    assert "was not sent" in str(duplicates[0].get(timeout=60, interval=0.01, propagate=False))
 
 
 def test_interrupt_while_the_reservations_are_in_flight_frees_their_keys(app, declare, monkeypatch):
@@ -218,7 +216,7 @@ def test_interrupt_while_a_single_reservation_is_in_flight_frees_its_key(app, de
     if error is KeyboardInterrupt:  # the key must be free at once, because the background thread ends with the process
         assert reserved(app) == []
     until(lambda: reserved(app) == [], "the key is free")
-    assert "was not sent" in str(duplicates[0].get(timeout=30, interval=0.01, propagate=False))
+    assert "was not sent" in str(duplicates[0].get(timeout=60, interval=0.01, propagate=False))
 
 
 def test_delay_many_debounces_the_calls_of_each_key_together(declare):
@@ -241,4 +239,4 @@ def test_all_calls_of_one_thread_get_the_result_with_rpc(app, declare, options):
     results = [*sync.delay_many([(1, "a"), (1, "a")]), sync.delay(1, "a")]
     for _ in range(3 if options else 1):
         run_next(sync)
-    assert [result.get(timeout=30) for result in results] == ["a"] * 3
+    assert [result.get(timeout=60) for result in results] == ["a"] * 3

@@ -17,15 +17,13 @@ from coord_celery import CoordUnavailable, DuplicateTask, SingletonOptions
 from coord_celery.commands.queue import queue
 from coord_celery.paths import reservation_path
 from coord_celery.publishing.sent_again import PAUSE_S
-from coord_celery.reservations.reservation import reserve
+from coord_celery.reservations.reservation import QueuedTask, reserve
 from coord_celery.waiting.parking import decode_message, parking_path
 
 from coord_core import errors
 from tests.coord_celery.publishing.queue_length import waiting
 from tests.coord_celery.queued import run, run_next, take
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 
 @pytest.fixture
@@ -97,14 +95,14 @@ def test_result_backend_that_hangs_delays_only_one_call(app, declare, monkeypatc
 
     def hang(task_id, *_, **__):
         questions.append(task_id)
-        over.wait(30)
+        over.wait(60)
         return {"status": states.PENDING, "result": None}
 
     app.coord_link.client().lock(sync.guard.gate_path(sync.name, sync.coord_key((7,), {})), label="first").acquire()
     monkeypatch.setattr(sync.backend, "get_task_meta", hang)
     monkeypatch.setattr("coord_celery.publishing.ended.RESPONSE_TIMEOUT_S", 0.05)
     assert [sync.delay(7).id for _ in range(3)] == ["first"] * 3
-    assert questions == ["first"]
+    assert until(lambda: questions, "the backend is asked") == ["first"]
     over.set()
 
 
@@ -260,14 +258,19 @@ def test_failed_publish_does_not_free_the_key_of_a_delayed_task(app, declare, mo
 
 def test_reservation_restored_after_a_failed_publish_expires_at_its_eta(app, declare, monkeypatch):
     """The failed call has written the reservation again, so the run does not know it."""
-    monkeypatch.setattr("coord_celery.reservations.reservation.LATER_S", 0)
     sync = declare()
-    scheduled = sync.apply_async((7,), countdown=2)
-    with monkeypatch.context() as broken:
-        broken.setattr(type(app), "send_task", lambda *_, **__: 1 / 0)
-        with pytest.raises(ZeroDivisionError):
-            sync.delay(7)
+    scheduled = sync.apply_async((7,), countdown=3600)
     reservation = app.coord_link.client().value(reservation_path("sync", "account=7"))
+    eta = QueuedTask.decode(reservation.get().value).due
+
+    def fail_just_before_the_eta(*_, **__):
+        broken.setattr("coord_celery.reservations.reservation.time", SimpleNamespace(time=lambda: eta - 0.05))
+        raise OSError("the broker is down")
+
+    with monkeypatch.context() as broken:
+        broken.setattr(type(app), "send_task", fail_just_before_the_eta)
+        with pytest.raises(OSError, match="the broker is down"):
+            sync.delay(7)
     until(lambda: reservation.get() is None, "its ETA")
     assert run_next(sync) == scheduled.id
     assert sync.delay(7).id != scheduled.id

@@ -12,8 +12,6 @@ from coord_core import errors
 from coord_core.client.runtime.driver import Driver
 from tests.coord_celery.queued import lock_of, run_next
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture(autouse=True)
 def _clear_key_cache(monkeypatch):

@@ -277,7 +277,7 @@ class Calls:
             calls = [pickle.loads(file.read_bytes()) for file in self._shop.directory.glob("*.call")]
             return [call for call in calls if call["id"].startswith(f"{way}-")]
 
-        until(lambda: len(reports()) >= len(self._options), f"all tasks of `{way}` run", timeout_s=60)
+        until(lambda: len(reports()) >= len(self._options), f"all tasks of `{way}` run", poll_s=0.1)
         return {call["id"].removeprefix(f"{way}-"): self._strip_per_call_fields(call) for call in reports()}
 
     def _strip_per_call_fields(self, call):
@@ -290,8 +290,7 @@ class Calls:
         return {name: value for name, value in values.items() if value != own} | {"body": call["body"]}
 
 
-@pytest.mark.more
-@pytest.mark.xdist_group("celery")
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize(
     ("broker_url", "kind"), [("redis", "classic"), ("rabbitmq", "classic"), ("rabbitmq", "quorum")], indirect=["broker_url"]
 )
@@ -303,7 +302,10 @@ def test_real_workers_see_resent_tasks_as_they_were_published(make_shop, kind):
     settings = {"accept_content": ["json", "pickle", "yaml"], "task_default_queue": queue, "result_extended": False}
     if kind == "quorum":
         settings |= {"task_default_queue_type": "quorum", "task_default_exchange_type": "topic"}
-    shop = make_shop(SHOP_SETTINGS=json.dumps(settings), SHOP_QUEUES=json.dumps(queues), SHOP_PAUSE="1", C_FORCE_ROOT="1")
+    short_pauses = json.dumps({"running.conflict_policy.REQUEUE_S_MAX": 1})
+    shop = make_shop(
+        SHOP_SETTINGS=json.dumps(settings), SHOP_QUEUES=json.dumps(queues), SHOP_CONSTANTS=short_pauses, C_FORCE_ROOT="1"
+    )
     place = {"exchange": shops, "routing_key": "orders.new", "declare": [Exchange(shops, type="topic")]}
     calls = Calls(shop, OPTIONS | {"queue": {"queue": slow}, "place": place})
 

@@ -9,8 +9,6 @@ from coord_celery.revoked import record
 
 from tests.coord_celery.queued import dispatch, lock_of, run_next
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def seen(task, *args, **kwargs):
     status = task.coord_status(*args, **kwargs)
@@ -38,7 +36,7 @@ def test_status_follows_a_call_from_queued_to_finished(app, options):
     dispatch(app)
     assert seen(sync, (7, "north")) == ("queued", result.id)
     run_next(sync)
-    assert result.get(timeout=30) == ["running", result.id]
+    assert result.get(timeout=60) == ["running", result.id]
     assert seen(sync, (7, "north")) is None
 
 

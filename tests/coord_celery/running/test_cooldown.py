@@ -10,8 +10,6 @@ from coord_celery.waiting.parking import parking_path
 
 from tests.coord_celery.queued import run, run_next, take
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture
 def ran():

@@ -3,7 +3,7 @@
 The tasks run in the test's process, from the messages that their publish has left with a broker in memory.
 """
 
-import os
+import random
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -21,8 +21,6 @@ from coord_celery.settings import VISIBILITY_TIMEOUT_S
 from coord_celery.waiting.parking import parking_path
 
 from tests.coord_celery.queued import request_of, run, take
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 #: A time for which a worker keeps a message until its ETA, far beyond the visibility timeout.
 LONG = 10 * VISIBILITY_TIMEOUT_S
@@ -209,7 +207,7 @@ def test_task_that_was_sent_back_runs_once_if_its_original_message_is_redelivere
     def task(text):
         runs.append(text)
 
-    text = os.urandom(300_000).hex()  # too large for the cluster, also when it is compressed
+    text = random.Random(0).randbytes(300_000).hex()  # too large for the cluster, also when it is compressed
     task.delay(text)
     original = take(task)
     with app.coord_link.client().lock(task.guard.gate_path(task.name, task.coord_key((text,), {}))):
@@ -258,9 +256,9 @@ def test_receiving_a_resent_message_acknowledges_its_original_in_redis(redis_soc
     with app.connection_for_read() as connection:
         queue = connection.SimpleQueue(app.conf.task_default_queue)
         app.send_task("task")
-        earlier = queue.get(timeout=30)
+        earlier = queue.get(timeout=60)
         run(task, earlier)
-        later = queue.get(timeout=30)
+        later = queue.get(timeout=60)
         assert later.headers["id"] == earlier.headers["id"]
         assert {*later.channel.client.hkeys(table)} == {earlier.delivery_tag.encode(), later.delivery_tag.encode()}
         acknowledge_former(later)
@@ -277,7 +275,7 @@ def test_task_that_cannot_be_sent_back_is_rejected_if_the_broker_still_has_it_an
     def task(text):
         runs.append(text)
 
-    text = os.urandom(300_000).hex()  # too large for the cluster, so the task must wait at the broker
+    text = random.Random(0).randbytes(300_000).hex()  # too large for the cluster, so the task must wait at the broker
     task.delay(text)
     message = take(task)
     monkeypatch.setattr("coord_celery.running.conflict_policy.publish_again", Mock(side_effect=OSError("the broker is down")))

@@ -26,8 +26,6 @@ from tests.coord_celery.publishing.queue_length import waiting
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def discard(task, message):
     """Let the main process of a worker drop a revoked or expired message."""
@@ -117,7 +115,7 @@ def test_skipped_call_runs_as_a_backup_only_if_the_waiting_task_is_revoked(app, 
     with lock_of(sync, 7):
         send(sync, "second")
         skipped = [send(sync, text) for text in ("third", "fourth")]
-        assert ([result.get(timeout=5) for result in skipped], parked(app)) == ([None, None], 2)
+        assert ([result.get(timeout=60) for result in skipped], parked(app)) == ([None, None], 2)
     dispatch(app)
     if is_revoked:
         discard(sync, take(sync))
@@ -151,7 +149,7 @@ def test_duplicate_of_a_call_whose_publish_fails_reports_the_failure(app, declar
     monkeypatch.setattr(type(app), "send_task", fail)
     with pytest.raises(OSError, match="the broker is down"):
         sync.delay(7)
-    assert "was not sent" in str(duplicates[0].get(timeout=30, interval=0.01, propagate=False))
+    assert "was not sent" in str(duplicates[0].get(timeout=60, interval=0.01, propagate=False))
 
 
 def test_call_is_sent_although_an_unconfirmed_reservation_is_not_deleted_yet(app, declare, monkeypatch):
@@ -238,6 +236,7 @@ def test_task_frees_its_key_even_if_its_publisher_confirms_the_reservation_late(
 # --- calls with one task id ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("how", ["apply_async", "send_task", "send_task without a number"])
 def test_calls_with_one_task_id_all_wait_and_run(app, declare, ran, how):
     sync = declare(scope="running", acks_late=True)
@@ -300,7 +299,7 @@ def test_duplicate_gets_the_result_if_publishing_is_deferred_to_a_commit(app, de
     if first_is == "running":
         dispatch(app)
     run(sync, second if first_is == "over" else take(sync))
-    assert (ran, [result.get(timeout=5) for result in results]) == (["first"], ["first", "first"])
+    assert (ran, [result.get(timeout=60) for result in results]) == (["first"], ["first", "first"])
 
 
 def test_app_can_be_pickled_and_its_methods_patched(app, declare):
@@ -405,6 +404,7 @@ def test_task_that_waited_for_its_lock_is_republished_without_broker_expiry(app,
 # --- on_duplicate="replace" ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("scope", ["both", "queued"])
 @pytest.mark.parametrize("backlog", [2, 5])
 def test_replaced_calls_run_from_time_to_time_behind_a_backlog(declare, ran, backlog, scope):
@@ -423,7 +423,7 @@ def test_only_the_newest_call_with_the_same_task_id_runs(declare, ran):
     sync, same = declare(on_duplicate="replace"), str(uuid.uuid4())
     results = [sync.apply_async((7, text), task_id=same) for text in "abc"]
     states_seen = [run_next(sync) and sync.backend.get_state(same) for _ in results]
-    assert (ran, states_seen, results[0].get(timeout=5)) == (["c"], [states.PENDING, states.PENDING, states.SUCCESS], "c")
+    assert (ran, states_seen, results[0].get(timeout=60)) == (["c"], [states.PENDING, states.PENDING, states.SUCCESS], "c")
 
 
 def test_copy_of_a_running_task_is_not_mistaken_for_a_replaced_one(declare):
@@ -484,7 +484,7 @@ def test_replaced_call_runs_if_the_newest_one_is_revoked_or_may_expire(app, decl
     assert ran == ["older"]
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(1, more=5)
 @pytest.mark.parametrize("seed", range(12))
 def test_replaced_calls_never_run_after_a_newer_one_and_the_last_one_runs(app, declare, ran, seed):
     """Workers get the messages in any order."""
@@ -515,6 +515,6 @@ def test_duplicates_of_other_threads_get_the_result_with_rpc(app, end):
         assert (results[one].id, waiting(app)) == (results[two].id, 1)
         discard(divide, take(divide)) if end == "is revoked" else run_next(divide)
         for thread, result in results.items():
-            value = thread.submit(result.get, timeout=30, propagate=False).result()
+            value = thread.submit(result.get, timeout=60, propagate=False).result()
             assert result.state == {"succeeds": states.SUCCESS, "fails": states.FAILURE, "is revoked": states.REVOKED}[end]
             assert value == 0.5 if end == "succeeds" else isinstance(value, Exception)

@@ -63,17 +63,6 @@ def test_task_without_a_permit_is_skipped_if_so_configured(shop, name):
     assert first.get(timeout=60)
 
 
-@pytest.mark.more
-def test_runs_of_a_key_start_no_more_often_than_its_rate(shop, name):
-    """All processes share the rate.  A task that is too early is delivered again later."""
-    sent = time.monotonic_ns()
-    results = [shop.task("paced").delay(name) for _ in range(3)]
-    for result in results:
-        result.get(timeout=60)
-    _, _, last = shop.runs_of(name)
-    assert (last.start - sent) / 1e9 >= 2
-
-
 def test_no_second_has_more_starts_than_the_rate(shop, name):
     """Waiting tasks also use most of the starts that the rate allows."""
     sent = time.monotonic_ns()

@@ -21,8 +21,6 @@ from coord_core.client.runtime.driver import Driver
 from tests.coord_celery.queued import lock_of, request_of, run, run_next, take
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.fixture
 def task(app, monkeypatch):

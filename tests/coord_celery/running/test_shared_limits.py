@@ -17,8 +17,6 @@ from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, 
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 REPOSITORY = Limit("repository", limit=1, key="{repo}")
 
 
@@ -144,6 +142,7 @@ def test_rate_limit_can_be_given_per_day():
 # --- running ---------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize(
     ("decorator", "options"),
     [
@@ -170,7 +169,7 @@ def test_task_holds_no_lock_while_it_waits_for_a_limit_that_another_program_hold
         run_next(pull)
     resume(pull)
     assert ran == ["pull other", "pull acme/shop"]
-    assert result.get(timeout=30) > grant.token
+    assert result.get(timeout=60) > grant.token
     assert not parked(pull.app)
     assert client.lock("/repository/acme/shop").holder() is None
 
@@ -195,7 +194,7 @@ def test_shared_limit_is_held_during_the_body_even_with_until_start(app, client)
 
     result = pull.delay("shop")
     run_next(pull)
-    assert result.get(timeout=30) == result.id
+    assert result.get(timeout=60) == result.id
 
 
 def test_task_that_waits_for_one_limit_does_not_block_the_other(make, client, ran):
@@ -319,6 +318,7 @@ def test_tasks_of_one_key_keep_their_order_while_they_wait_for_a_limit(app, make
     assert ran == [f"book shop {text}" for text in "abc"]
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("width", [1, 3])
 @pytest.mark.parametrize(
     ("decorator", "options"), [(singleton_task, {"scope": "running", "unique_on": ()}), (limited_task, {"limit": 1})]
@@ -492,7 +492,8 @@ class Simulation:
             assert any(taken[path] == limit for path, limit in self.needs[call].items()), f"call {call} waits for nothing"
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(slow(seed) for seed in range(3, 60))])
+@pytest.mark.quick(1, more=2)
+@pytest.mark.parametrize("seed", range(60))
 def test_random_workload_respects_limits_and_runs_each_task_once(app, seed):
     simulation = Simulation(app, random.Random(seed))
     while simulation.step(calls=12):

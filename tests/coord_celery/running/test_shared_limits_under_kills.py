@@ -11,10 +11,9 @@ import pytest
 
 from tests.coord_celery.flow import CRM, LIMITS
 from tests.support.dev_cluster import read_json_lines
-from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.xdist_group("celery"), pytest.mark.more]
+pytestmark = pytest.mark.search
 
 CALLS = 90
 
@@ -46,11 +45,8 @@ def play(shop, rng):
     return calls
 
 
-@pytest.mark.parametrize(
-    ("seed", "broker_url"),
-    [(0, "rabbitmq"), slow(0, "redis"), *(slow(seed, broker) for seed in range(1, 4) for broker in ("redis", "rabbitmq"))],
-    indirect=["broker_url"],
-)
+@pytest.mark.parametrize("broker_url", ["redis", "rabbitmq"], indirect=True)
+@pytest.mark.parametrize("seed", range(4))
 def test_no_limit_is_exceeded_and_no_call_is_lost(make_shop, seed, broker_url):
     settings = '{"coord_safe_redis": true}' if broker_url.startswith("redis") else "{}"
     shop = make_shop(ttl="5", margin="1", SHOP_FLOW="1", SHOP_VISIBILITY="6", SHOP_SETTINGS=settings)

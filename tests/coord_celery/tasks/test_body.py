@@ -34,7 +34,7 @@ def node(tmp_path_factory):
 def app(node, request):
     """An app as a worker has it, with a namespace of its own."""
     app = Celery("test", broker="memory://", backend="cache+memory://", set_as_current=False)
-    app.conf.update(coord_url=node, coord_namespace=f"t{next(_ids)}")
+    app.conf.update(coord_url=f"{node}?ttl=60s&timeout=60s", coord_namespace=f"t{next(_ids)}")
     trace.setup_worker_optimizations(app)
     yield app
     trace.reset_worker_optimizations(app)
@@ -47,7 +47,7 @@ def run(task, *args, **kwargs):
     task_id = f"task-{next(_ids)}"
     tracer = trace.build_tracer(task.name, task, app=task.app)
     tracer(task_id, args, kwargs, {"id": task_id, "delivery_info": {}, "is_eager": False})
-    return task.AsyncResult(task_id).get(timeout=1)
+    return task.AsyncResult(task_id).get(timeout=60)
 
 
 def annotate(app, **annotations):
@@ -249,7 +249,7 @@ def test_threads_of_a_run_have_its_fencing_token(app, base):
 
 def test_runs_in_one_process_are_never_mixed_up(app):
     """As in a threads pool: each helper thread has the fencing token of the run that uses it."""
-    both_run = threading.Barrier(2, timeout=20)
+    both_run = threading.Barrier(2, timeout=60)
     with ThreadPoolExecutor(1) as shared:
 
         @singleton_task(app, bind=True, shared=False)
@@ -319,7 +319,7 @@ def test_task_that_calls_itself_keeps_its_lock(app):
     """Otherwise it would wait for itself.  This also holds in a helper thread."""
     app.conf.coord_eager = True
 
-    @singleton_task(app, bind=True, shared=False, unique_on=(), wait_timeout=1)
+    @singleton_task(app, bind=True, shared=False, unique_on=(), wait_timeout=60)
     def work(self, depth):
         if depth == 0:
             return [self.coord.token]

@@ -21,8 +21,6 @@ from coord_core import errors
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 tenant = contextvars.ContextVar("tenant", default="nobody")
 
 
@@ -82,6 +80,7 @@ def declare(app, hooks, record_call):
     return declare
 
 
+@pytest.mark.quick(15)
 @on_all_ways
 @pytest.mark.parametrize("how", ["succeeds", "fails", "retries"])
 @pytest.mark.parametrize("key", [{}, {"key": lambda account, how=None: account, "unique_on": None}], ids=["names", "function"])
@@ -255,7 +254,7 @@ def test_key_function_runs_in_the_context_of_the_apps_class(app, autoretry, in_t
 
     first = work.delay()
     run_next(work)
-    assert (first.get(timeout=5), seen, entered) == (["north", True], ["north"], [True])
+    assert (first.get(timeout=60), seen, entered) == (["north", True], ["north"], [True])
     with app.coord_link.client().lock(work.guard.gate_path(work.name, "north"), label="another"):
         second = work.delay()
         run_next(work)
@@ -276,7 +275,7 @@ def test_body_gets_the_keyword_arguments_that_before_start_has_changed(app, in_c
 
     result = work.delay(name="ada", page=2)
     run_next(work)
-    assert result.get(timeout=5) == {"user": "Ada", "page": 2}
+    assert result.get(timeout=60) == {"user": "Ada", "page": 2}
 
 
 @pytest.mark.parametrize("call", [lambda *_: 1 / 0, lambda *_: "cached"], ids=["raises", "returns"])
@@ -320,10 +319,10 @@ def test_base_class_runs_before_locking_only_if_the_limit_function_needs_it(app,
     with app.coord_link.client().semaphore(work.guard.gate_path(work.name, "*"), 1, label="another"):
         skipped = work.delay()
         run_next(work)
-    assert (skipped.get(timeout=5), len(entered)) == (None, needs_it)
+    assert (skipped.get(timeout=60), len(entered)) == (None, needs_it)
     result = work.delay()
     run_next(work)
-    assert result.get(timeout=5) == "ran"
+    assert result.get(timeout=60) == "ran"
 
 
 # --- tasks that follow a run -----------------------------------------------------------------------------------------------------
@@ -406,7 +405,7 @@ def test_task_is_skipped_during_the_cooldown_of_a_finished_task(app):
     for _ in range(2):
         results.append(work.delay())
         run_next(work)
-    assert [result.get(timeout=1) for result in results] == ["ran", None]
+    assert [result.get(timeout=60) for result in results] == ["ran", None]
 
 
 @pytest.mark.parametrize("policy", ["rerun_if_dirty", "running", "limited"])
@@ -420,7 +419,7 @@ def test_eager_call_uses_the_lock_of_its_caller(app, policy, through_another):
     def another(page):
         read.delay(page)
 
-    @(limited_task if policy == "limited" else singleton_task)(app, shared=False, unique_on=(), wait_timeout=5, **options)
+    @(limited_task if policy == "limited" else singleton_task)(app, shared=False, unique_on=(), wait_timeout=60, **options)
     def read(page):
         if page < 3:
             (another if through_another else read).delay(page + 1)

@@ -28,8 +28,6 @@ from kombu.utils import json as kombu_json
 from tests.coord_celery.processes import with_our_path
 from tests.coord_celery.queued import run_next
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 SERIALIZERS = ["json", "pickle", "msgpack", "yaml"]
 
 

@@ -12,8 +12,6 @@ from hypothesis import strategies as st
 
 from tests.coord_celery.queued import run_next
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def declare(function, decorator=singleton_task, name="task", **options):
     function.__name__ = "body"  # Celery accepts no lambda

@@ -15,8 +15,6 @@ from coord_celery.waiting.parking import decode_message, parking_path
 from tests.coord_celery.queued import run, run_next, take
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 NORTH, SOUTH = {"_schema_name": "north"}, {"_schema_name": "south"}
 
 

@@ -17,16 +17,16 @@ from tests.support.waiting import until
 TASK = "in_turn_acknowledged_late"
 
 
-@pytest.mark.xdist_group("celery")
+@pytest.mark.search
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize(
     ("broker_url", "tasks", "keys", "kills"),
     [
-        pytest.param("redis", 40, 4, 1, id="redis-40", marks=pytest.mark.more),
-        pytest.param("redis", 150, 10, 6, id="redis-150", marks=pytest.mark.slow),
-        pytest.param("rabbitmq", 150, 10, 6, id="rabbitmq-150", marks=pytest.mark.more),
-        pytest.param("redis", 10_000, 100, 60, id="redis-10000", marks=pytest.mark.slow),
-        pytest.param("rabbitmq", 10_000, 100, 60, id="rabbitmq-10000", marks=pytest.mark.slow),
+        pytest.param("redis", 40, 4, 1, id="redis-40"),
+        pytest.param("redis", 150, 10, 6, id="redis-150"),
+        pytest.param("rabbitmq", 150, 10, 6, id="rabbitmq-150"),
+        pytest.param("redis", 10_000, 100, 60, id="redis-10000"),
+        pytest.param("rabbitmq", 10_000, 100, 60, id="rabbitmq-10000"),
     ],
     indirect=["broker_url"],
 )

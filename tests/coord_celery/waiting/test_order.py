@@ -17,8 +17,6 @@ from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.queued import dispatch, lock_of, run_next, take
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 @pytest.mark.parametrize("seed", range(5))
 def test_tasks_of_one_key_proceed_in_order_of_arrival(seed, monkeypatch):
@@ -26,6 +24,7 @@ def test_tasks_of_one_key_proceed_in_order_of_arrival(seed, monkeypatch):
     monkeypatch.setattr(arrival_order, "_SIZE", 64)
     monkeypatch.setattr(arrival_order, "_FINISHED_UP_TO", 64)
     monkeypatch.setattr(arrival_order, "ARRIVAL_S", 60)
+    monkeypatch.setattr(arrival_order, "RESPONSE_TIMEOUT_S", 60)
     order, draw, passed = ArrivalOrder(None), random.Random(seed), []
     jobs = iter([(order.new_ticket(), draw.choice("aab"), draw.random() / 1000) for _ in range(300)])
 
@@ -57,6 +56,7 @@ def test_task_waits_only_for_earlier_tasks_of_its_key_and_only_until_a_timeout(m
     assert now_s == [arrival_order.ARRIVAL_S + arrival_order.RESPONSE_TIMEOUT_S + 1]
 
 
+@pytest.mark.xdist_group("celery")
 @on_both_brokers
 def test_pool_processes_keep_the_order_of_the_calls(busy_shop, name):
     results = [busy_shop.task("in_turn").delay(name) for _ in range(15)]

@@ -19,19 +19,19 @@ SETTINGS = {
 }
 
 
-@pytest.mark.xdist_group("celery")
+@pytest.mark.search
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("broker_url", ["rabbitmq"], indirect=True)
 @pytest.mark.parametrize(
     ("tasks", "outages_s"),
     [
-        pytest.param(100, [20], id="100", marks=pytest.mark.more),
-        pytest.param(2_000, [20, 80, 20], id="2000", marks=pytest.mark.slow),  # five minutes
+        pytest.param(100, [20], id="100"),
+        pytest.param(2_000, [20, 80, 20], id="2000"),  # five minutes
     ],
 )
 def test_no_task_is_lost_or_repeated_during_outages(make_shop, start_dev, rabbitmq, tasks, outages_s):
     nodes = start_dev("--nodes", "3")
-    shop = make_shop(url=nodes.url, SHOP_SETTINGS=json.dumps(SETTINGS))
+    shop = make_shop(url=nodes.url, ttl="15", SHOP_SETTINGS=json.dumps(SETTINGS))
     for worker in [shop.start_worker("-c", "4", ready=False) for _ in range(2)]:
         worker.wait_ready()
     expected = Counter()

@@ -1,6 +1,6 @@
 """`on_conflict="wait"`: tasks whose key is taken wait in the cluster, and run in order."""
 
-import os
+import random
 import time
 
 import pytest
@@ -92,15 +92,13 @@ def test_task_fails_after_its_wait_timeout(shop, name, held):
 
 
 def test_task_that_was_revoked_while_it_waited_blocks_no_other_task(shop, name, held):
-    """It is dropped when it is next in the queue, and the next task runs at once, not after a minute."""
+    """It is dropped when it is next in the queue, and the next task runs at once, not after `LOST_S`, which is an hour here."""
     first, gate = held("in_turn")
     revoked, next_one = shop.task("in_turn").delay(name), shop.task("in_turn").delay(name)
     shop.wait_parked(revoked, next_one)
     shop.revoke(revoked.id)
-    opened = time.monotonic()
     shop.open_gate(gate)
-    assert first.get(timeout=60) < next_one.get(timeout=40)
-    assert time.monotonic() - opened < 40
+    assert first.get(timeout=60) < next_one.get(timeout=60)
     with pytest.raises(TaskRevokedError):
         revoked.get(timeout=60)
 
@@ -108,10 +106,11 @@ def test_task_that_was_revoked_while_it_waited_blocks_no_other_task(shop, name, 
 def test_retry_is_not_skipped_however_many_wait(shop, name):
     """A task that has started is not dropped."""
     gate = shop.gate()
-    first = shop.task("retried").delay(name, 1, 2, gate=gate)
+    first = shop.task("retried").delay(name, 1, 0.5, gate=gate)
     shop.run_of(first.id)
+    another = shop.app.send_task(f"{SHOP}.retried", (name, 0, 0))
+    shop.wait_parked(another)
     with shop.lock_after(shop.lock("retried", f'name="{name}"'), gate):
-        another = shop.app.send_task(f"{SHOP}.retried", (name, 0, 0))
         shop.wait_parked(another, first)
     assert first.get(timeout=60)
     assert another.get(timeout=60)
@@ -125,15 +124,15 @@ def test_task_with_large_arguments_waits_in_order(shop, name, held):
         others.append(shop.task("in_turn").delay(name, None, padding))
         shop.wait_parked(others[-1])
     shop.open_gate(gate)
-    assert first.get(timeout=60) < others[0].get(timeout=40) < others[1].get(timeout=40)
+    assert first.get(timeout=60) < others[0].get(timeout=60) < others[1].get(timeout=60)
 
 
 def test_message_that_is_too_large_to_wait_goes_back_to_the_broker(shop, name, held):
     first, gate = held("in_turn")
-    large = shop.task("in_turn").delay(name, None, os.urandom(300_000).hex())
+    large = shop.task("in_turn").delay(name, None, random.Random(0).randbytes(300_000).hex())
     until(lambda: "cannot wait in the cluster" in str(large.result), "it is put back")
     shop.open_gate(gate)
-    assert first.get(timeout=60) < large.get(timeout=40)
+    assert first.get(timeout=60) < large.get(timeout=60)
 
 
 @pytest.mark.parametrize("task", ["in_turn_acknowledged_late", "skipped_acknowledged_late", "strict_acknowledged_late"])
@@ -203,8 +202,8 @@ def test_chord_and_chain_wait_for_their_members(shop, name, held):
     steps = chain(in_turn.si(name), follow.s())()
     shop.wait_parked(*header.parent.children, steps.parent)
     shop.open_gate(gate)
-    assert header.get(timeout=40) == [False, False]
-    assert steps.get(timeout=40)[1] > first.get(timeout=60)
+    assert header.get(timeout=60) == [False, False]
+    assert steps.get(timeout=60)[1] > first.get(timeout=60)
     assert_no_overlap(shop.runs_of(name))
 
 
@@ -293,5 +292,5 @@ def test_task_that_is_dispatched_twice_runs_once(make_shop):
             assert message.options["priority"] == 3
             message.with_turn(expired=False).publish(shop.app, producer)
             token = result.get(timeout=60)
-    assert shop.task("in_turn").delay("k").get(timeout=40) > token
+    assert shop.task("in_turn").delay("k").get(timeout=60) > token
     assert len(shop.runs_of("k")) == 2

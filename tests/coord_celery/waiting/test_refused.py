@@ -18,8 +18,6 @@ from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.queued import run_next as run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 KEY = "k" * 32
 HEADERS = {"task": "tests.coord_celery.shop.follow", "id": "x", PARKED_HEADER: "n ok k"}
 

@@ -17,10 +17,9 @@ from tests.coord_celery.queued import waiting_at_the_broker
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
+pytestmark = pytest.mark.more
 
-
-KINDS = ["gevent-redis", pytest.param("eventlet-rabbitmq", marks=pytest.mark.more), slow("eventlet-redis"), slow("gevent-rabbitmq")]
+KINDS = ["gevent-redis", "eventlet-redis", slow("eventlet-rabbitmq"), slow("gevent-rabbitmq")]
 
 
 @pytest.fixture(scope="module", params=KINDS)
@@ -31,14 +30,13 @@ def shop(request, tmp_path_factory, redis_socket, cluster):
     events = {"coord_events_topic": "/celery/events", "coord_events_durability": "sync", "coord_events_in_worker": True}
     settings = json.dumps({**events, "include": ["tests.coord_celery.listeners"]})
     directory = tmp_path_factory.mktemp(pool)
-    shop = open_shop(directory, url, redis_socket, cluster, ttl="12", SHOP_SETTINGS=settings, **handler_environment(directory))
+    shop = open_shop(directory, url, redis_socket, cluster, ttl="15", SHOP_SETTINGS=settings, **handler_environment(directory))
     worker = shop.start_worker("-P", pool, "-c", "10")
     yield shop
     close_shop(shop)
     assert "Exception ignored" not in worker.log.read_text(), "no thread has failed"
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("task_name", ["in_turn", "in_turn_acknowledged_late"])
 def test_tasks_of_a_key_run_one_at_a_time_and_in_order(shop, name, task_name):
     """The others wait in the cluster, and another key runs meanwhile."""
@@ -94,7 +92,6 @@ def test_time_limit_frees_the_lock(shop, name):
     until(lambda: shop.lock("guarded_with_limit", f'name="{name}"').holder() is None, "the lock is released")
 
 
-@pytest.mark.more
 def test_broken_lock_raises_lock_lost_only_in_the_task_that_held_it(shop, name):
     gate = shop.gate()
     result, other = (shop.task("guarded_by_exception").delay(each, gate) for each in (name, f"{name}-other"))
@@ -106,7 +103,7 @@ def test_broken_lock_raises_lock_lost_only_in_the_task_that_held_it(shop, name):
     other.get(timeout=60)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_lost_lock_is_raised_in_the_task_with_on_lost_raise(shop, name, cluster):
     """It is raised in no other task, although all are greenlets of one thread.  The worker's session has not expired yet."""
     gate = shop.gate()
@@ -126,7 +123,6 @@ def test_lost_lock_is_raised_in_the_task_with_on_lost_raise(shop, name, cluster)
         shop.run_of(other.id, ended=True)
 
 
-@pytest.mark.more  # Celery itself needs five seconds
 def test_worker_that_is_shut_down_closes_its_session(shop, name):
     """This must be the last test that uses this worker."""
     gate = shop.gate()
@@ -140,7 +136,6 @@ def test_worker_that_is_shut_down_closes_its_session(shop, name):
     assert shop.lock("guarded", f'name="{name}"').try_lock().token > token
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("pool", ["gevent", slow("eventlet")])
 def test_task_that_computes_does_not_hold_up_the_waiting_tasks_of_other_workers(make_shop, pool):
     """The first worker sends waiting tasks to the broker, until it is blocked.  It keeps its session."""

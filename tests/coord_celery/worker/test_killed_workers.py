@@ -23,8 +23,6 @@ from tests.coord_celery.queued import request_of, waiting_at_the_broker
 from tests.coord_celery.shop import make_app
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 PUBLISHER = """
 import sys
 from tests.coord_celery.shop import app
@@ -46,10 +44,10 @@ def shared_state_of(shop):
     return SharedState(path)
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_two_hundred_duplicates_never_overlap_whatever_is_killed(make_shop):
     """Four publishers, two workers; a pool process and then a whole worker are killed in the middle of a run."""
-    shop = make_shop()
+    shop = make_shop(ttl="15")
     victim, survivor = shop.start_worker("-c", "3", ready=False), shop.start_worker("-c", "3", ready=False)
     for worker in (victim, survivor):
         worker.wait_ready()
@@ -88,16 +86,17 @@ def open_run(shop, pid):
     return [run for run in shop.runs() if run.pid == pid and run.end is None]
 
 
+@pytest.mark.smoke
 def test_killed_worker_frees_its_locks_within_the_ttl_and_leaves_nothing_behind(make_shop):
     """No process and no directory is left, and the lock is free when the session expires."""
-    shop = make_shop(ttl="5", margin="1")
+    shop = make_shop(ttl="15")
     worker = shop.start_worker("-c", "2")
     result = shop.task("guarded").delay("k", shop.gate())
     run = shop.run_of(result.id)
     assert list(shop.directory.glob("coord-celery-*"))
     holder = shop.lock("guarded", 'name="k"').holder()
     (session,) = shop.client.list_sessions(limit=1, after=holder.session - 1).rows
-    assert (session.session, session.ttl_ms) == (holder.session, 5_000)
+    assert (session.session, session.ttl_ms) == (holder.session, 15_000)
     worker.kill()
     grant = shop.lock("guarded", 'name="k"').acquire(timeout=60)
     assert grant.token > run.token
@@ -140,7 +139,7 @@ def test_worker_that_is_shut_down_closes_its_session(shop, signum):
 @pytest.mark.more
 def test_child_of_a_stopped_worker_is_dead_before_its_lock_is_granted_again(make_shop):
     """SIGSTOP of the main process past the TTL: it can neither renew nor fence; the watchdog does."""
-    shop = make_shop(ttl="5", margin="1.6")
+    shop = make_shop(ttl="30", margin="10")
     worker = shop.start_worker("-c", "2")
     result = shop.task("guarded").delay("k", shop.gate())
     run = shop.run_of(result.id)
@@ -151,10 +150,10 @@ def test_child_of_a_stopped_worker_is_dead_before_its_lock_is_granted_again(make
     assert grant.token > run.token
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_worker_that_was_stopped_for_too_long_works_again(make_shop):
     """After SIGCONT it opens a new session, which its pool then uses."""
-    shop = make_shop(ttl="5", margin="1")
+    shop = make_shop(ttl="15")
     worker = shop.start_worker("-c", "1")
     first = shop.task("guarded").delay("k", shop.gate())
     run = shop.run_of(first.id)
@@ -167,10 +166,10 @@ def test_worker_that_was_stopped_for_too_long_works_again(make_shop):
     assert second.get(timeout=60) > run.token
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_task_with_on_lost_raise_gets_lock_lost(make_shop):
     """The task is not killed, but gets `LockLost` before any other task can have the lock."""
-    shop = make_shop(ttl="5", margin="1")
+    shop = make_shop(ttl="15")
     worker = shop.start_worker("-c", "1")
     result = shop.task("guarded_by_exception").delay("k", shop.gate())
     run = shop.run_of(result.id)
@@ -182,9 +181,11 @@ def test_task_with_on_lost_raise_gets_lock_lost(make_shop):
     assert is_running(run.pid, process_started(run.pid))
 
 
-@pytest.mark.more
-def test_child_killed_between_its_acquire_and_the_response_leaves_nothing_held(shop, cluster):
+@pytest.mark.search
+def test_child_killed_between_its_acquire_and_the_response_leaves_nothing_held(start_dev, make_shop):
     """The leader cannot commit the acquire in its log.  The child dies, and then the lock is granted to the dead child."""
+    cluster = start_dev("--nodes", "3")
+    shop = make_shop(cluster)
     worker = shop.start_worker("-c", "1")
     assert shop.task("guarded").delay("k").get(timeout=60)  # after this task, the pool process has joined the worker's session
     until(lambda: kill_with_acquire_in_the_log(shop, cluster), "the acquire of a dead child is committed", timeout_s=60)
@@ -236,7 +237,7 @@ def test_task_is_put_back_while_the_cluster_is_down_and_runs_when_it_is_back(mak
     assert len(shop.runs()) == 1
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_task_whose_process_is_stopped_while_it_requests_its_lock_runs_later(make_shop, cluster):
     """The cluster does not answer, and the lease ends before the process has given up."""
     shop = make_shop(url=f"{cluster.url}?timeout=30s", ttl="6")
@@ -257,7 +258,7 @@ def test_task_whose_process_is_stopped_while_it_requests_its_lock_runs_later(mak
     assert len(shop.runs()) == 4
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_waiting_task_is_not_redelivered_after_its_worker_is_killed(shop, cluster):
     """Redis would redeliver it after the visibility timeout, when the cluster has forgotten that the task has run."""
     worker = shop.start_worker("-c", "1")
@@ -272,6 +273,7 @@ def test_waiting_task_is_not_redelivered_after_its_worker_is_killed(shop, cluste
             cluster.signal_nodes(signal.SIGCONT)
         until(shop.waiting, "the task waits in the cluster")
         worker.kill()
+        shop.end_sessions(worker)
         assert waiting_at_the_broker(shop) == {sent.id}
         shop.start_worker("-c", "1")
     assert sent.get(timeout=60)
@@ -347,26 +349,27 @@ def taken_by_a_process(shop):
 
 
 @pytest.mark.more
-def test_worker_that_cannot_reach_the_cluster_kills_tasks_that_hold_a_lock(make_shop, cluster):
+def test_worker_that_cannot_reach_the_cluster_kills_tasks_that_hold_a_lock(start_dev, make_shop):
     """It does so before the lease ends, so no other task can have the lock at the same time."""
-    shop = make_shop(ttl="12", margin="4")
+    cluster = start_dev("--nodes", "1")
+    shop = make_shop(cluster, ttl="30", margin="10")
     shop.start_worker("-c", "1")
     run = shop.run_of(shop.task("guarded").delay("k", shop.gate()).id)
     started = process_started(run.pid)
     silent_ns = time.monotonic_ns()
     cluster.signal_nodes(signal.SIGSTOP)
     try:
-        until(lambda: not is_running(run.pid, started), "the process is killed")
-        assert shop.run_of(run.task_id).seen - silent_ns < 12e9
+        until(lambda: not is_running(run.pid, started), "the process is killed", poll_s=0.1)
+        assert shop.run_of(run.task_id).seen - silent_ns < 30e9
     finally:
         cluster.signal_nodes(signal.SIGCONT)
     assert shop.lock("guarded", 'name="k"').acquire(timeout=60).token > run.token
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_task_with_on_lost_ignore_continues_without_its_lock(make_shop):
     """With on_lost="ignore" the task is not stopped; `check` raises an error."""
-    shop = make_shop(ttl="5", margin="1")
+    shop = make_shop(ttl="15")
     worker = shop.start_worker("-c", "1")
     gate = shop.gate()
     result = shop.task("guarded_regardless").delay("k", gate)

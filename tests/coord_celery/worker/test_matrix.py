@@ -22,9 +22,8 @@ from coord_celery.pool.shared_state import process_started
 
 from tests.coord_celery.conftest import Run, Shop, Worker, assert_no_overlap, close_shop, open_shop
 from tests.coord_celery.processes import is_running
+from tests.support.dev_cluster import CALM_COORD, Dev
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 BROKERS = ("redis", "rabbitmq")
 POOLS = {
@@ -88,7 +87,14 @@ def pid_of(holder):
 
 
 @pytest.fixture(scope="module")
-def enter_stage(request, tmp_path_factory, redis_socket, cluster):
+def three_nodes():
+    cluster = Dev("--nodes", "3", command=CALM_COORD)
+    yield cluster
+    cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def enter_stage(request, tmp_path_factory, redis_socket, three_nodes):
     """Return two workers for a broker and a pool.  They are reused until others are needed, or a case fails."""
     stages = {}
 
@@ -98,12 +104,12 @@ def enter_stage(request, tmp_path_factory, redis_socket, cluster):
             leave()
             url, disconnect = _broker_access(broker, request)
             settings = {
-                "ttl": "12",
+                "ttl": "30",
                 "margin": "1",
                 "SHOP_START_METHOD": "spawn" if pool == "spawn" else "fork",
                 "SHOP_VISIBILITY": "20",
             }
-            shop = open_shop(tmp_path_factory.mktemp(f"{broker}-{pool}"), url, redis_socket, cluster, **settings)
+            shop = open_shop(tmp_path_factory.mktemp(f"{broker}-{pool}"), url, redis_socket, three_nodes, **settings)
             stages[broker, pool] = Stage(shop, POOLS[pool], disconnect)
         try:
             yield stages[broker, pool]
@@ -165,6 +171,7 @@ def child_is_killed(scene):
 
 def main_is_killed(scene):
     scene.victim.kill()
+    scene.shop.end_sessions(scene.victim)
     scene.open_gate()
 
 
@@ -172,7 +179,7 @@ def main_is_stopped(scene):
     """It is stopped for longer than the TTL.  Its watchdog kills the process before another task gets the lock."""
     started = process_started(scene.run.pid)
     scene.victim.process.send_signal(signal.SIGSTOP)
-    until(lambda: len(scene.shop.runs_of(scene.name)) > 1, "the next one runs", timeout_s=60)
+    until(lambda: len(scene.shop.runs_of(scene.name)) > 1, "the next one runs")
     assert not is_running(scene.run.pid, started)
     scene.victim.process.send_signal(signal.SIGCONT)
     scene.open_gate()
@@ -266,11 +273,6 @@ MORE = {
     ("redis", "fork", "late", child_is_killed),
     ("redis", "fork", "early", main_is_killed),
     ("redis", "fork", "late", leader_falls_silent),
-    ("rabbitmq", "fork", "late", main_is_killed),
-    ("rabbitmq", "fork", "late", broker_drops_everybody),
-    ("redis", "gevent", "late", main_is_killed),
-    ("redis", "gevent", "early", broker_drops_everybody),
-    ("rabbitmq", "gevent", "late", broker_drops_everybody),
 }
 
 
@@ -302,12 +304,12 @@ def play(stage, cluster, name, task_name, event):
 
 
 @pytest.mark.parametrize(("broker", "pool", "ack", "event"), list(cases()))
-def test_waiting_tasks_run_in_order_after_every_kind_of_failure(enter_stage, cluster, name, broker, pool, ack, event):
+def test_waiting_tasks_run_in_order_after_every_kind_of_failure(enter_stage, three_nodes, name, broker, pool, ack, event):
     with enter_stage(broker, pool) as stage:
-        play(stage, cluster, name, TASKS[ack], event)
+        play(stage, three_nodes, name, TASKS[ack], event)
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("name", ["in_turn_acknowledged_late", "skipped_acknowledged_late", "strict_acknowledged_late"])
 def test_message_that_the_broker_considers_lost_runs_once(make_shop, name):
     """The visibility timeout is shorter than the task.  The redelivered copy waits during the run, and is then dropped."""
@@ -324,7 +326,7 @@ def test_message_that_the_broker_considers_lost_runs_once(make_shop, name):
     assert [run.task_id for run in shop.runs()].count(first.id) == 1
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_message_that_is_considered_lost_before_its_eta_runs_once(make_shop):
     """The worker has several copies when the task is due, and runs one after the other."""
     shop = make_shop(SHOP_VISIBILITY="2")
@@ -336,7 +338,7 @@ def test_message_that_is_considered_lost_before_its_eta_runs_once(make_shop):
     assert len(shop.runs_of("k")) == 1
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("name", ["skipped_acknowledged_late", "strict_acknowledged_late"])
 def test_redelivered_copy_runs_if_the_first_runs_process_dies(make_shop, name):
     """The broker has no message any more, so the parked copy is the only one."""

@@ -32,7 +32,7 @@ def shared_state(tmp_path, request):
 
 @pytest.fixture
 def sleeper():
-    process = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
+    process = subprocess.Popen(["sleep", "3600"])
     yield process
     process.kill()
     process.wait()
@@ -70,6 +70,7 @@ def test_freed_slot_is_reused(shared_state):
     assert next(shared_state.occupied()).attachment == 0
 
 
+@pytest.mark.more
 def test_claiming_more_slots_than_the_maximum_raises_an_error(shared_state):
     for _ in range(SLOTS_MAX):
         shared_state.claim()
@@ -92,7 +93,7 @@ def test_processes_that_claim_at_once_get_different_slots(shared_state):
     for child in children:
         child.start()
     for _ in children:
-        assert ready.acquire(timeout=20)
+        assert ready.acquire(timeout=60)
     assert sorted(slot.pid for slot in shared_state.occupied()) == sorted(child.pid or 0 for child in children)
     assert all(slot.attachment == slot.pid for slot in shared_state.occupied())
     leave.set()
@@ -122,7 +123,7 @@ def test_child_is_killed_a_safety_margin_before_the_lease_ends(shared_state, sle
     assert next_fence_ns(shared_state, 5 * S, 60 * S) == 3 * S
     assert sleeper.poll() is None
     assert [slot.pid for slot in enforce(shared_state, 8 * S)] == [sleeper.pid]
-    assert sleeper.wait(20) == -signal.SIGKILL
+    assert sleeper.wait(60) == -signal.SIGKILL
 
 
 def test_child_of_an_ended_session_is_fenced_at_once(shared_state, sleeper):
@@ -130,7 +131,7 @@ def test_child_of_an_ended_session_is_fenced_at_once(shared_state, sleeper):
     take_slot(shared_state, sleeper.pid, session=5)
     shared_state.publish_lease(6, 1000 * S)
     enforce(shared_state, 1)
-    assert sleeper.wait(20) == -signal.SIGKILL
+    assert sleeper.wait(60) == -signal.SIGKILL
 
 
 def test_machine_suspension_shortens_the_lease_for_every_process(shared_state, sleeper, monkeypatch):
@@ -167,7 +168,7 @@ def test_child_that_holds_no_lock_is_not_killed(shared_state, sleeper):
 def test_sigusr2_is_sent_if_on_lost_is_set_to_raise(shared_state, sleeper):
     take_slot(shared_state, sleeper.pid, fence=LeaseFence.RAISE)
     enforce(shared_state, 1000 * S)
-    assert sleeper.wait(20) == -signal.SIGUSR2  # this process has no handler for the signal
+    assert sleeper.wait(60) == -signal.SIGUSR2  # this process has no handler for the signal
 
 
 def test_another_process_with_the_same_pid_is_not_killed(shared_state, sleeper):
@@ -217,19 +218,21 @@ def main_with_child(shared_state):
         process.wait()
 
 
-@pytest.mark.parametrize("shared_state", [20], indirect=True)
+@pytest.mark.more
+@pytest.mark.parametrize("shared_state", [60], indirect=True)
 def test_watchdog_kills_the_child_of_a_stopped_main_process_before_the_lease_ends(shared_state, main_with_child):
     """A stopped main process can neither renew the lease nor stop its child, which must be dead before others get the lock."""
     main, _, child = main_with_child(1000)
     os.kill(main.pid, signal.SIGSTOP)
     started = process_started(child)
     assert open_process(child, started) is not None
-    shared_state.publish_lease(5, boottime_ns() + 21 * S)
+    shared_state.publish_lease(5, boottime_ns() + 61 * S)
     until(lambda: not is_running(child, started), "the watchdog kills the child")
     assert shared_state.lease().fence_at_ns <= boottime_ns() < shared_state.lease().end_ns
     os.kill(main.pid, signal.SIGCONT)
 
 
+@pytest.mark.more
 def test_watchdog_ends_with_the_main_process_and_deletes_the_shared_state(shared_state, main_with_child):
     """It also kills the remaining children, because no process renews their session."""
     main, dog, child = main_with_child(1000)
@@ -249,7 +252,7 @@ os.setsid = before_the_first_step
 """
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("when", ["before its first step", "later"])
 def test_watchdog_keeps_running_during_a_warm_shutdown(main_with_child, when):
     """The shutdown signal may reach the watchdog too.  Tasks keep running, so the watchdog must as well."""

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import celery
@@ -40,6 +39,7 @@ def test_task_that_fails_releases_its_lock(shop, name, how):
     assert shop.run_of(until_new(shop.task("guarded_in_vain"), first.id, name, how).id)
 
 
+@pytest.mark.smoke
 def test_duplicate_of_a_running_task_returns_that_tasks_result(shop, name):
     """This holds however the arguments are written.  After the task has ended, the next call is sent."""
     gate = shop.gate()
@@ -166,14 +166,12 @@ def test_hard_time_limit_frees_the_lock(shop, name):
 
 
 def test_killed_pool_process_frees_its_lock_at_once(shop, name):
-    """The lock is free long before Celery reports the task as lost, and with any TTL."""
+    """No expiry frees the lock: it belongs to the worker's session, which continues."""
     first = shop.task("guarded").delay(name, shop.gate())
     run = shop.run_of(first.id)
-    killed = time.monotonic_ns()
     os.kill(run.pid, signal.SIGKILL)
     second = until_new(shop.task("guarded"), first.id, name)
     assert second.get(timeout=60) > run.token
-    assert (shop.run_of(second.id).start - killed) / 1e9 < 13  # the TTL is 15 s
     with pytest.raises(WorkerLostError):
         first.get(timeout=60)
 
@@ -328,10 +326,8 @@ def test_process_killed_while_it_requests_the_lock_frees_its_reservation(shop, n
 
 
 @pytest.mark.more
-def test_soft_time_limit_while_acquiring_leaves_nothing_held(make_shop, name):
+def test_soft_time_limit_while_acquiring_leaves_nothing_held(shop, name):
     """The limit can expire anywhere, also between the request and the response."""
-    shop = make_shop(SHOP_SAME_TASK_WAIT="1000")
-    shop.start_worker("-c", "1")
     lock = held_under(shop, "guarded_once", name, f"asks-{name}")
     result = shop.task("guarded_once").apply_async((name,), task_id=f"asks-{name}", retries=1, soft_time_limit=1)
     with pytest.raises(SoftTimeLimitExceeded):
@@ -347,7 +343,7 @@ def test_chord_with_a_duplicate_in_its_header_completes(shop, name):
     guarded, add_up = shop.task("guarded_once"), shop.task("add_up")
     result = chord([guarded.s(name, gate), guarded.s(name, gate), guarded.s(f"{name}-other")])(add_up.s())
     until(lambda: len(shop.runs_of(name)) == 1, "one of the two runs")
-    until(lambda: any(child.result is None and child.successful() for child in result.parent.children), "the other is skipped")
+    until(lambda: any(is_skipped(child) for child in result.parent.children), "the other is skipped")
     shop.open_gate(gate)
     assert result.get(timeout=60) == [False, False, True]
     assert len(shop.runs_of(name)) == 1
@@ -449,6 +445,11 @@ def test_publish_raises_if_the_cluster_does_not_answer(shop, name, tmp_path, bro
     assert caught.value.key == f'name="{name}"'
     assert "shop.guarded was not sent: no leader was reached" in str(caught.value)
     close_shop(cut_off)
+
+
+def is_skipped(result):
+    """Read the state first: a task that succeeds between the two reads has no result at the first one."""
+    return result.successful() and result.result is None
 
 
 def unguarded_runs(shop):

@@ -12,8 +12,6 @@ from coord_celery.workflows import pending
 from tests.coord_celery.queued import worker_request
 from tests.coord_celery.workflows.examples import assert_all_under_one_lock, left_s, nightly
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def take_from(bench, queue):
     with bench.app.connection_for_read() as connection:
@@ -41,14 +39,14 @@ def test_events_and_logs_do_not_show_the_arguments_of_steps(bench):
 def test_results_of_nested_groups_keep_their_order(bench):
     result = nightly(group(group(bench.step("a"), bench.step("b")), bench.step("c"))).delay()
     bench.work()
-    assert result.get(timeout=30) == ["a", "b", "c"]
+    assert result.get(timeout=60) == ["a", "b", "c"]
 
 
 def test_workflow_that_ends_with_a_group_needs_no_worker_for_the_default_queue(bench):
     result = nightly(group(bench.step(name).set(queue="etl") for name in "ab")).apply_async(queue="etl")
     while take_from(bench, "etl"):
         bench.deliver(bench.messages.pop(0))
-    assert (bench.fetch(), result.get(timeout=30)) == ([], ["a", "b"])
+    assert (bench.fetch(), result.get(timeout=60)) == ([], ["a", "b"])
     assert_all_under_one_lock(bench)
 
 
@@ -109,7 +107,7 @@ def test_chord_gives_its_result_to_an_outer_chord(bench):
     step = bench.step
     result = chord([nightly(chord([step("a")], step("b") | step("c"))), step("d")], step("e")).delay()
     bench.work()
-    assert result.get(timeout=30) == [[[[["a"], "b"], "c"], "d"], "e"]
+    assert result.get(timeout=60) == [[[[["a"], "b"], "c"], "d"], "e"]
 
 
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery loses this errback without a workflow, too")

@@ -22,8 +22,6 @@ from tests.coord_celery.queued import lock_of, parked
 from tests.coord_celery.workflows.examples import assert_all_under_one_lock, left_s, nightly
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 
 def break_lock(bench):
     bench.lock.break_(bench.token(), "a test")
@@ -37,7 +35,7 @@ def test_chain_with_a_chord_runs_under_one_lock_and_gives_its_result(bench):
     step = bench.step
     result = nightly(step("a") | group(step("b", "single"), step("c", "limited")) | step("d")).delay(7)
     bench.work()
-    assert result.get(timeout=30) == [[[[7, "a"], "b"], [[7, "a"], "c"]], "d"]
+    assert result.get(timeout=60) == [[[[7, "a"], "b"], [[7, "a"], "c"]], "d"]
     assert_all_under_one_lock(bench)
     assert not bench.app.coord_link.client().list_locks("/celery/workflows/", kinds=("value",)).rows
 
@@ -47,7 +45,7 @@ def test_chord_that_is_polled_runs_under_the_lock(polling, bench):
     bench.handle()
     assert bench.handle().headers["task"] == "celery.chord_unlock"
     bench.work()
-    assert result.get(timeout=30) == ["a", "b"]
+    assert result.get(timeout=60) == ["a", "b"]
     assert_all_under_one_lock(bench)
 
 
@@ -57,7 +55,7 @@ def test_workflow_that_ends_with_a_group_gives_its_results(bench, after_chord):
     last = group(step(name).set(immutable=True) for name in "bc")
     result = nightly(chord([step("a"), step("a")], last) if after_chord else step("a") | last).delay()
     bench.work()
-    assert result.get(timeout=30) == ["b", "c"]
+    assert result.get(timeout=60) == ["b", "c"]
     assert_all_under_one_lock(bench)
 
 
@@ -91,7 +89,7 @@ def test_map_starmap_and_chunks_run_under_the_workflows_lock(app, bench):
 
     result = nightly(group(look.chunks([(1,), (2,), (3,)], 2), spread.s())).delay()
     bench.work()
-    assert re.findall("true|false", json.dumps(result.get(timeout=30))) == ["true"] * 5
+    assert re.findall("true|false", json.dumps(result.get(timeout=60))) == ["true"] * 5
 
 
 def test_second_call_waits_in_the_cluster_and_runs_afterwards(bench):
@@ -103,7 +101,7 @@ def test_second_call_waits_in_the_cluster_and_runs_afterwards(bench):
     bench.work()
     assert bench.names() == ["a", "b", "a", "b"]
     assert bench.ran[1].token < bench.ran[2].token
-    assert (second.get(timeout=30), parked(bench.app)) == (["a", "b"], 0)
+    assert (second.get(timeout=60), parked(bench.app)) == (["a", "b"], 0)
 
 
 @pytest.fixture
@@ -121,14 +119,14 @@ def test_task_with_the_lock_as_its_limit_waits_for_the_whole_workflow(bench, sha
     nightly(bench.step("a") | bench.step("b")).delay()
     result = sharing.delay()
     bench.work()
-    assert result.get(timeout=30) == ["a", "b"]
+    assert result.get(timeout=60) == ["a", "b"]
 
 
 def test_step_limited_by_its_workflows_lock_fails_instead_of_deadlocking(bench, sharing):
     result = nightly(bench.step("a") | sharing.si()).delay()
     bench.work()
     with pytest.raises(SingletonConflict, match="would wait for itself"):
-        result.get(timeout=30)
+        result.get(timeout=60)
     assert (bench.lock.locked(), parked(bench.app)) == (False, 0)
 
 
@@ -140,7 +138,7 @@ def test_workflow_does_not_run_while_a_plain_client_holds_its_lock(bench, monkey
         bench.work()
         assert bench.ran == []
     bench.work()
-    assert (bench.names(), result.get(timeout=30)) == (ran, "a" if ran else None)
+    assert (bench.names(), result.get(timeout=60)) == (ran, "a" if ran else None)
 
 
 def test_workflow_keeps_its_lock_when_one_group_member_fails(bench):
@@ -173,6 +171,7 @@ def fan_in(step, name):
     return chord([step(f"{name}1"), step(f"{name}2")], step(name))
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize("is_member", [False, True])
 @pytest.mark.parametrize("ignore_result", [False, True])
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
@@ -188,6 +187,7 @@ def test_failed_step_frees_the_lock_and_fails_the_workflow(bench, around, ignore
     assert result.state == "FAILURE"
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
 def test_failed_member_of_a_polled_chord_ends_the_workflow(polling, bench, around):
     first = chord([bench.step("a", fails=True), bench.step("sibling")], bench.step("body"))
@@ -197,6 +197,7 @@ def test_failed_member_of_a_polled_chord_ends_the_workflow(polling, bench, aroun
     assert result.state == "FAILURE"
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
 def test_revoked_step_frees_the_lock_and_ends_the_workflow(bench, around):
     result = nightly(around(bench.step("a"), bench.step)).delay()
@@ -213,6 +214,7 @@ def discard_unknown(bench):
     Consumer.on_unknown_task(Mock(app=bench.app), None, message, KeyError("misspelt"))
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
 def test_unregistered_step_frees_the_lock_and_ends_the_workflow(bench, around):
     result = nightly(around(bench.app.signature("misspelt"), bench.step)).delay()
@@ -222,6 +224,7 @@ def test_unregistered_step_frees_the_lock_and_ends_the_workflow(bench, around):
     assert (bench.ran, result.state, type(result.result)) == ([], "FAILURE", NotRegistered)
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("is_last", [False, True])
 @pytest.mark.parametrize("around", AROUND.values(), ids=AROUND)
 def test_unregistered_member_of_a_chord_ends_the_workflow(bench, around, is_last):
@@ -236,6 +239,7 @@ def test_unregistered_member_of_a_chord_ends_the_workflow(bench, around, is_last
     assert (bench.names(), result.state) == (["sibling"], "FAILURE")
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("ignore_result", [False, True])
 @pytest.mark.parametrize("fault", ["result is no JSON", "hook raises once", "hook always raises"])
 @pytest.mark.parametrize("is_guarded", [False, True])
@@ -260,7 +264,7 @@ def test_revoked_copy_of_a_step_that_has_succeeded_does_not_end_the_workflow(ben
     bench.deliver(bench.handle(), revoked=True)
     assert result.state == "STARTED"
     bench.work()
-    assert result.get(timeout=30) == ["a", "b"]
+    assert result.get(timeout=60) == ["a", "b"]
 
 
 def test_workflow_keeps_its_lock_while_a_step_waits_for_another_lock(bench):
@@ -298,14 +302,14 @@ def test_step_without_the_lock_fails_and_calls_no_hook(bench, kind):
         bench.work()
     assert (bench.ran, bench.hooks) == ([], [])
     with pytest.raises(LockLost, match="/nightly"):
-        result.get(timeout=30)
+        result.get(timeout=60)
 
 
 def test_late_copy_of_a_step_keeps_the_result(bench):
     result = nightly(bench.step("a")).delay()
     bench.handle()
     bench.deliver(bench.handle(), redelivered=True)
-    assert (bench.names(), result.get(timeout=30)) == (["a"], "a")
+    assert (bench.names(), result.get(timeout=60)) == (["a"], "a")
 
 
 def test_lock_is_held_while_a_copy_of_the_last_step_runs(app, bench):
@@ -333,7 +337,7 @@ def test_redelivered_starter_task_is_not_skipped_if_its_first_delivery_holds_the
     bench.deliver(message, redelivered=True)
     break_lock(bench)
     bench.work()
-    assert result.get(timeout=30) == "a"
+    assert result.get(timeout=60) == "a"
 
 
 @pytest.mark.parametrize("kind", ["plain", "single"])
@@ -345,7 +349,7 @@ def test_step_goes_back_to_the_broker_if_the_cluster_does_not_answer(bench, monk
         bench.handle()
     assert (bench.ran, bench.hooks, bench.lock.locked()) == ([], [], True)
     bench.work()
-    assert result.get(timeout=30) == "a"
+    assert result.get(timeout=60) == "a"
     assert_all_under_one_lock(bench)
 
 
@@ -354,7 +358,7 @@ def test_step_that_cannot_be_recorded_keeps_the_lock(bench, monkeypatch):
     bench.handle()
     monkeypatch.setattr(pending, "add", unavailable)
     bench.work()
-    assert (result.get(timeout=30), bench.lock.locked()) == (["a", "b"], True)
+    assert (result.get(timeout=60), bench.lock.locked()) == (["a", "b"], True)
 
 
 def test_running_step_renews_the_lease(app, bench, monkeypatch):
@@ -369,7 +373,7 @@ def test_running_step_renews_the_lease(app, bench, monkeypatch):
 
     result = nightly(long.s()).delay()
     bench.work()
-    assert result.get(timeout=30)
+    assert result.get(timeout=60)
     assert (bench.lock.locked(), bench.lock.closure()) == (False, None)
 
 

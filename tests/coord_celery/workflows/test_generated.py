@@ -11,10 +11,7 @@ from celery import chain, chord, group
 from coord_celery import singleton_workflow
 
 from tests.coord_celery.queued import lock_of, parked
-from tests.support.tiers import slow
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.xdist_group("celery")
 
 CALLS = 3
 
@@ -48,17 +45,19 @@ class Canvases:
 
 def cases():
     for seed in range(60):
-        values = seed, "polled" if seed % 3 == 2 else "counted"
-        yield values if seed < 2 else pytest.param(*values, marks=pytest.mark.more) if seed < 7 else slow(*values)
+        chords = "polled" if seed % 3 == 2 else "counted"
+        # Celery polls for ever if a member of a chord is revoked before its last task.
+        has_faults = chords == "counted" and seed % 2 == 1
+        # After a fault, a background thread may release the lock, so the seed does not repeat the order of the messages.
+        yield pytest.param(seed, chords, has_faults, id=f"{seed}-{chords}", marks=[pytest.mark.search] * has_faults)
 
 
-@pytest.mark.parametrize(("seed", "chords"), list(cases()))
-def test_generated_workflows_violate_no_guarantee(request, seed, chords):
+@pytest.mark.quick(1, more=4)
+@pytest.mark.parametrize(("seed", "chords", "has_faults"), list(cases()))
+def test_generated_workflows_violate_no_guarantee(request, seed, chords, has_faults):
     if chords == "polled":
         request.getfixturevalue("polling")
     bench, rng = request.getfixturevalue("bench"), random.Random(seed)
-    # Celery polls for ever if a member of a chord is revoked before its last task.
-    has_faults = chords == "counted" and seed % 2 == 1
     canvases, in_the_way = Canvases(bench, rng, has_faults=has_faults), lock_of(bench.tasks["single"])
     results = [singleton_workflow(canvases.canvas(call, 2), "nightly").delay() for call in range(CALLS)]
     started = set()

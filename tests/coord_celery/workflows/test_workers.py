@@ -18,8 +18,6 @@ from tests.support.dev_cluster import read_json_lines
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("celery")
-
 STEPS = ("-I", "tests.coord_celery.workflows.pipeline")
 
 
@@ -101,6 +99,7 @@ def test_workflow_lock_expires_if_a_worker_dies_during_a_step(shop):
     first = singleton_workflow(chord([late, step(shop, "late").set(queue=f"late-{worker.name}")], late), "nightly", hold=10).delay()
     started(shop, "lost")
     worker.kill()
+    shop.end_sessions(worker)
     second = singleton_workflow(step(shop, "next"), "nightly").delay()
     shop.start_worker("-c", "1", *STEPS)
     assert second.get(timeout=90) == "next"
@@ -195,7 +194,7 @@ def test_worker_of_release_0_3_fails_a_locked_workflow_and_does_not_release_its_
 @pytest.mark.slow
 def test_outage_stops_running_steps_and_delays_queued_ones(make_shop, start_dev):
     nodes = start_dev("--nodes", "1")
-    shop = make_shop(url=nodes.url, ttl="4", margin="1", SHOP_PAUSE="2")
+    shop = make_shop(url=nodes.url, ttl="4", margin="1", SHOP_CONSTANTS='{"running.conflict_policy.REQUEUE_S_MAX": 2}')
     worker = shop.start_worker("-c", "1", *STEPS)
     gate = shop.gate()
     header = [step(shop, 0, "safe_step", gate=gate), step(shop, 0), step(shop, 0, "single_step")]
