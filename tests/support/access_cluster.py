@@ -95,7 +95,7 @@ class Cluster:
         request = urllib.request.Request(f"https://{self.servers[0].http_address}{path}", headers=headers)
         context = ssl.create_default_context(cafile=str(self.authority.file))
         try:
-            with urllib.request.urlopen(request, timeout=30, context=context) as answer:
+            with urllib.request.urlopen(request, timeout=60, context=context) as answer:
                 return str(answer.read().decode())
         except urllib.error.HTTPError as error:
             refused = error.code, error.read().decode()

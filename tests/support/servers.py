@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from coord_core.config import RaftTimes, ServerConfig
+from coord_core.config import LimitsConfig, ServerConfig
 from coord_core.errors import StorageFailed
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import OpenSession
@@ -152,7 +152,10 @@ def call(session: SessionOpened, number: int, operation: Operation) -> Call:
 
 
 class Nodes:
-    """Servers in this event loop, each with a directory of its own, or all on one engine."""
+    """Servers in this event loop, each with a directory of its own, or all on one engine.
+
+    A stall causes no election here.  All nodes stall together and do not make up for missed ticks, and heartbeats need no disk.
+    """
 
     def __init__(self, root: Path, *, engine: SharedMemory | None = None) -> None:
         """`engine`: the storage that the nodes share.  The default is the engine of this test run, if there is one."""
@@ -165,6 +168,7 @@ class Nodes:
 
     def config(self, name: str, **fields: Any) -> ServerConfig:
         address = self._addresses.get(name, "127.0.0.1:0")
+        fields.setdefault("limits", LimitsConfig(handshake_timeout_ms=60_000))
         if self._engine:
             # These nodes find each other in the database.
             fields = {key: value for key, value in fields.items() if key not in ("init", "founders", "join")}
@@ -187,9 +191,6 @@ class Nodes:
 
     async def start_cluster(self, *names: str, **fields: Any) -> list[Server]:
         """Start the nodes of a new cluster; the first one forms it."""
-        if len(names) == 1:
-            # A single voter need not wait for others, so it can use short timeouts.
-            fields.setdefault("raft", RaftTimes(tick_ms=10, election_timeout_ms=30, heartbeat_ms=10))
         first = await self.start(names[0], init=True, founders=names, **fields)
         return [first, *[await self.start(name, join=(first.peer_address,), **fields) for name in names[1:]]]
 

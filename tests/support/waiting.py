@@ -10,13 +10,15 @@ T = TypeVar("T")
 #: Long enough for a busy machine.  Only a failing test waits for so long.
 TIMEOUT_S = 90.0
 
+#: A pause between two polls is this share of the time waited so far, up to a limit.  So a long wait costs little processor time.
+_PAUSE_SHARE, _PAUSE_S_MAX = 0.1, 0.05
+
 
 def until(condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, poll_s: float = 0.01) -> T:
     """Return the first true value of `condition()`.  Fails with `what` after the timeout."""
-    deadline_s = time.monotonic() + timeout_s
+    started_s = time.monotonic()
     while not (value := condition()):
-        _check_deadline(deadline_s, timeout_s, what)
-        time.sleep(poll_s)
+        time.sleep(max(poll_s, _pause_s(started_s, timeout_s, what)))
     return value
 
 
@@ -24,13 +26,16 @@ async def until_async(
     condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, in_thread: bool = False
 ) -> T:
     """As `until`, but the event loop keeps running.  `in_thread`: the condition blocks, so another thread evaluates it."""
-    deadline_s = time.monotonic() + timeout_s
+    started_s = time.monotonic()
     while not (value := await asyncio.to_thread(condition) if in_thread else condition()):
-        _check_deadline(deadline_s, timeout_s, what)
-        await asyncio.sleep(0.01 if in_thread else 0.002)
+        pause_s = _pause_s(started_s, timeout_s, what)
+        await asyncio.sleep(max(0.01 if in_thread else 0.004, pause_s))
     return value
 
 
-def _check_deadline(deadline_s: float, timeout_s: float, what: str) -> None:
-    if time.monotonic() > deadline_s:
+def _pause_s(started_s: float, timeout_s: float, what: str) -> float:
+    """Return the time until the next poll.  Fails with `what` after the timeout."""
+    waited_s = time.monotonic() - started_s
+    if waited_s > timeout_s:
         raise AssertionError(f"timed out after {timeout_s:g} s: {what}")
+    return min(_PAUSE_SHARE * waited_s, _PAUSE_S_MAX)

@@ -118,6 +118,12 @@ class Nodes:
                 self.start(name)
         self.wait_caught_up()
 
+    def suspend(self) -> None:
+        """Kill the clients, and stop the nodes with SIGSTOP, so that they use no processor time until `renew`."""
+        self._kill_processes(self._others)
+        for name in self.names:
+            self.signal(name, signal.SIGSTOP)
+
     def start(self, name: str) -> None:
         assert not self.is_up(name), f"{name} runs"
         forming = ["--init", "--founders", ",".join(self.names)]
