@@ -87,14 +87,25 @@ class Stall:
 def threads_of(root: int, rng: random.Random) -> Iterator[int]:
     """Return threads of the process and of those that it has started: all, or some."""
     share_of_processes, share_of_threads = rng.choice([(1.0, 1.0), (0.5, 1.0), (0.5, 0.5)])
-    processes = [root]
+    processes, children = [root], children_by_parent()
     for process in processes:
         with contextlib.suppress(OSError):  # The process has just exited.
             threads = os.listdir(f"/proc/{process}/task")
             if rng.random() < share_of_processes:
                 yield from (int(thread) for thread in threads if rng.random() < share_of_threads)
-            for thread in threads:
-                processes += map(int, Path(f"/proc/{process}/task/{thread}/children").read_text().split())
+        processes += children.get(process, [])
+
+
+def children_by_parent() -> dict[int, list[int]]:
+    """Return the children of all processes.  It reads `stat`, because some kernels have no /proc/PID/task/TID/children."""
+    children: dict[int, list[int]] = {}
+    for process in sorted(int(name) for name in os.listdir("/proc") if name.isdigit()):
+        with contextlib.suppress(OSError):  # The process has just exited.
+            # The state and the parent follow the name, which is in parentheses and may contain any byte.
+            state, parent, *_ = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+            if state != b"Z":
+                children.setdefault(int(parent), []).append(process)
+    return children
 
 
 def stall_tests(process: int, started_tests: "queue.Queue[str]", seed: int) -> None:
