@@ -17,7 +17,7 @@ async def get(server: Server, path: str, **headers: str) -> tuple[int, str]:
     def ask() -> tuple[int, str]:
         request = urllib.request.Request(f"http://{server.http_address}{path}", headers=headers)
         try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
+            with urllib.request.urlopen(request, timeout=60) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()

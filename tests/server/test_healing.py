@@ -148,6 +148,7 @@ async def test_node_stopped_during_healing_remembers_the_divergence(
     await until_async(lambda: are_equal(nodes), "equal states")
 
 
+@pytest.mark.more
 async def test_diverged_initial_member_heals_from_nodes_that_joined_later(nodes: Nodes) -> None:
     """Its last snapshot may be from before they joined."""
     await nodes.cluster("n1", raft=LONG_ELECTION_TIMEOUT, open_storage=None)

@@ -13,7 +13,7 @@ from coord_core import connect_async
 from coord_core.errors import StorageFailed
 from coord_core.health.verdict import judge_own
 from coord_core.server import disk_node
-from coord_core.server.server import CLOSE_TIMEOUT_S, Server
+from coord_core.server.server import Server
 from coord_core.storage.sqlite.sqlite import SqliteStorage
 from tests.server.probes import ANYWHERE, get, metrics
 from tests.support.servers import TIMEOUT_S, FailingStorage, Nodes, SlowStorage
@@ -39,6 +39,12 @@ class Gates:
             gate.set()
 
 
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replaces the fixture of `conftest`: these tests wait until the timeouts for a disk have passed."""
+    monkeypatch.setattr("coord_core.server.monitoring.monitor.ANSWER_S", 60.0)
+
+
 @pytest.fixture
 async def gates(nodes: Nodes) -> AsyncIterator[Gates]:
     gates = Gates()
@@ -46,6 +52,7 @@ async def gates(nodes: Nodes) -> AsyncIterator[Gates]:
     gates.open_all()
 
 
+@pytest.mark.more
 async def test_a_leader_whose_disk_hangs_hands_over_and_comes_back(
     nodes: Nodes, gates: Gates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -135,7 +142,7 @@ async def test_a_node_whose_disk_hangs_can_be_stopped(nodes: Nodes, gates: Gates
     gates[hung.config.name].clear()
     async with await connect_async(f"coord://{hung.client_address}") as client:
         await client.value("/v").set(b"1")
-    async with asyncio.timeout(CLOSE_TIMEOUT_S + 20):
+    async with asyncio.timeout(60):
         await nodes.stop(hung.config.name)
     await nodes.leader()
 
@@ -159,7 +166,7 @@ async def test_node_that_starts_on_a_hung_disk_reports_it_and_can_be_stopped(
         assert "still waits for its disk" in ready
         assert (await metrics(server))["coord_storage_hung_seconds"] > 0
         starting.cancel()
-        async with asyncio.timeout(CLOSE_TIMEOUT_S + 20):
+        async with asyncio.timeout(60):
             await asyncio.wait([starting])
         assert starting.cancelled()
     finally:

@@ -17,6 +17,7 @@ from coord_core.server.loop import NodeLoop
 from coord_core.server.loop_stats import LoopStats
 from coord_core.storage.api import Batch
 from coord_core.types import LogIndex, Term
+from tests.support.waiting import until_async
 
 
 class FakeReplica:
@@ -146,9 +147,7 @@ async def test_full_batch_of_deferrable_commands_is_not_delayed(
 
 async def test_deferrable_command_is_written_after_the_batch_delay(turns: FakeReplica, submit: Any) -> None:
     submit(1, can_wait=True)
-    async with asyncio.timeout(20):
-        while not turns.taken:  # noqa: ASYNC110 - nothing tells
-            await asyncio.sleep(0.001)
+    await until_async(lambda: turns.taken)
     assert turns.taken == [[1]]
 
 
@@ -166,7 +165,7 @@ async def test_pushed_records_are_sent_before_the_responses_to_other_clients(
     answer: Any = object()
     turns.effects = Effects(replies=[(1, answer), (2, answer)], pushes=[(2, answer), (3, answer)])
     submit(1)
-    await asyncio.sleep(0.01)
+    await until_async(lambda: len(sent) >= 4)
     assert sent == [("push", 3), ("answer", 1), ("answer", 2), ("push", 2)]
 
 
@@ -175,5 +174,5 @@ async def test_pushed_records_are_sent_to_a_client_that_gets_no_response(
 ) -> None:
     turns.effects = Effects(pushes=[(2, Any)])
     submit(1)
-    await asyncio.sleep(0.01)
+    await until_async(lambda: sent)
     assert sent == [("push", 2)]

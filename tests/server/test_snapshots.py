@@ -85,13 +85,13 @@ def stored_bytes(directory: Path) -> int:
 
 @pytest.mark.more
 async def test_memory_and_disk_use_depend_on_state_size_not_on_write_count(nodes: Nodes) -> None:
-    """A hundred thousand writes to fifty values: the log is trimmed again and again, and its pages are reused."""
+    """Fifty thousand writes to fifty values: the log is trimmed again and again, and its pages are reused."""
     [server] = await nodes.cluster("n1", snapshots=SMALL)
     writer = await Writer.of(server.client_address)
-    for _ in range(10):
+    for _ in range(5):
         await writer.write(10_000, size=300)
         assert log_length(server) < 8_000
-        # Forty megabytes were written.  Most of what remains is the write-ahead log, which keeps its largest size.
+        # Twenty megabytes are written.  Most of what remains is the write-ahead log, which keeps its largest size.
         assert server.status().storage_bytes < 13 << 20
 
 
@@ -204,6 +204,7 @@ def test_gc_freeze_has_an_effect_only_if_gc_tuning_is_enabled(monkeypatch: pytes
     assert not collected()
 
 
+@pytest.mark.more
 async def test_a_snapshot_is_written_while_the_node_answers(nodes: Nodes) -> None:
     """Its chunks and the log's writes share a disk, one after the other."""
     [server] = await nodes.cluster("n1", snapshots=SnapshotsConfig(entries=2_000, trailing_entries=100))

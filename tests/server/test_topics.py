@@ -73,6 +73,7 @@ def rows_before(server: Server, offset: int) -> int:
         return count
 
 
+@pytest.mark.more
 async def test_a_follower_with_a_fresh_disk_gets_all_records_and_serves_them(nodes: Nodes) -> None:
     """The log was trimmed long ago.  Clients keep publishing while the follower catches up."""
     await nodes.cluster(*NAMES, snapshots=SHORT_LOG)
@@ -92,6 +93,7 @@ async def test_a_follower_with_a_fresh_disk_gets_all_records_and_serves_them(nod
         assert sorted(await read(topic)) == list(range(4_000))
 
 
+@pytest.mark.more
 async def test_records_past_retention_are_deleted_from_every_disk(nodes: Nodes) -> None:
     """This happens soon, without any request."""
     await nodes.cluster(*NAMES, snapshots=SHORT_LOG)
@@ -122,7 +124,7 @@ async def test_node_keeps_its_records_after_a_clean_shutdown(nodes: Nodes) -> No
             assert sorted(await read(topic)) == list(range(120 * (life + 1)))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_reading_a_long_history_does_not_block_publishers(nodes: Nodes) -> None:
     """Reads run in parallel to writes, and both make progress."""
     await nodes.cluster("n1", snapshots=SHORT_LOG)

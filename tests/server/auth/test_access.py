@@ -222,7 +222,7 @@ ACTIONS: dict[str, dict[str, Action]] = {
 }
 
 
-@pytest.mark.quick(20)
+@pytest.mark.quick(5)
 @pytest.mark.parametrize("role", list(Role), ids=lambda role: role.name.lower())
 @pytest.mark.parametrize("row", ROWS)
 def test_each_role_has_the_rights_in_the_documented_table(cluster: Cluster, row: str, role: Role) -> None:

@@ -25,7 +25,7 @@ from tests.support.waiting import until
 
 async def published(server: Server, count: int) -> list[dict[str, Any]]:
     """Wait for `count` records in the topic, and return all of them."""
-    async with coord_core.AsyncClient(f"coord://s3cret@{server.client_address}") as client, asyncio.timeout(30):
+    async with coord_core.AsyncClient(f"coord://s3cret@{server.client_address}") as client, asyncio.timeout(60):
         while True:
             try:
                 messages = await client.topic("/audit").read()
@@ -87,6 +87,7 @@ async def test_audit_topic_works_if_the_access_token_comes_from_a_pipe(nodes: No
     os.close(reading)
 
 
+@pytest.mark.more
 def test_coord_server_publishes_its_audit_log(tmp_path: Path) -> None:
     port = reserve("127.0.0.1")
     address = f"127.0.0.1:{port.getsockname()[1]}"

@@ -206,6 +206,7 @@ async def test_credential_file_is_not_read_while_it_is_being_written(tmp_path: P
     assert credentials.tokens == ("whole" + 19 * "!",)
 
 
+@pytest.mark.more
 async def test_a_certificate_that_others_would_refuse_is_not_used(
     nodes: Nodes, tmp_path: Path, logged: pytest.LogCaptureFixture
 ) -> None:
@@ -281,7 +282,7 @@ async def test_a_renewed_certificate_is_shown_to_new_connections(nodes: Nodes, t
 
     def ask() -> str:
         request = urllib.request.Request(f"https://{node.http_address}/metrics", headers={"Authorization": "Bearer s3cret"})
-        with urllib.request.urlopen(request, context=context, timeout=30) as answer:
+        with urllib.request.urlopen(request, context=context, timeout=60) as answer:
             return str(answer.read().decode())
 
     [line] = [line for line in (await asyncio.to_thread(ask)).splitlines() if line.startswith("coord_tls_certificate_expiry")]
@@ -315,6 +316,7 @@ async def run_node(tmp_path: Path, **options: object) -> asyncio.subprocess.Proc
     return process
 
 
+@pytest.mark.more
 async def test_sighup_makes_a_node_read_its_files_at_once(tmp_path: Path) -> None:
     """The node keeps running, even if no file has changed."""
     process = await run_node(tmp_path)
@@ -327,6 +329,7 @@ async def test_sighup_makes_a_node_read_its_files_at_once(tmp_path: Path) -> Non
     assert await asyncio.wait_for(process.wait(), TIMEOUT_S) == 0
 
 
+@pytest.mark.more
 async def test_node_exits_when_its_terminal_is_closed(tmp_path: Path) -> None:
     """Closing the terminal also sends SIGHUP."""
     outside, inside = pty.openpty()

@@ -77,14 +77,14 @@ async def refusal(nodes: Nodes, name: str, **fields: Any) -> str:
     intruder = await nodes.start(name, **fields)
     try:
         with pytest.raises(AuthenticationFailed) as caught:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(60):
                 await intruder.wait_formed()
         return caught.value.message
     finally:
         await nodes.stop(name)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("guards", [True, False], ids=["with an access file", "without"])
 async def test_client_certificate_cannot_be_used_to_join_as_a_node(
     nodes: Nodes, cluster_files: ClusterFiles, guards: bool, caplog: pytest.LogCaptureFixture
@@ -106,6 +106,7 @@ async def test_client_certificate_cannot_be_used_to_join_as_a_node(
     assert [member.name for member in leader.status().members] == list(NAMES)
 
 
+@pytest.mark.more
 async def test_node_certificate_is_valid_only_for_the_node_that_it_names(nodes: Nodes, cluster_files: ClusterFiles) -> None:
     first, *_ = await start_cluster(nodes, cluster_files)
     await nodes.stop("n3")
@@ -143,7 +144,7 @@ async def test_a_new_node_joins_when_somebody_has_approved_it(
     )
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_certificates_of_release_0_1_0_are_accepted_until_an_access_file_is_set(
     nodes: Nodes, cluster_files: ClusterFiles
 ) -> None:
@@ -176,7 +177,8 @@ def free_address() -> Iterator[str]:
         yield f"127.0.0.1:{port.getsockname()[1]}"
 
 
-@pytest.mark.parametrize("is_member", [True, False], ids=["a member", "a new node"])
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("is_member", [False, True], ids=["a new node", "a member"])
 async def test_node_sends_its_token_only_to_other_nodes(
     nodes: Nodes, cluster_files: ClusterFiles, free_address: str, caplog: pytest.LogCaptureFixture, is_member: bool
 ) -> None:

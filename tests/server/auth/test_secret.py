@@ -75,11 +75,15 @@ async def dial(address: str, **tls) -> RawClient:
     return RawClient(*await asyncio.open_connection(host, int(port), **tls))
 
 
-async def refusal_of(url: str) -> str:
-    async with coord_core.AsyncClient(replace(parse_url(url), timeout_ms=1_000)) as client:
-        with pytest.raises((Unavailable, AuthenticationFailed)) as raised:
-            await client.value("/v").get()
-    return str(raised.value)
+async def expect_refusal(url: str, reason: str) -> None:
+    """Make calls until one fails with this reason.  After a stall, a call may time out before the client knows the reason."""
+    async with coord_core.AsyncClient(replace(parse_url(url), timeout_ms=200)) as client, asyncio.timeout(TIMEOUT_S):
+        while True:
+            with pytest.raises((Unavailable, AuthenticationFailed)) as raised:
+                await client.value("/v").get()
+            if reason in str(raised.value):
+                return
+            await asyncio.sleep(0.01)
 
 
 def test_secret_gives_the_same_key_and_tokens_in_every_release() -> None:
@@ -171,7 +175,7 @@ async def test_program_with_the_url_cannot_impersonate_a_node_to_clients() -> No
 
     async with await asyncio.start_server(listen, "127.0.0.1", 0, ssl=forged(A, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))) as server:
         url = with_secret(ClientUrl((f"127.0.0.1:{server.sockets[0].getsockname()[1]}",)), Derived(A))
-        assert "the URL is for another secret" in await refusal_of(format_url(url))
+        await expect_refusal(format_url(url), "the URL is for another secret")
     assert not any(next_message)
 
 
@@ -210,11 +214,12 @@ async def test_node_with_another_secret_is_refused_and_logs_why(nodes: Nodes, ca
 
 async def test_wrong_url_is_explained_in_the_error(nodes: Nodes) -> None:
     await nodes.cluster("n1", secret=(A,))
-    assert "the URL is for another secret than the node has" in await refusal_of(url_of(nodes, B))
-    assert "refused the token in the client's URL" in await refusal_of(url_of(nodes, A, token="typo"))
-    assert "use the whole URL that `coord url` prints" in await refusal_of(url_of(nodes, A, trust=""))
+    await expect_refusal(url_of(nodes, B), "the URL is for another secret than the node has")
+    await expect_refusal(url_of(nodes, A, token="typo"), "refused the token in the client's URL")
+    await expect_refusal(url_of(nodes, A, trust=""), "use the whole URL that `coord url` prints")
 
 
+@pytest.mark.more
 async def test_nodes_that_lack_the_new_secret_are_not_reported_as_down(nodes: Nodes) -> None:
     """The status must not advise recovering a healthy cluster."""
     await nodes.cluster(*NAMES, secret=(A,))
@@ -243,7 +248,7 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, by: timedelta) -> None:
 async def test_wrong_clock_is_reported_and_needs_no_restart_when_corrected(nodes: Nodes, monkeypatch, days: int) -> None:
     shift_clock(monkeypatch, timedelta(days=days))
     await nodes.cluster("n1", secret=(A,))
-    assert "compare the clocks of the machines" in await refusal_of(url_of(nodes, A))
+    await expect_refusal(url_of(nodes, A), "compare the clocks of the machines")
     shift_clock(monkeypatch, timedelta())
     async with coord_core.AsyncClient(url_of(nodes, A)) as client:
         await client.value("/v").set(b"1")
@@ -280,7 +285,7 @@ async def connect_anew(nodes: Nodes, *loads: list[int]) -> None:
     await until_async(lambda: all(each.status().commit_index >= goal for each in nodes.running.values()), "all nodes catching up")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_certificates_are_renewed_under_load(nodes: Nodes, tmp_path: Path) -> None:
     """Renewal works even if the secret's file was deleted."""
     file = install(tmp_path / "secret", A)
@@ -326,7 +331,7 @@ async def test_cluster_secret_can_be_rotated_under_load(nodes: Nodes, tmp_path: 
             await connect_anew(nodes, old, new)
     async with run_lock_load(url_of(nodes, B), "new") as new:
         await change([B], new)
-    assert "another secret" in await refusal_of(url_of(nodes, A))
+    await expect_refusal(url_of(nodes, A), "another secret")
 
 
 async def test_client_with_ca_and_token_files_keeps_its_lock_while_the_secret_is_changed(nodes: Nodes, tmp_path: Path) -> None:
@@ -344,7 +349,7 @@ async def test_client_with_ca_and_token_files_keeps_its_lock_while_the_secret_is
             install(token, Derived(B).token)
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("to_secret", [True, False])
 async def test_cluster_moves_between_its_own_authority_and_a_secret(nodes: Nodes, tmp_path: Path, to_secret: bool) -> None:
     authority = Authority(tmp_path / "ours")
@@ -370,7 +375,7 @@ async def test_cluster_moves_between_its_own_authority_and_a_secret(nodes: Nodes
             await connect_anew(nodes, old, new)
     async with run_lock_load(new_url, "new") as new:
         await restart(after, load=new)
-    assert "TLS" in await refusal_of(old_url)
+    await expect_refusal(old_url, "TLS")
 
 
 async def test_invalid_secret_file_keeps_the_current_secrets(nodes: Nodes, tmp_path: Path) -> None:

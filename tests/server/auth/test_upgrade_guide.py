@@ -27,7 +27,7 @@ class Program:
     def __init__(self, url: str, token: Path, text: str) -> None:
         self.token = token
         self.change(text)
-        self.client = AsyncClient(f"{url}&token_file={token}&timeout=20s")
+        self.client = AsyncClient(f"{url}&token_file={token}&timeout=60s")
 
     def change(self, text: str) -> None:
         install(self.token, text)

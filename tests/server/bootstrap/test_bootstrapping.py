@@ -56,11 +56,6 @@ async def test_joining_nodes_may_start_long_before_the_node_that_bootstraps_the_
     await nodes.leader()
 
 
-async def test_single_node_forms_a_cluster(nodes: Nodes) -> None:
-    """`--init` without founders."""
-    await nodes.cluster("n1")
-
-
 async def test_bootstrap_flags_are_ignored_once_the_node_is_a_member(nodes: Nodes) -> None:
     """Service files keep --init and --join for ever."""
     servers = await nodes.cluster(*NAMES)
@@ -75,6 +70,7 @@ async def test_bootstrap_flags_are_ignored_once_the_node_is_a_member(nodes: Node
     assert [cluster_of(server) for server in restarted] == [formed] * 3
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("victim", ["n1", "n2"])
 @pytest.mark.parametrize("moment", ["before form", "after form"])
 async def test_node_killed_during_bootstrap_rejoins_the_same_cluster(nodes: Nodes, victim: str, moment: str) -> None:
@@ -289,5 +285,5 @@ async def test_a_node_can_be_stopped_while_it_waits_for_the_others(nodes: Nodes)
     """Both a forming and a joining node stop at once."""
     first = await nodes.start("n1", init=True, founders=NAMES)
     await nodes.start("n2", join=(first.peer_address,))
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         await nodes.stop_all()

@@ -36,11 +36,18 @@ def originals_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_node, "runs_elsewhere", never)
 
 
+@pytest.fixture
+def patient_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copies wait for the answer of their originals, however slow the machine is."""
+    monkeypatch.setattr("coord_core.server.bootstrap.joining.ORIGINAL_TIMEOUT_S", TIMEOUT_S)
+
+
 def is_refused(nodes: Nodes, name: str) -> bool:
     """Whether all other nodes report a copy of this one."""
     return all(name in server.status().copies for other, server in nodes.running.items() if other != name)
 
 
+@pytest.mark.usefixtures("patient_copies")
 async def test_cloned_node_does_not_start_while_its_original_runs(nodes: Nodes, copies: Nodes) -> None:
     await copy_cluster(nodes, copies, *NAMES)
     await start(nodes, *NAMES)
@@ -53,6 +60,7 @@ async def test_cloned_node_does_not_start_while_its_original_runs(nodes: Nodes, 
 
 
 @pytest.mark.more
+@pytest.mark.usefixtures("patient_copies")
 async def test_cloned_node_does_not_start_in_a_tls_cluster_either(nodes: Nodes, copies: Nodes, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority")
     settings: dict[str, Any] = {name: {"tls": authority.issue(name), "token": "s3cret"} for name in ("n1", "n2")}
@@ -82,7 +90,7 @@ async def test_clone_started_while_the_original_node_is_down_stops_when_the_orig
     assert addresses_are_known(nodes)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.usefixtures("originals_unreachable")
 @pytest.mark.parametrize("same", [(), ("peer_advertise",), ("peer_advertise", "advertise")], ids=["none", "peer", "both"])
 async def test_clone_of_the_leader_stays_refused_when_the_leader_stops(nodes: Nodes, copies: Nodes, same: tuple[str, ...]) -> None:

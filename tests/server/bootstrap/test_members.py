@@ -11,7 +11,7 @@ import coord_core
 from coord_core.config import SnapshotsConfig
 from coord_core.errors import Busy, InvalidRequest, NodeRemoved, WrongCluster
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
-from coord_core.protocol.messages import Administer, PeerIdentity, Redirect
+from coord_core.protocol.messages import Administer, PeerIdentity, Redirect, Reply
 from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.unions import Result
 from coord_core.protocol.values import ValueSet, ValueWritten
@@ -36,6 +36,7 @@ def are_caught_up(nodes: Nodes) -> bool:
     return len({status.applied_index for status in known}) == 1 and len({status.sessions for status in known}) == 1
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("snapshots", [SnapshotsConfig(), SHORT_LOG], ids=["from the log", "from a snapshot"])
 async def test_a_node_joins_as_learner_and_becomes_a_voter_when_it_has_caught_up(nodes: Nodes, snapshots: SnapshotsConfig) -> None:
     """Its id is the index of its entry.  It catches up from the log, or from a snapshot that is older than its join."""
@@ -60,6 +61,7 @@ async def test_joined_node_counts_toward_the_quorum_when_others_stop(nodes: Node
     await write(nodes, 3)
 
 
+@pytest.mark.more
 async def test_joined_node_restarts_from_its_own_disk(nodes: Nodes) -> None:
     """This also works before it has applied the entry that added it: it remembers which members to connect to."""
     first, *_ = await nodes.cluster(*NAMES, snapshots=SHORT_LOG)
@@ -103,9 +105,13 @@ async def test_a_leader_that_is_removed_hands_over_first(nodes: Nodes) -> None:
     leader = await nodes.leader()
     name = leader.config.name
     client = await RawClient.connect_and_greet(leader.client_address)
-    client.send_message(Administer(1, RemoveMember(id_of(leader, name))))
-    redirect = await client.next_message()
-    assert isinstance(redirect, Redirect)
+    while True:
+        client.send_message(Administer(1, RemoveMember(id_of(leader, name))))
+        answer = await client.next_message()
+        # The transfer times out if the disk of the successor stalls.
+        if not (isinstance(answer, Reply) and "did not take over" in getattr(answer.result, "message", "")):
+            break
+    assert isinstance(answer, Redirect)
     await client.close()
     successor = await nodes.leader()
     assert successor is not leader
@@ -199,6 +205,7 @@ async def test_moved_node_is_reached_at_its_new_address(nodes: Nodes) -> None:
     await write(nodes, 3)
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("quick_moves")
 async def test_moved_node_is_not_stopped_by_another_cluster_at_an_old_address(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -228,6 +235,7 @@ async def test_moved_node_is_not_stopped_by_another_cluster_at_an_old_address(
     await stranger.stop()
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("quick_moves")
 async def test_node_that_returns_to_its_old_address_is_reached_there(nodes: Nodes) -> None:
     """It was once started with a wrong address, and not every node learned of that from the log."""
@@ -271,6 +279,7 @@ async def test_nodes_that_all_moved_find_each_other_by_the_addresses_given_to_jo
     )
 
 
+@pytest.mark.more
 async def test_node_that_was_down_while_the_leader_was_replaced_rejoins(nodes: Nodes) -> None:
     """All nodes that it knew were removed, so it accepts a caller with a later id, and responds at the caller's address."""
     first, *_ = await nodes.cluster(*NAMES)
@@ -296,6 +305,7 @@ async def ask_elsewhere(nodes: Nodes, gone: Server) -> Result:
     return await ask(nodes, RemoveMember(id_of(gone, gone.config.name), force=True))
 
 
+@pytest.mark.more
 async def test_two_nodes_that_join_at_once_are_both_admitted(nodes: Nodes) -> None:
     """Membership changes happen one at a time, so the second node waits."""
     first, *_ = await nodes.cluster(*NAMES)
@@ -303,12 +313,13 @@ async def test_two_nodes_that_join_at_once_are_both_admitted(nodes: Nodes) -> No
     await until_async(all_vote(nodes, *NAMES, "n4", "n5"), "five voters")
 
 
+@pytest.mark.more
 async def test_client_survives_the_replacement_of_all_nodes(nodes: Nodes) -> None:
     """The client is notified of membership changes, so it keeps its lock through a rolling replacement of every machine."""
     first, *_ = await nodes.cluster(*NAMES)
     async with await coord_core.connect_async(f"coord://{first.client_address}") as client:
         lock = client.lock("/kept")
-        grant = await lock.acquire(timeout=30)
+        grant = await lock.acquire(timeout=60)
         assert grant is not None
         for name in ("n4", "n5", "n6"):
             joined = await nodes.start(name, join=(first.peer_address,))
@@ -326,6 +337,7 @@ async def test_client_survives_the_replacement_of_all_nodes(nodes: Nodes) -> Non
         assert {member.name for member in await client.members()} == {"n4", "n5", "n6"}
 
 
+@pytest.mark.more
 async def test_wiped_follower_catches_up_while_commands_continue(nodes: Nodes) -> None:
     """It gets a snapshot and the log after it, under a new id.  Writers neither stop nor fail meanwhile."""
     await nodes.cluster(*NAMES, snapshots=SHORT_LOG)

@@ -60,6 +60,7 @@ async def identical(tmp_path: Path) -> AsyncIterator[IdenticalNodes]:
         await found.stop_all()
 
 
+@pytest.mark.quick(1, more=2)
 @pytest.mark.parametrize("order", list(permutations(NAMES)), ids=" ".join)
 async def test_nodes_form_one_cluster_in_whatever_order_they_start(identical: IdenticalNodes, order: tuple[str, ...]) -> None:
     """The last node starts late, and there is no leader until then."""
@@ -72,6 +73,7 @@ async def test_nodes_form_one_cluster_in_whatever_order_they_start(identical: Id
     assert known.pop()[1] == 3
 
 
+@pytest.mark.more
 async def test_nodes_that_list_the_initial_members_in_another_order_form_one_cluster(identical: IdenticalNodes) -> None:
     """Only one of them forms it, whatever its place in the lists."""
     for name in NAMES:
@@ -93,6 +95,7 @@ async def test_nodes_restart_with_the_settings_that_formed_the_cluster(identical
     assert {server.status().cluster_id for server in identical.running.values()} == {former}
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("name", ["n1", "n2"])
 async def test_node_with_a_lost_disk_rejoins_with_unchanged_settings(identical: IdenticalNodes, name: str) -> None:
     """Also that of the node that has formed the cluster.  It gets a new id, because it does not know how it has voted."""
@@ -108,6 +111,7 @@ async def test_node_with_a_lost_disk_rejoins_with_unchanged_settings(identical: 
     assert {server.status().cluster_id for server in identical.running.values()} == {identical.running["n3"].status().cluster_id}
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("name", ["n1", "n2"])
 async def test_node_with_a_lost_disk_stops_with_advice_unless_replace_is_set(identical: IdenticalNodes, name: str) -> None:
     """Perhaps the disk was just not mounted."""
@@ -138,6 +142,7 @@ async def test_two_lost_disks_of_three_form_no_second_cluster(
     assert not any(identical.running[name].progress().leads for name in ("n1", "n2"))
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("victim", ["n1", "n2"])
 @pytest.mark.parametrize("moment", ["before form", "after form"])
 async def test_node_that_crashes_while_the_cluster_forms_is_a_member_afterwards(
@@ -152,6 +157,7 @@ async def test_node_that_crashes_while_the_cluster_forms_is_a_member_afterwards(
     assert len({server.status().cluster_id for server in identical.running.values()}) == 1
 
 
+@pytest.mark.more
 async def test_cluster_survives_if_only_one_node_has_stored_the_bootstrap(identical: IdenticalNodes) -> None:
     """n1 has formed the cluster and lost its disk, and n3 has crashed before it stored anything."""
     identical.settings["replace"] = True
@@ -169,6 +175,7 @@ async def test_cluster_survives_if_only_one_node_has_stored_the_bootstrap(identi
     assert {server.status().cluster_id for server in identical.running.values()} == {formed}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["n1", "n2"])
 async def test_removed_initial_member_on_an_empty_disk_joins_as_a_new_member(identical: IdenticalNodes, name: str) -> None:
     """On its old disk, it stops and reports that it was removed."""
@@ -191,6 +198,7 @@ async def test_node_that_is_not_an_initial_member_joins_with_the_same_settings(i
     await until_async(all_vote(identical, *NAMES, "n4"), "four voters")
 
 
+@pytest.mark.more
 async def test_sole_initial_member_tries_the_join_addresses_instead_of_forming_a_second_cluster(identical: IdenticalNodes) -> None:
     """A cluster of one node has grown.  Its file names the new nodes in `join`, but not among the founders."""
     identical.settings |= {"founders": ("n1",), "replace": True}
@@ -256,6 +264,7 @@ async def test_members_of_an_existing_cluster_do_not_help_bootstrap_a_new_one(
     assert first.missing_founders() == ["n2", "n3"]
 
 
+@pytest.mark.more
 async def test_node_with_a_lost_disk_finds_its_cluster_although_its_join_address_is_down(identical: IdenticalNodes) -> None:
     """`join` names only n1, as for a cluster that n1 has formed with `init`."""
     await identical.cluster(*NAMES)

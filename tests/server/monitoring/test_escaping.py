@@ -33,7 +33,7 @@ async def test_page_escapes_names_and_metrics_keep_them_unchanged(nodes: Nodes) 
     assert {"topic": "/topic" + NAME, "group": "group" + NAME} in labels
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("name", ["coord.server", "coord.client", "coord.embedded", "coord.fencing", "coord.celery", "coord.tooz"])
 def test_each_logger_escapes_names_whatever_the_format(name: str) -> None:
     """Each logger is tested in a process of its own, which imports only the logger's package."""

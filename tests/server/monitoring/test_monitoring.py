@@ -361,7 +361,7 @@ async def test_coord_client_on_the_monitoring_port_gets_an_explanation(nodes: No
     assert "clients use the port of `listen`" in refused.message
     async with coord_core.AsyncClient(f"coord://{server.http_address}") as wrong:
         with pytest.raises(ProtocolError, match="this port is for health and metrics"):
-            await wrong.lock("/l").acquire(timeout=30)
+            await wrong.lock("/l").acquire(timeout=60)
 
 
 async def test_monitoring_address_in_use_is_reported(nodes: Nodes) -> None:

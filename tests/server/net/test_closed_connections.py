@@ -14,13 +14,15 @@ import pytest
 
 import coord_core
 from coord_core.config import TlsConfig
+from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import MAGIC, Refused, Welcome
 from coord_core.server.auth.tls_contexts import accepting_anybody
 from coord_core.server.net import peers
 from coord_core.server.ports import reserve
 from coord_core.types import NodeId
+from tests.support import tiers
 from tests.support.authority import Authority
-from tests.support.servers import TIMEOUT_S, Nodes, RawClient, hello
+from tests.support.servers import OWNER, TIMEOUT_S, Nodes, RawClient, call, hello
 from tests.support.waiting import until_async
 
 TOKEN = "s3cret"
@@ -140,7 +142,8 @@ async def killed(node: AgingNode, number: int) -> None:
     """Drop a connection that has a session, a lock and an unanswered request."""
     client = await node.connect_and_greet()
     session = await client.open_session(ttl_ms=1_000)
-    await client.lock(session, 1, f"/killed/{number}")
+    # The result is not checked: after a stall, the session has expired already.
+    await client.do(call(session, 1, LockAcquire(f"/killed/{number}", 0, OWNER)))
     client.writer.transport.abort()
 
 
@@ -189,7 +192,7 @@ def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 KINDS = (library, killed, silent, half_open, without_tls, refused, monitoring)
 
 
-@pytest.fixture(params=[pytest.param("plain", marks=pytest.mark.more), "TLS"])
+@pytest.fixture(params=[tiers.slow("plain"), tiers.more("TLS")])
 async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AgingNode]:
     found = AgingNode(Authority(tmp_path / "ca").issue("n1") if request.param == "TLS" else None)
     await found.start(tmp_path)
@@ -199,7 +202,6 @@ async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         await found.stop()
 
 
-@pytest.mark.more
 async def test_closed_client_connections_leak_no_objects(node: AgingNode) -> None:
     """The first round of each kind also makes what a node keeps, such as decoders."""
 
@@ -214,7 +216,7 @@ async def test_closed_client_connections_leak_no_objects(node: AgingNode) -> Non
     await node.freed(before)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_closed_peer_connections_leak_no_objects(node: AgingNode, nodes: Nodes) -> None:
     other = await nodes.start("n2", join=(node.address,), token=TOKEN, tls=node.tls or TlsConfig())
     await other.wait_formed()

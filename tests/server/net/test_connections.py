@@ -480,6 +480,7 @@ async def test_client_that_reads_slowly_is_paused_and_resumed(node: Server) -> N
     assert (await client.status()).connections == 1
 
 
+@pytest.mark.more
 async def test_client_over_the_in_flight_limit_is_paused_and_all_requests_are_answered(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -530,6 +531,7 @@ def test_hello_message_of_the_test_helpers_equals_that_of_real_clients() -> None
     assert hello() == Hello(1, 1, "client", "", "", None)
 
 
+@pytest.mark.quick(11)
 @pytest.mark.parametrize("role", ["join", "peer"])
 @pytest.mark.parametrize(
     ("fields", "words"),

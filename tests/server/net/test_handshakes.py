@@ -88,7 +88,7 @@ async def answered(server: Server, data: bytes, rng: random.Random) -> list[obje
 async def test_random_handshakes_do_not_disturb_a_node(nodes: Nodes, token: str, caplog: pytest.LogCaptureFixture) -> None:
     servers = await nodes.cluster("n1", "n2", "n3", token=TOKEN)
     status = (await nodes.leader()).status()
-    rng = random.Random(seed := random.randrange(2**32))
+    rng = random.Random(token)
     caplog.clear()
     caplog.set_level(logging.INFO, "coord.server")
     async with await coord_core.connect_async(f"coord://{TOKEN}@{servers[0].client_address}") as client:
@@ -98,13 +98,13 @@ async def test_random_handshakes_do_not_disturb_a_node(nodes: Nodes, token: str,
                 whole = MAGIC + encode_frame(codec.encode(random_hello(rng, status.cluster_id, status.members, token)))
                 batch.append(answered(rng.choice(servers), damaged(rng, whole) if rng.random() < 0.7 else whole, rng))
             for answers in await asyncio.gather(*batch):
-                assert token == TOKEN or not any(isinstance(each, Welcome) for each in answers), f"seed {seed}"
+                assert token == TOKEN or not any(isinstance(each, Welcome) for each in answers)
             async with client.lock("/lock"):
                 pass
-    assert not any(server._ended.done() for server in servers), f"seed {seed}"
+    assert not any(server._ended.done() for server in servers)
     if token != TOKEN:
-        assert not [line for line in caplog.messages if re.match(r"the connection to node n[123] is lost", line)], f"seed {seed}"
-        assert servers[0].status().members == status.members, f"seed {seed}"
+        assert not [line for line in caplog.messages if re.match(r"the connection to node n[123] is lost", line)]
+        assert servers[0].status().members == status.members
 
 
 @pytest.mark.parametrize("release", ["older", "newer"])

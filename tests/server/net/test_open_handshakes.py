@@ -221,6 +221,7 @@ async def test_a_hello_that_comes_with_the_end_of_the_tls_handshake_is_answered(
     assert isinstance(codec.decode_server(answer[4:]), Welcome)
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("case", ["another authority", "expired", "no TLS"])
 async def test_node_logs_why_it_refuses_a_tls_connection(
     nodes: Nodes, authority: Authority, tmp_path: Path, caplog: pytest.LogCaptureFixture, case: str
@@ -244,6 +245,7 @@ async def test_node_logs_why_it_refuses_a_tls_connection(
     assert node._registry.connections == set()
 
 
+@pytest.mark.more
 def test_node_works_over_tls_on_uvloop(tmp_path: Path) -> None:
     """`coord server` uses uvloop, whose transports differ from asyncio's."""
 

@@ -100,6 +100,7 @@ async def call_as(server: Server, member: Member, cluster_id: str) -> RawClient:
     return client
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
@@ -121,6 +122,7 @@ async def test_only_a_member_with_its_current_incarnation_is_accepted_as_peer(
     assert words in next_message.message
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize(
     ("payload", "words"),
     [
@@ -192,7 +194,7 @@ async def test_unknown_peer_is_forgotten_when_it_disconnects(nodes: Nodes) -> No
     assert isinstance(refused, Refused)
     assert refused.code == "Busy"
     await calls[0].close()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         while not isinstance(await (await RawClient.dial(server.peer_address)).greet(one_more), Welcome):
             pass
 
@@ -343,7 +345,7 @@ async def test_link_stops_if_connect_now_and_stop_are_called_together(fake: tupl
     await until_async(lambda: link.last_error, "the attempt")  # the link is in its backoff now
     link.connect_now()
     link.stop()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(60):
         await link.stopped()
 
 

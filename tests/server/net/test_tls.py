@@ -41,6 +41,10 @@ async def tls_cluster(nodes: Nodes, authority: Authority) -> list[Server]:
     return [first, second]
 
 
+async def tls_node(nodes: Nodes, authority: Authority) -> Server:
+    return (await nodes.cluster("n1", tls=authority.issue("n1"), token="s3cret"))[0]
+
+
 async def test_nodes_and_clients_work_over_tls(nodes: Nodes, authority: Authority) -> None:
     """A client needs the authority's certificate and none of its own."""
     await tls_cluster(nodes, authority)
@@ -60,7 +64,7 @@ async def test_monitoring_uses_tls_and_reports_the_certificate_expiry(nodes: Nod
     context = ssl.create_default_context(cafile=str(authority.file))
 
     def ask() -> str:
-        with urllib.request.urlopen(f"https://{server.http_address}/metrics", context=context, timeout=30) as answer:
+        with urllib.request.urlopen(f"https://{server.http_address}/metrics", context=context, timeout=60) as answer:
             return str(answer.read().decode())
 
     assert tls.cert is not None
@@ -69,6 +73,7 @@ async def test_monitoring_uses_tls_and_reports_the_certificate_expiry(nodes: Nod
     assert float(line.split()[1]) == ends
 
 
+@pytest.mark.more
 def test_certificate_expiry_is_known_with_an_older_tls_version(authority: Authority, tmp_path: Path) -> None:
     """The older handshake takes one more step."""
     policy = tmp_path / "openssl.cnf"
@@ -95,7 +100,7 @@ async def test_unfinished_tls_handshake_counts_toward_the_monitor_connection_lim
 
 async def test_client_without_tls_cannot_connect(nodes: Nodes, authority: Authority) -> None:
     """It gets no response, and the node is not affected."""
-    first, _ = await tls_cluster(nodes, authority)
+    first = await tls_node(nodes, authority)
     client = await RawClient.dial(first.client_address)
     client.writer.write(MAGIC + encode_frame(codec.encode(hello(token="s3cret"))))
     answer = await client.raw()
@@ -105,7 +110,7 @@ async def test_client_without_tls_cannot_connect(nodes: Nodes, authority: Author
 
 async def test_peer_without_a_certificate_is_refused(nodes: Nodes, authority: Authority) -> None:
     """On a port that is shared with clients, coord's own handshake requires the certificate."""
-    first, _ = await tls_cluster(nodes, authority)
+    first = await tls_node(nodes, authority)
     context = ssl.create_default_context(cafile=str(authority.file))
     for role in ("peer", "join"):
         client = await RawClient.dial(first.peer_address, ssl=context)
@@ -116,7 +121,7 @@ async def test_peer_without_a_certificate_is_refused(nodes: Nodes, authority: Au
 
 async def test_a_certificate_of_another_authority_is_refused(nodes: Nodes, authority: Authority, tmp_path: Path) -> None:
     """The TLS handshake refuses it."""
-    first, _ = await tls_cluster(nodes, authority)
+    first = await tls_node(nodes, authority)
     foreign = Authority(tmp_path / "theirs").issue("n2")
     context = ssl.create_default_context(cafile=str(authority.file))
     assert foreign.cert is not None
@@ -128,7 +133,7 @@ async def test_a_certificate_of_another_authority_is_refused(nodes: Nodes, autho
 
 async def test_node_does_not_send_its_token_to_an_unverified_server(nodes: Nodes, authority: Authority, tmp_path: Path) -> None:
     """The node verifies the other side before it sends Hello.  Here that side has a certificate of another authority."""
-    first, _ = await tls_cluster(nodes, authority)
+    first = await tls_node(nodes, authority)
     foreign = Authority(tmp_path / "theirs")
     late = await nodes.start("n3", join=(first.peer_address,), tls=foreign.issue("n3"), token="s3cret")
     assert late.missing_founders() == []
@@ -137,6 +142,7 @@ async def test_node_does_not_send_its_token_to_an_unverified_server(nodes: Nodes
     await nodes.stop("n3")
 
 
+@pytest.mark.more
 async def test_follower_that_cannot_respond_to_its_leader_reports_no_progress(nodes: Nodes, authority: Authority) -> None:
     """Its certificate is valid for servers only.  systemd must fail such a start, and not wait for it forever."""
     names = ("n1", "n2", "n3")
@@ -154,6 +160,7 @@ async def test_follower_that_cannot_respond_to_its_leader_reports_no_progress(no
     assert not progress.advances
 
 
+@pytest.mark.more
 async def test_node_that_rejects_a_peers_certificate_logs_a_warning(
     nodes: Nodes, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -178,7 +185,7 @@ async def test_node_without_tls_that_joins_a_tls_node_gets_a_hint_about_tls(
 
     The other node is up, so this node does not wait for a stopped one, and does not report readiness to systemd.
     """
-    first, _ = await tls_cluster(nodes, authority)
+    first = await tls_node(nodes, authority)
     late = await nodes.start("n3", join=(first.peer_address,), token="s3cret")
     await until_async(lambda: "it may need TLS (tls.cert, tls.key and tls.ca)" in caplog.text, "the hint")
     assert not late.progress().awaits_nodes

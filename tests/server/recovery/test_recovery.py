@@ -52,7 +52,7 @@ async def test_recovered_cluster_has_all_data_of_the_surviving_node(nodes: Nodes
     await client.value("/kept").set(b"kept")
     for number in range(50):
         await client.topic("/messages").publish(b"%d" % number)
-    grant = await client.lock("/held").acquire(timeout=30)
+    grant = await client.lock("/held").acquire(timeout=60)
     assert grant is not None
     leader = await nodes.leader()
     left = leader.config.name
@@ -80,7 +80,7 @@ async def test_recovered_cluster_has_all_data_of_the_surviving_node(nodes: Nodes
         assert (await fresh.topic("/messages").publish(b"50")).offset == 50
         lock = fresh.lock("/held")
         assert (await lock.holder()) is not None, "the session lives until its TTL has passed in the new cluster"
-        later = await fresh.lock("/other").acquire(timeout=30)
+        later = await fresh.lock("/other").acquire(timeout=60)
         assert later is not None
         assert later.token > grant.token + GAP - 1_000, "above whatever the lost nodes may have given out"
     await client.close()
@@ -127,7 +127,7 @@ async def test_restoring_a_backup_twice_reuses_no_fencing_token(nodes: Nodes, tm
             versioned = await client.value("/kept").get()
             assert versioned is not None
             assert versioned.value == b"kept"
-            grant = await client.lock("/lock").acquire(timeout=30)
+            grant = await client.lock("/lock").acquire(timeout=60)
             assert grant is not None
             tokens.append(grant.token)
         await nodes.stop_all()
@@ -151,6 +151,7 @@ async def test_recovery_with_a_late_clock_reuses_no_fencing_token(nodes: Nodes, 
     assert not (tmp_path / "four").exists()
 
 
+@pytest.mark.more
 async def test_recovery_lists_the_lost_nodes_as_of_the_end_of_the_log(nodes: Nodes, tmp_path: Path) -> None:
     """The members of the last snapshot or of the bootstrap are outdated: n4 joined later, and n3 was removed."""
     first, *_ = await nodes.cluster(*NAMES)
@@ -168,6 +169,7 @@ async def test_recovery_lists_the_lost_nodes_as_of_the_end_of_the_log(nodes: Nod
     assert not found.doubt
 
 
+@pytest.mark.more
 async def test_recovery_from_a_removed_node_warns_of_it(nodes: Nodes, tmp_path: Path) -> None:
     """The cluster continued without that node.  If nothing else is left, its data is still better than none."""
     directory = await a_removed_nodes_directory(nodes)

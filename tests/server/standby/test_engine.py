@@ -134,7 +134,7 @@ async def test_clients_of_the_active_node_learn_of_the_standbys(nodes: Nodes) ->
         async def names() -> list[str]:
             return [member.name for member in await client.members()]
 
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(60):
             while await names() != ["a", "b"]:  # noqa: ASYNC110 - the list comes without a request
                 await asyncio.sleep(0.01)
         nodes.kill("b")
@@ -299,7 +299,7 @@ async def test_replaced_active_node_discards_its_state_and_becomes_a_standby(
     nodes: Nodes, engine: SharedMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another node has taken the storage, and then fails: the former owner serves what is in the storage."""
-    monkeypatch.setattr(takeover, "SILENCE_S_MAX", 0.3)
+    monkeypatch.setattr(takeover, "SILENCE_S_MAX", 1_000.0)
     monkeypatch.setattr(takeover, "POLL_INTERVAL_S", 0.05)
     server = await nodes.start("a")
     async with connect_async(nodes.url()) as client:
@@ -310,6 +310,7 @@ async def test_replaced_active_node_discards_its_state_and_becomes_a_standby(
         assert thief.take(thief.observe(), "thief", "127.0.0.1:1")
         await until_async(lambda: server.progress().stands_by, "the former owner stands by")
         assert server.status().role == "standby"
+        monkeypatch.setattr(takeover, "SILENCE_S_MAX", 0.1)
         async with client.lock("/x") as after:
             assert after.token > before.token
     assert engine.ownership.name == "a"

@@ -208,6 +208,7 @@ def test_fencing_token_is_not_reused_after_lost_writes() -> None:
     assert after.hold() == log.index
 
 
+@pytest.mark.quick(5)
 @pytest.mark.parametrize("seed", range(30))
 def test_only_long_detached_sessions_keep_their_resources_after_lost_writes(seed: int) -> None:
     rng, log = random.Random(seed), Log()
