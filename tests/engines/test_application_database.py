@@ -58,6 +58,7 @@ def test_a_node_starts_with_the_url_of_an_application(tmp_path: Path) -> None:
         check_unharmed(plain)
 
 
+@pytest.mark.more
 def test_application_tables_are_never_mistaken_for_coords(postgresql_server: PostgreSQL) -> None:
     url = role_with_password(postgresql_server, "blog", "secret")
     execute(url, TABLES)
@@ -88,6 +89,7 @@ def test_url_options_of_other_drivers_are_dropped_or_translated(written: str, pa
     assert parse(f"postgres://app@127.0.0.1/app?{written}").url.query == passed_on
 
 
+@pytest.mark.more
 def test_connection_without_tls_is_reported(
     postgresql_server: PostgreSQL, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -101,6 +103,7 @@ def test_connection_without_tls_is_reported(
     assert "not encrypted" in caplog.text
 
 
+@pytest.mark.more
 def test_the_sql_of_the_manual_needs_no_superuser(postgresql_server: PostgreSQL) -> None:
     """Managed services provide no superuser."""
     url = role_with_password(postgresql_server, "manager", "secret")
@@ -110,6 +113,7 @@ def test_the_sql_of_the_manual_needs_no_superuser(postgresql_server: PostgreSQL)
     open_engine(f"{url.replace('manager:secret', 'locks')}?coord_schema=locks").close()
 
 
+@pytest.mark.more
 def test_grant_advice_names_the_server_side_role_and_not_the_pooler_user(postgresql_server: PostgreSQL) -> None:
     """Behind a pooler, such as Supabase's, the user in the URL is no role."""
     url = role_with_password(postgresql_server, "keeper", "secret")
@@ -122,6 +126,7 @@ def test_grant_advice_names_the_server_side_role_and_not_the_pooler_user(postgre
     open_engine(pooled).close()
 
 
+@pytest.mark.more
 def test_documented_sql_statement_marks_a_restored_database_as_having_lost_writes(postgresql_server: PostgreSQL) -> None:
     """With Aurora, Neon or a snapshot of the disk, nothing else shows that writes are missing."""
     url = f"{new_schema(postgresql_server.url)}&coord_replication=synchronous"

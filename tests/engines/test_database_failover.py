@@ -9,15 +9,14 @@ import pytest
 from tests.engines.holders import Holders, Writer, nodes_on, start, value
 from tests.engines.switchover import PAIRS, switch_often
 from tests.support.databases.servers import new_schema, postgresql, replicated_postgresql
-from tests.support.tiers import slow
 
-pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 #: A short session TTL, because after lost writes the cluster grants no lock until this time has passed.
 SHORT_TTL = "15s"
 
 
-@pytest.mark.parametrize(("synchronous", "owner_dies"), [(True, False), slow(True, True), slow(False, False), (False, True)])
+@pytest.mark.parametrize(("synchronous", "owner_dies"), [(True, False), (True, True), (False, False), (False, True)])
 async def test_database_failover_keeps_acknowledged_writes(tmp_path: Path, synchronous: bool, owner_dies: bool) -> None:
     """Acknowledged writes stay, unless only the failed server and the failed owner had them: see the table in docs/database.md."""
     with replicated_postgresql(synchronous=synchronous) as servers:
@@ -65,6 +64,7 @@ async def test_cluster_survives_a_database_restart_and_dump(tmp_path: Path) -> N
         assert "coord" in (tmp_path / "dump").read_text()
 
 
+@pytest.mark.search
 @pytest.mark.parametrize("kind", PAIRS)
 def test_guarantees_hold_across_repeated_failovers(kind: str, tmp_path: Path) -> None:
     switch_often(kind, 4, tmp_path)

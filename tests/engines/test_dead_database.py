@@ -19,7 +19,7 @@ from tests.support.databases.servers import PostgreSQL, new_schema, postgresql
 from tests.support.dev_cluster import coord
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 REASON = "PostgreSQL does not answer, so nobody can get a lock"
 

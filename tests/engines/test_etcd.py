@@ -18,7 +18,7 @@ from tests.support.databases.processes import ServerProcess
 from tests.support.databases.servers import Etcd, etcd
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.more
+pytestmark = pytest.mark.slow
 
 
 @contextlib.contextmanager

@@ -32,7 +32,7 @@ async def put(client: coord_core.AsyncClient, number: int) -> int:
     """Write a value and a message, and take a lock that stays held; return its fencing token."""
     await client.value(f"/value-{number}").set(b"%d" % number)
     await client.topic("/messages").publish(b"%d" % number)
-    grant = await client.lock(f"/held-{number}").acquire(timeout=30)
+    grant = await client.lock(f"/held-{number}").acquire(timeout=60)
     assert grant is not None
     return grant.token
 

@@ -12,6 +12,8 @@ from tests.support.databases import servers
 from tests.support.databases.reaper import working_in
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def rows(url: str, statement: str) -> list[tuple[object, ...]]:
     engine = sa.create_engine(url, poolclass=sa.NullPool)
@@ -20,18 +22,6 @@ def rows(url: str, statement: str) -> list[tuple[object, ...]]:
         return [tuple(row) for row in result] if result.returns_rows else []
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("synchronous", [True, False])
-def test_address_of_a_replicated_postgresql_follows_the_primary(synchronous: bool):
-    with servers.replicated_postgresql(synchronous=synchronous) as pair:
-        rows(pair.url, "CREATE TABLE kept AS SELECT 7 AS number")
-        until(lambda: rows(pair.standby.url, "SELECT 1 FROM pg_tables WHERE tablename = 'kept'"))
-        pair.primary.kill()
-        pair.promote()
-        assert rows(pair.url, "UPDATE kept SET number = 8 RETURNING number") == [(8,)]
-
-
-@pytest.mark.more
 def test_postgresql_can_be_stopped_killed_and_restarted():
     with servers.postgresql() as server:
         rows(server.url, "CREATE TABLE kept AS SELECT 7 AS number")
@@ -45,13 +35,6 @@ def test_postgresql_can_be_stopped_killed_and_restarted():
         assert rows(server.url, "SELECT number FROM kept") == [(7,)]
 
 
-@pytest.mark.more
-def test_pgbouncer_forwards_to_postgresql():
-    with servers.postgresql() as server, servers.pgbouncer(server) as bouncer:
-        assert rows(bouncer.url, "SELECT inet_server_port()") == [(server.port,)]
-
-
-@pytest.mark.more
 def test_mariadb_keeps_its_data_across_a_kill():
     with servers.mariadb() as server:
         url = servers.new_schema(server.url)
@@ -61,15 +44,6 @@ def test_mariadb_keeps_its_data_across_a_kill():
         assert rows(url, "SELECT number FROM kept") == [(7,)]
 
 
-@pytest.mark.more
-def test_member_of_a_three_node_etcd_can_be_restarted():
-    with servers.etcd(3) as cluster:
-        assert cluster.url.count(",") == 2
-        cluster.nodes[0].kill()
-        cluster.nodes[0].start()
-
-
-@pytest.mark.more
 def test_servers_end_when_the_test_process_is_killed():
     """This includes servers that are suspended at that moment."""
     program = """

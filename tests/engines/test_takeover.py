@@ -15,7 +15,7 @@ from tests.support.databases.servers import new_schema
 from tests.support.waiting import until
 
 
-@pytest.fixture(params=["postgresql_server", pytest.param("etcd_server", marks=pytest.mark.more)])
+@pytest.fixture(params=["postgresql_server", "etcd_server"])
 def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
     with nodes_on(new_schema(request.getfixturevalue(request.param).url), tmp_path, 3) as found:
         yield found
@@ -43,7 +43,7 @@ def test_clients_continue_after_the_active_node_was_killed_or_stopped(nodes: Nod
         assert kept.is_held_locally()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_standby_has_the_state_when_it_takes_over(nodes: Nodes) -> None:
     """It does not apply the followed entries again, and reads no snapshot."""
     start(nodes, "n1", "n2")
@@ -70,7 +70,7 @@ async def _write_values(url: str, count: int) -> None:
         await asyncio.gather(*(client.value(f"/{number}").set(b"%d" % number) for number in range(count)))
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_stalled_active_node_grants_no_lock_when_it_resumes(nodes: Nodes, tmp_path: Path) -> None:
     """It finds requests in its sockets, and still considers itself the owner."""
     start(nodes, "n1")

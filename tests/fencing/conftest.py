@@ -43,7 +43,7 @@ def sqlite_url(tmp_path: Path) -> str:
     return f"sqlite:///{tmp_path / 'store.db'}?timeout=60"
 
 
-@pytest.fixture(params=["postgresql", "sqlite"])
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.more)])
 def database_url(request: pytest.FixtureRequest) -> str:
     """A database that has nothing in it yet."""
     if request.param == "sqlite":

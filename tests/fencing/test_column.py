@@ -13,8 +13,6 @@ from tests.fencing.conftest import fresh_schema
 
 NAME = "/jobs/nightly"
 
-pytestmark = pytest.mark.xdist_group("fencing")
-
 
 class Base(DeclarativeBase):
     pass
@@ -87,6 +85,7 @@ def test_fencing_token_is_stored_even_if_the_update_matches_no_row(store: sa.Eng
         execute(store, first.values(state="late"), 7)
 
 
+@pytest.mark.more
 def test_row_whose_token_was_checked_stays_locked_until_the_transaction_ends(postgresql_url: str):
     """Also if nothing was written to it: what else the transaction writes depends on the comparison."""
     engine = sa.create_engine(fresh_schema(postgresql_url))

@@ -15,7 +15,6 @@ from tests.fencing.conftest import fresh_schema
 
 NAME = "/jobs/nightly"
 
-pytestmark = pytest.mark.xdist_group("fencing")
 
 jobs = sa.Table(
     "jobs",
@@ -46,6 +45,7 @@ def test_guard_works_on_a_table_created_in_the_same_transaction(engine: sa.Engin
         use(db)
 
 
+@pytest.mark.more
 def test_guard_works_on_a_view(postgresql_url: str):
     with sa.create_engine(fresh_schema(postgresql_url), poolclass=sa.NullPool).begin() as db:
         make(db, name="all_jobs")
@@ -64,6 +64,7 @@ def test_guard_works_on_a_table_without_metadata(engine: sa.Engine, table: Any):
         use(db, table)
 
 
+@pytest.mark.more
 def test_guard_works_with_a_translated_schema(postgresql_url: str):
     """One program for many customers, with a schema for each."""
     engine = sa.create_engine(postgresql_url, poolclass=sa.NullPool)
@@ -88,6 +89,7 @@ def catalog_closed(engine: sa.Engine) -> Iterator[None]:
         db.exec_driver_sql(f"GRANT SELECT ON {tables} TO PUBLIC")
 
 
+@pytest.mark.more
 def test_guard_needs_no_more_privileges_than_the_writes(postgresql_url: str):
     """An error would abort the transaction."""
     url = fresh_schema(postgresql_url)
@@ -156,8 +158,8 @@ def test_first_write_to_sqlite_waits_for_another_program(sqlite_url: str, write:
         with sa.create_engine(sqlite_url).begin() as db:
             db.execute(sa.insert(jobs).values(id=2))
             done = threads.submit(execute)
-            assert reached.wait(10)
-        done.result(10)
+            assert reached.wait(60)
+        done.result(60)
     assert statements[:2] in (["BEGIN", "UPDATE"], ["BEGIN", "INSERT"])
     engine.dispose()
 

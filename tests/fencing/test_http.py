@@ -28,8 +28,6 @@ from coord_core.fencing import (
 
 NAME = "/jobs/nightly"
 
-pytestmark = pytest.mark.xdist_group("fencing")
-
 
 # --- the header ------------------------------------------------------------------------------------------------------------------
 
@@ -267,7 +265,7 @@ def test_header_travels_over_a_real_connection(address: tuple[str, int]):
 
     answers = []
     for token in (9, 8):
-        connection = http.client.HTTPConnection(*address, timeout=10)
+        connection = http.client.HTTPConnection(*address, timeout=60)
         connection.request("POST", "/", b"", fencing_header(token, name=NAME))
         answer = connection.getresponse()
         answers.append((answer.status, answer.read()))

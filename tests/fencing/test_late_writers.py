@@ -23,16 +23,15 @@ from coord_core.fencing import Fencing, MemoryFences, WsgiFencing
 from tests.fencing.conftest import fresh_schema
 from tests.fencing.stores import KINDS, ColumnStore, SqlStore, open_store
 from tests.support.dev_cluster import Dev
+from tests.support.tiers import more, slow
 
 NAME = "/jobs/nightly"
-#: The kinds of store for which `make test` runs the whole scenario.
-QUICK = ("postgresql", "postgresql-column", "http")
+#: The kinds of store for which `make test-more` runs the whole scenario.  The others run nightly.
+MAIN_KINDS = ("postgresql", "http")
 ROOT = Path(__file__).resolve().parents[2]
 
-pytestmark = pytest.mark.xdist_group("fencing")
 
-
-@pytest.fixture(params=[kind if kind in QUICK else pytest.param(kind, marks=pytest.mark.more) for kind in KINDS])
+@pytest.fixture(params=[more(kind) if kind in MAIN_KINDS else slow(kind) for kind in KINDS])
 def place(request: pytest.FixtureRequest) -> tuple[str, str]:
     """A kind of store, and the address of an empty one."""
     kind: str = request.param
@@ -76,7 +75,6 @@ class Writer:
         self.process.communicate()
 
 
-@pytest.mark.quick(1)
 def test_holder_suspended_beyond_its_lease_writes_nothing(cluster: Dev, place: tuple[str, str]):
     """Its successor's write remains."""
     url = f"{cluster.url}/late-{place[0]}"
@@ -130,7 +128,7 @@ def _write_many(place: tuple[str, str], seed: int, begin: threading.Barrier) -> 
 # commit order.
 @pytest.mark.more
 @pytest.mark.parametrize("place", [kind for kind in KINDS if not kind.endswith("guard-last")], indirect=True)
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, slow(1)])
 def test_tokens_of_accepted_writes_never_decrease(place: tuple[str, str], seed: int):
     """Several writers use random tokens in any order.  Each accepted write is there exactly once."""
     begin = threading.Barrier(WRITERS)

@@ -22,8 +22,6 @@ from tests.support.waiting import until
 NAME = "/jobs/nightly"
 APPEND = "return redis.call('RPUSH', KEYS[1], ARGV[1])"
 
-pytestmark = pytest.mark.xdist_group("fencing")
-
 
 @pytest.fixture
 def fences(redis_client: redis.Redis) -> RedisFences:
@@ -290,6 +288,7 @@ def test_guard_works_with_a_mock_client_that_answers_only_the_script():
         RedisFences(client).set("report", "late", 8, name=NAME)
 
 
+@pytest.mark.more
 def test_valkey_client_works(redis_socket: str, redis_client: redis.Redis):
     """It has errors of its own, also for a script that the server does not know."""
     import valkey
@@ -310,6 +309,7 @@ def test_a_pipeline_is_refused(redis_client: redis.Redis):
         RedisFences(pipeline).set("report", "new", 9, name=NAME)
 
 
+@pytest.mark.more
 def test_redis_cluster_keeps_the_token_in_the_slot_of_the_data():
     """A hash tag in the name puts the token there; without one, the client refuses to send the script."""
     with contextlib.ExitStack() as stack:

@@ -17,7 +17,6 @@ NAME = "/jobs/nightly"
 #: A large fencing token, as after `coord recover`.
 LARGE = 2**53 - 2
 
-pytestmark = pytest.mark.xdist_group("fencing")
 
 jobs = sa.Table(
     "jobs",
@@ -105,6 +104,7 @@ def check_small(engine: sa.Engine, type_: str, caplog: pytest.LogCaptureFixture)
     assert len(caplog.messages) == 2
 
 
+@pytest.mark.more
 @on("postgresql", "INTEGER", "REAL")
 def test_small_column_works_until_a_token_does_not_fit(engine: sa.Engine, type_: str, caplog: pytest.LogCaptureFixture):
     check_small(engine, type_, caplog)
@@ -139,6 +139,7 @@ def check_large(engine: sa.Engine, type_: str, caplog: pytest.LogCaptureFixture)
     assert not caplog.messages
 
 
+@pytest.mark.more
 @on("postgresql", "BIGINT", "NUMERIC", "DOUBLE PRECISION")
 def test_large_postgresql_column_types_hold_every_token(engine: sa.Engine, type_: str, caplog: pytest.LogCaptureFixture):
     check_large(engine, type_, caplog)

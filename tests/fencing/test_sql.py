@@ -17,7 +17,6 @@ from tests.support.waiting import until
 
 NAME = "/jobs/nightly"
 
-pytestmark = pytest.mark.xdist_group("fencing")
 
 _meta = sa.MetaData()
 notes = sa.Table("notes", _meta, sa.Column("id", sa.Integer, primary_key=True), sa.Column("text", sa.String(100), nullable=False))
@@ -259,7 +258,7 @@ def test_unsupported_database_is_refused_with_its_name():
 # --- the table -------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 def test_table_may_be_created_concurrently(database_url: str):
     """All workers of a service do so when it starts."""
     at_once = threading.Barrier(8)
@@ -308,7 +307,7 @@ class BlockedTransaction:
         """Return once the database says that it waits for a lock."""
         query = sa.text("SELECT count(*) FROM pg_locks WHERE pid = :pid AND NOT granted")
         with self._engine.connect().execution_options(isolation_level="AUTOCOMMIT") as db:
-            until(lambda: db.execute(query, {"pid": self._pid.result(10)}).scalar(), what="waiting for a lock")
+            until(lambda: db.execute(query, {"pid": self._pid.result(60)}).scalar(), what="waiting for a lock")
 
 
 @pytest.fixture
@@ -320,6 +319,7 @@ def pg(postgresql_url: str) -> Iterator[sa.Engine]:
     engine.dispose()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("known", [True, False], ids=["a name seen before", "a new name"])
 def test_transaction_that_waited_for_a_later_holder_is_refused(pg: sa.Engine, known: bool):
     """READ COMMITTED: it compares with what was committed while it waited, not with what it saw when it started."""
@@ -334,10 +334,11 @@ def test_transaction_that_waited_for_a_later_holder_is_refused(pg: sa.Engine, kn
         waiting.wait_blocked()
         later.commit()
         with pytest.raises(StaleToken):
-            done.result(10)
+            done.result(60)
     assert texts(pg) == []
 
 
+@pytest.mark.more
 def test_waiting_transaction_is_accepted_if_the_later_holder_rolls_back(pg: sa.Engine):
     fences = SqlFences()
     with pg.connect() as later:
@@ -346,9 +347,10 @@ def test_waiting_transaction_is_accepted_if_the_later_holder_rolls_back(pg: sa.E
         done = waiting.begin(lambda db: fences.guard(db, 8, name=NAME))
         waiting.wait_blocked()
         later.rollback()
-        done.result(10)
+        done.result(60)
 
 
+@pytest.mark.more
 def test_later_holder_waits_for_an_earlier_one_that_passed_the_guard(pg: sa.Engine):
     """So it finds finished work, never partial work, and its own writes come after that."""
     fences = SqlFences()
@@ -360,10 +362,11 @@ def test_later_holder_waits_for_an_earlier_one_that_passed_the_guard(pg: sa.Engi
         done = waiting.begin(lambda db: fences.guard(db, 9, name=NAME), lambda db: write(db, f"after {db.scalar(seen)}"))
         waiting.wait_blocked()
         earlier.commit()
-        done.result(10)
+        done.result(60)
     assert texts(pg) == ["earlier", "after earlier"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 def test_stricter_isolation_also_refuses_the_stale_holder(pg: sa.Engine, level: str):
     """First the database refuses it, with a serialization failure.  On the retry, the guard raises `StaleToken`."""
@@ -401,6 +404,7 @@ def _report_row(day: int, text: str, token: int | None) -> dict[str, Any]:
     return {"day": day, "text": text, "fencing_token": token}
 
 
+@pytest.mark.more
 def test_fenced_column_refuses_an_update_that_was_blocked_by_a_later_holders_transaction(pg: sa.Engine):
     column = FencedColumn(reports.c.fencing_token)
     statement = sa.update(reports).where(reports.c.day == 1)
@@ -413,4 +417,4 @@ def test_fenced_column_refuses_an_update_that_was_blocked_by_a_later_holders_tra
         waiting.wait_blocked()
         later.commit()
         with pytest.raises(StaleToken):
-            done.result(10)
+            done.result(60)

@@ -15,11 +15,11 @@ from sqlalchemy.orm import sessionmaker
 from coord_core.errors import StaleToken
 from coord_core.fencing import FencedColumn, SqlFences
 from tests.fencing.conftest import fresh_schema
+from tests.support.tiers import more, slow
 
 NAME = "/jobs/nightly"
 STALE, LATER = 100, 200
 
-pytestmark = pytest.mark.xdist_group("fencing")
 
 _meta = sa.MetaData()
 accounts = sa.Table(
@@ -76,23 +76,26 @@ class Setting:
 
 
 DELETE, WAL = "PRAGMA journal_mode = delete", "PRAGMA journal_mode = wal"
+#: The default of MariaDB 11.6 and newer.
+SNAPSHOT_ISOLATION = Setting("mariadb", "REPEATABLE READ", "SET innodb_snapshot_isolation = 1")
+
 SETTINGS = [
-    *(Setting("postgresql", level) for level in ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")),
     Setting("sqlite", None, DELETE),
-    Setting("sqlite", "BEGIN", WAL),
-    Setting("sqlite", "BEGIN IMMEDIATE", WAL),
-]
-MORE = [
-    Setting("sqlite", None, WAL),
-    Setting("sqlite", "BEGIN", DELETE),
-    Setting("sqlite", "BEGIN IMMEDIATE", DELETE),
-    *(Setting("mariadb", level) for level in ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")),
-    # The default of MariaDB 11.6 and newer.
-    Setting("mariadb", "REPEATABLE READ", "SET innodb_snapshot_isolation = 1"),
+    more(Setting("sqlite", "BEGIN", WAL)),
+    slow(Setting("sqlite", "BEGIN IMMEDIATE", WAL)),
+    slow(Setting("sqlite", None, WAL)),
+    slow(Setting("sqlite", "BEGIN", DELETE)),
+    slow(Setting("sqlite", "BEGIN IMMEDIATE", DELETE)),
+    more(Setting("postgresql", "READ COMMITTED")),
+    more(Setting("postgresql", "REPEATABLE READ")),
+    slow(Setting("postgresql", "SERIALIZABLE")),
+    more(Setting("mariadb", "REPEATABLE READ")),
+    more(SNAPSHOT_ISOLATION),
+    *(slow(Setting("mariadb", level)) for level in ("READ UNCOMMITTED", "READ COMMITTED", "SERIALIZABLE")),
 ]
 
 
-@pytest.fixture(params=[*SETTINGS, *(pytest.param(each, marks=pytest.mark.more) for each in MORE)], ids=str)
+@pytest.fixture(params=SETTINGS, ids=str)
 def engine(request: pytest.FixtureRequest) -> Iterator[sa.Engine]:
     setting: Setting = request.param
     url: str = request.getfixturevalue(f"{setting.database}_url")
@@ -265,14 +268,13 @@ def check_every_step(engine: sa.Engine, program: Program) -> None:
     assert any(passed), "the later holder never got through"
 
 
-@pytest.mark.quick(12)
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.__name__)
 def test_a_stale_holder_writes_nothing_wherever_it_was_stopped(engine: sa.Engine, program: Program):
     check_every_step(engine, program)
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("engine", [MORE[-1]], indirect=True, ids=str)
+@pytest.mark.parametrize("engine", [SNAPSHOT_ISOLATION], indirect=True, ids=str)
 def test_guard_rechecks_the_token_after_a_row_changed_error(engine: sa.Engine):
     """MariaDB reports only that the row has changed, which need not be by a later holder."""
 
@@ -300,7 +302,7 @@ def test_guard_rechecks_the_token_after_a_row_changed_error(engine: sa.Engine):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("engine", [MORE[-1]], indirect=True, ids=str)
+@pytest.mark.parametrize("engine", [SNAPSHOT_ISOLATION], indirect=True, ids=str)
 @pytest.mark.parametrize("has_session", [False, True], ids=["connection", "session"])
 def test_fenced_transaction_raises_stale_token_if_a_later_holder_has_written(engine: sa.Engine, has_session: bool):
     """MariaDB refuses the program's own statement, before the guard at the end of the block."""
@@ -316,9 +318,8 @@ def test_fenced_transaction_raises_stale_token_if_a_later_holder_has_written(eng
         write_late()
 
 
-@pytest.mark.parametrize(
-    "engine", [Setting("postgresql", None), pytest.param(Setting("mariadb", None), marks=pytest.mark.more)], indirect=True, ids=str
-)
+@pytest.mark.more
+@pytest.mark.parametrize("engine", [Setting("postgresql", None), Setting("mariadb", None)], indirect=True, ids=str)
 def test_a_prepared_transaction_keeps_later_holders_waiting(engine: sa.Engine):
     check_every_step(engine, commit_in_two_phases)
 

@@ -99,6 +99,7 @@ def test_full_memory_fences_refuse_new_names_instead_of_evicting():
     assert (fences.newest("/a"), fences.newest("/b")) == (9, None)
 
 
+@pytest.mark.more
 def test_importing_fencing_imports_neither_sqlalchemy_nor_redis():
     """Each guard is imported on first use."""
     code = "import coord_core.fencing, sys; print([m for m in ('sqlalchemy', 'redis') if m in sys.modules])"
@@ -106,6 +107,7 @@ def test_importing_fencing_imports_neither_sqlalchemy_nor_redis():
     assert run.stdout.strip() == "[]"
 
 
+@pytest.mark.more
 def test_the_redis_guard_is_importable_without_redis():
     """The user installs redis-py; coord does not depend on it."""
     code = "import sys; sys.modules['redis'] = None; from coord_core.fencing import RedisFences; print(RedisFences(None).key('/a'))"

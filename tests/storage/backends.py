@@ -2,16 +2,15 @@
 
 from pathlib import Path
 
-import pytest
-
 from coord_core.storage.api import Storage
 from coord_core.storage.engine import open_engine
 from coord_core.storage.shared import SharedStorage
 from coord_core.storage.sqlite.sqlite import SqliteStorage
 from tests.simulator.disks.memory_storage import MemoryStorage
+from tests.support.tiers import more
 
-#: Parameters for tests: databases that `make deps` does not install.
-MORE_ENGINES = [pytest.param(name, marks=pytest.mark.more) for name in ("mariadb", "etcd")]
+#: Parameters for tests: the real databases.
+DATABASES = [more(name) for name in ("postgresql", "mariadb", "etcd")]
 
 
 class OnMemory:

@@ -11,11 +11,12 @@ from coord_core.storage.engine.etcd import storage as etcd_storage
 from coord_core.storage.engine.etcd.storage import EtcdStorage
 from coord_core.storage.engine.sql import database
 from coord_core.storage.sqlite.sqlite import SqliteStorage
-from tests.storage.backends import MORE_ENGINES, OnEngine, OnMemory, OnSqlite, Place
+from tests.storage.backends import DATABASES, OnEngine, OnMemory, OnSqlite, Place
 from tests.storage.etcd_in_memory import EtcdInMemory, gateway
 from tests.storage.sample_data import BOOTSTRAP
 from tests.support.databases.servers import PgBouncer, PostgreSQL, new_schema, pgbouncer
 from tests.support.dev_cluster import TIMEOUT_S
+from tests.support.tiers import more
 
 
 @pytest.fixture(autouse=True)
@@ -24,6 +25,8 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_REQUEST_TIMEOUT_S", "_HEARTBEAT_TIMEOUT_S"):
         monkeypatch.setattr(etcd_storage, name, TIMEOUT_S)
     monkeypatch.setitem(database._LIBPQ_DEFAULTS, "connect_timeout", round(TIMEOUT_S))
+    monkeypatch.setattr("coord_core.storage.engine.password_file.READ_S", TIMEOUT_S)
+    monkeypatch.setattr("coord_core.storage.engine.sql.primary._QUERY_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(database, "_NETWORK_TIMEOUT_S", round(TIMEOUT_S))
 
 
@@ -70,11 +73,11 @@ def open_etcd() -> Iterator[Callable[[str], EtcdStorage]]:
 @pytest.fixture(scope="session")
 def etcd_in_memory() -> Iterator[str]:
     """The URL of an etcd."""
-    with gateway(EtcdInMemory().answer) as port:
+    with gateway(EtcdInMemory().answer, poll_s=0.5) as port:
         yield f"etcd://127.0.0.1:{port}"
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgresql", "etcd in memory", *MORE_ENGINES])
+@pytest.fixture(params=["memory", "sqlite", more("etcd in memory"), *DATABASES])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
     place: Place
     if request.param == "memory":
@@ -95,10 +98,30 @@ def formed_place(place: Place) -> Place:
     return place
 
 
+#: These storages share most code with another one: etcd with the one in memory, and the rest with PostgreSQL.
+_SIMILAR = ("etcd", "mariadb", "portable", "pgbouncer")
+#: The tests that run on them outside the nightly run.
+_MAIN_TESTS = (
+    "test_random_writes_leave_the_expected_content",
+    "test_random_writes_with_snapshots_leave_the_expected_content",
+    "test_batch_larger_than_a_log_row_is_stored_whole",
+    "test_records_are_there_after_a_restart_with_every_field",
+    "test_expired_records_are_deleted_and_the_rest_stay",
+    "test_only_one_of_several_concurrent_takeovers_succeeds",
+    "test_formerly_active_node_cannot_write",
+    "test_a_successor_has_everything_that_was_acknowledged",
+    "test_standby_loads_only_the_missing_log_entries_at_takeover",
+)
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Limit the quick run to the contract tests with few random writes, because tests on databases are the slowest."""
+    """Leave most variants of the contract tests on databases to the nightly run: all but the first for each storage."""
+    seen: set[tuple[str, str]] = set()
     for item in items:
         parameters = getattr(getattr(item, "callspec", None), "params", {})
-        is_contract = item.path.name == "test_contract.py" and parameters.get("seed", 0) == 0
-        if parameters.get("place") in ("postgresql", "etcd in memory") and not is_contract:
-            item.add_marker(pytest.mark.more)
+        storage = parameters.get("place", parameters.get("open_shared"))
+        if storage and item.path.parent == Path(__file__).parent and item.get_closest_marker("more"):
+            test = item.name.partition("[")[0]
+            if (test, storage) in seen or (storage in _SIMILAR and test not in _MAIN_TESTS):
+                item.add_marker(pytest.mark.slow)
+            seen.add((test, storage))

@@ -22,8 +22,8 @@ _COMPARISON_OPERATORS = {"EQUAL": eq, "GREATER": gt}
 
 
 @contextmanager
-def gateway(answer: Callable[[str, Any, str], Answer], tls: ssl.SSLContext | None = None) -> Iterator[int]:
-    """Run a server, and yield its port.  `answer` gets path, request and token."""
+def gateway(answer: Callable[[str, Any, str], Answer], tls: ssl.SSLContext | None = None, *, poll_s: float = 0.01) -> Iterator[int]:
+    """Run a server, and yield its port.  `answer` gets path, request and token.  The shutdown takes up to `poll_s`."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -49,7 +49,7 @@ def gateway(answer: Callable[[str, Any, str], Answer], tls: ssl.SSLContext | Non
         server.daemon_threads = True
         if tls is not None:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread = threading.Thread(target=server.serve_forever, args=(poll_s,))
         thread.start()
         try:
             yield server.server_address[1]

@@ -80,8 +80,7 @@ def test_entries_at_or_below_the_last_index_replace_the_rest_of_the_log(formed_p
     assert content(formed_place.restart()) == (INITIAL_HARD_STATE, expected + entries(first + 2, 1, term=2))
 
 
-@pytest.mark.quick(4)
-@pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 8))])
+@pytest.mark.parametrize("seed", [0, *map(slow, range(1, 8))])
 def test_random_writes_leave_the_expected_content(formed_place: Place, seed: int) -> None:
     """Appends, replacements and hard states in any order, with restarts between them."""
     for step, (batch, expected) in enumerate(islice(random_batches(seed), 60)):

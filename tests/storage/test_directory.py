@@ -88,6 +88,7 @@ def test_file_in_place_of_the_directory_is_reported(tmp_path: Path) -> None:
         assert "Errno" not in error.value.message
 
 
+@pytest.mark.more
 def test_other_process_is_refused_until_the_holder_dies(tmp_path: Path, open_sqlite: Open) -> None:
     """The lock is released when the process dies, in any way: a kill leaves nothing to clean up."""
     hold = (

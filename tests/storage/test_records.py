@@ -214,7 +214,7 @@ def test_no_other_process_can_open_the_database(formed: SqliteStorage, tmp_path:
     assert sorted(path.name for path in (tmp_path / "node").glob("coord.db*")) == ["coord.db", "coord.db-wal"]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_write_ahead_log_stays_bounded_while_a_reader_runs_concurrently_with_the_writer(
     formed: SqliteStorage, tmp_path: Path
 ) -> None:

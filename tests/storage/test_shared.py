@@ -24,10 +24,11 @@ from coord_core.storage.engine.sql.storage import SqlStorage
 from coord_core.storage.shared import LogPosition, Ownership, SharedStorage
 from coord_core.storage.snapshots import Chunk, Staging, chunk_crc
 from coord_core.types import LogIndex
-from tests.storage.backends import MORE_ENGINES
+from tests.storage.backends import DATABASES
 from tests.storage.sample_data import BOOTSTRAP, INITIAL_HARD_STATE, content, entries, state
 from tests.storage.staging import pieces, published, staged, take
 from tests.storage.topic_records import held, records
+from tests.support import tiers
 from tests.support.databases.ownership import own
 from tests.support.databases.servers import PostgreSQL, new_schema
 from tests.support.waiting import until
@@ -35,14 +36,7 @@ from tests.support.waiting import until
 Open = Callable[[], SharedStorage]
 
 
-@pytest.fixture(
-    params=[
-        "postgresql",
-        "etcd in memory",
-        *(pytest.param(name, marks=pytest.mark.more) for name in ("portable", "pgbouncer")),
-        *MORE_ENGINES,
-    ]
-)
+@pytest.fixture(params=["etcd in memory", *DATABASES, tiers.more("portable"), tiers.more("pgbouncer")])
 def open_shared(request: pytest.FixtureRequest) -> Iterator[Open]:
     """Opens the storage of another node on the same database.  "portable": on PostgreSQL, without its fast path."""
     is_portable = request.param == "portable"
@@ -125,6 +119,7 @@ def test_active_node_that_stalls_in_a_transaction_does_not_block_a_takeover(
         first.write(Batch())
 
 
+@pytest.mark.slow
 def test_active_node_that_stalls_in_the_middle_of_a_statement_does_not_block_a_takeover(
     open_shared: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,7 +165,7 @@ WRITES = {
 }
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("what", WRITES)
 def test_formerly_active_node_cannot_write(open_shared: Open, what: str) -> None:
     """Rule 2, and rule 3: an empty batch proves that the caller still owned it."""
@@ -199,6 +194,7 @@ def test_formerly_active_node_is_fenced_when_it_reads_records_that_its_successor
         first.read_records(topic, 0, 10, 1_000)
 
 
+@pytest.mark.more
 def test_node_whose_takeover_was_lost_in_a_database_failover_is_fenced(postgresql_server: PostgreSQL) -> None:
     """On the new server, another node takes the same epoch."""
     url = new_schema(postgresql_server.url)
@@ -213,7 +209,7 @@ def test_node_whose_takeover_was_lost_in_a_database_failover_is_fenced(postgresq
         owner.write(Batch(entries(2, 1)))
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("portable", [False, True], ids=["fast path", "portable"])
 def test_takeover_waits_for_the_write_in_progress(postgresql_server: PostgreSQL, portable: bool) -> None:
     """Rule 2.  Otherwise the write would land after the next owner has read the log."""
@@ -245,7 +241,7 @@ def test_takeover_waits_for_the_write_in_progress(postgresql_server: PostgreSQL,
         assert content(successor)[1] == entries(2, 1)
 
 
-@pytest.mark.quick(2)
+@pytest.mark.more
 @pytest.mark.parametrize("portable", [False, True], ids=["fast path", "portable"])
 @pytest.mark.parametrize("batch", [Batch(entries(4, 1)), Batch()], ids=["entries", "a read barrier"])
 def test_write_is_refused_if_the_database_has_lost_the_previous_one(
@@ -314,7 +310,7 @@ def test_a_successor_has_everything_that_was_acknowledged(open_shared: Open) -> 
     )
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_repeated_takeovers_lose_no_write(open_shared: Open) -> None:
     """Checks all guarantees at once: no gap, nothing acknowledged is missing, and terms never fall."""
     own(open_shared()).write(Batch())
@@ -363,7 +359,7 @@ def test_repeated_takeovers_lose_no_write(open_shared: Open) -> None:
     assert len({data.partition(b"@")[0] for data in acknowledged}) == len(acknowledged), "no index was acknowledged twice"
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 def test_nodes_that_start_together_make_one_cluster(open_shared: Open) -> None:
     """The database has no tables yet.  Each node sees which cluster was formed, and loads it."""
     clusters: list[str] = []

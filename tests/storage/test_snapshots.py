@@ -234,8 +234,7 @@ class RandomWrites:
         return found
 
 
-@pytest.mark.quick(4)
-@pytest.mark.parametrize("seed", [*range(3), *map(slow, range(3, 10))])
+@pytest.mark.parametrize("seed", [0, *map(slow, range(1, 10))])
 def test_random_writes_with_snapshots_leave_the_expected_content(formed_place: Place, seed: int) -> None:
     """Appends, cuts, stagings, publishings, installs and discards in any order, with restarts between them."""
     model = RandomWrites(seed)
@@ -394,6 +393,7 @@ def test_leftover_chunks_from_before_a_restart_are_deleted(formed: SqliteStorage
     assert chunks_on_disk(storage) == 3
 
 
+@pytest.mark.more
 def test_file_size_depends_on_retained_data_not_on_total_writes(formed: SqliteStorage) -> None:
     """Pages of trimmed rows and removed chunks are used again."""
     index, sizes = 1, []
@@ -412,7 +412,7 @@ def test_file_size_depends_on_retained_data_not_on_total_writes(formed: SqliteSt
     assert max(sizes[10:]) <= 1.3 * sizes[9]
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("file", ["coord.db", "coord.db-wal", "mark"])
 def test_flipped_bit_anywhere_is_detected_or_harmless(tmp_path: Path, open_sqlite: Open, file: str) -> None:
     """No single bit of any file makes the node load something else than what was written."""

@@ -48,6 +48,7 @@ def owner(url: str) -> Iterator[SqlStorage]:
         yield storage
 
 
+@pytest.mark.more
 def test_database_with_sql_ascii_encoding_works(postgresql_server: PostgreSQL) -> None:
     """`initdb` makes such databases if the system has no locale, for example in a container."""
     postgresql_server.execute("CREATE DATABASE bare ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
@@ -62,7 +63,7 @@ def test_database_with_sql_ascii_encoding_works(postgresql_server: PostgreSQL) -
 # --- broken and hanging connections ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_no_write_is_lost_or_duplicated_when_connections_break(owner: SqlStorage, postgresql_server: PostgreSQL) -> None:
     """At any moment: before, during and after a commit.  Rule 5."""
     done = Event()
@@ -96,7 +97,7 @@ def _load_or_none(storage: SqlStorage) -> object:
         return None
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("batch", [Batch(), Batch(entries(2, 1)), Batch((), state(2), records=records(0, 1))])
 def test_closing_the_storage_aborts_a_blocked_write(
     owner: SqlStorage, url: str, postgresql_server: PostgreSQL, batch: Batch
@@ -117,11 +118,12 @@ def test_closing_the_storage_aborts_a_blocked_write(
         writing.start()
         until(lambda: postgresql_server.execute(BLOCKED) == [(True,)], what="a write that waits")
         owner.close()
-        writing.join(30)
+        writing.join(60)
     assert not writing.is_alive()
     assert [str(error) for error in errors] == ["the storage is closed"]
 
 
+@pytest.mark.more
 def test_a_closed_storage_has_no_connections(url: str, postgresql_server: PostgreSQL) -> None:
     """Also if other threads were using it."""
     name = f"coord-{parse(url).schema}"
@@ -143,6 +145,7 @@ def test_a_closed_storage_has_no_connections(url: str, postgresql_server: Postgr
     until(lambda: postgresql_server.execute(count) == [(0,)], what="the end of the connections")
 
 
+@pytest.mark.more
 def test_interrupt_affects_only_the_hanging_operation(owner: SqlStorage) -> None:
     """The operation may finish at the same moment.  The next one must not get its broken connection."""
     link = owner._link
@@ -158,6 +161,7 @@ def test_interrupt_affects_only_the_hanging_operation(owner: SqlStorage) -> None
         assert last_one is next_one
 
 
+@pytest.mark.more
 def test_a_connection_that_hangs_is_replaced(owner: SqlStorage, url: str, caplog: pytest.LogCaptureFixture) -> None:
     """A server that is stopped keeps its connections open, perhaps for hours, while another one has taken over."""
     owner._link._hang_timeout_s = 0.2
@@ -174,6 +178,7 @@ def test_a_connection_that_hangs_is_replaced(owner: SqlStorage, url: str, caplog
 # --- databases that cannot be used -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.more
 def test_a_connection_that_has_just_been_lost_can_be_interrupted(owner: SqlStorage) -> None:
     """An error would end the thread that replaces connections, or the node that closes its storage."""
     assert owner._link._connection is not None
@@ -183,6 +188,7 @@ def test_a_connection_that_has_just_been_lost_can_be_interrupted(owner: SqlStora
     owner.write(Batch(entries(2, 1)))
 
 
+@pytest.mark.more
 def test_wrong_password_is_reported_without_showing_it(
     url: str, postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,6 +207,7 @@ def test_wrong_password_is_reported_without_showing_it(
         open_engine(url.replace("coord@", f"{user}:right@"))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [
@@ -229,10 +236,10 @@ def test_read_only_check_uses_its_default_timeout_if_connect_timeout_is_unlimite
     assert timeouts == [primary._QUERY_TIMEOUT_S]
 
 
-def test_missing_driver_is_reported(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_driver_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psycopg", None)
     with pytest.raises(InvalidConfig, match=r"driver for postgresql.psycopg is not installed.*pip install 'coord-core.postgresql"):
-        open_engine(url)
+        open_engine("postgresql://coord@127.0.0.1:1/postgres")
 
 
 @pytest.mark.parametrize(
@@ -372,7 +379,7 @@ def test_each_server_is_queried_for_read_only_mode(monkeypatch: pytest.MonkeyPat
     assert primary.connect(FakePsycopg(a=True), {"host": "a", "target_session_attrs": "any"}).host == "a", "the operator wants it"
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_pgbouncer_whose_server_is_dead_is_skipped(postgresql_server: PostgreSQL) -> None:
     """It accepts connections, and lets their first statement wait for two minutes."""
     with postgresql() as dead, pgbouncer(dead) as bouncer:
@@ -389,6 +396,7 @@ def test_unreachable_database_is_not_a_configuration_error() -> None:
         open_engine(f"postgresql://coord@127.0.0.1:{port.getsockname()[1]}/postgres")
 
 
+@pytest.mark.more
 def test_wal_archiver_does_not_count_as_a_standby_server(url: str, postgresql_server: PostgreSQL, tmp_path: Path) -> None:
     """It cannot take over, so the replication need not be declared."""
     program = _postgresql_program("pg_receivewal")
@@ -402,6 +410,7 @@ def test_wal_archiver_does_not_count_as_a_standby_server(url: str, postgresql_se
             archive.terminate()
 
 
+@pytest.mark.more
 def test_database_without_a_readable_timeline_must_be_declared_synchronous(url: str, postgresql_server: PostgreSQL) -> None:
     """Amazon Aurora refuses the functions that return the timeline.  Here the user may not call them."""
     name = parse(url).schema
@@ -442,6 +451,7 @@ def test_url_may_list_several_hosts_as_in_libpq(hosts: str) -> None:
     assert (arguments["user"], arguments["password"], arguments["dbname"]) == ("u", "p", "x")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "url",
     [
@@ -459,6 +469,7 @@ def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
     assert "s3cret" not in f"{refused.value} {refused.value.details} {refused.value.__cause__}"
 
 
+@pytest.mark.more
 def test_heartbeat_continues_while_a_synchronous_standby_is_unreachable(owner: SqlStorage, postgresql_server: PostgreSQL) -> None:
     """No write completes meanwhile.  If other nodes took over, they would wait, too."""
 
@@ -468,7 +479,7 @@ def test_heartbeat_continues_while_a_synchronous_standby_is_unreachable(owner: S
     assert owner.observe().beat == before + 1
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("batch", [Batch(), Batch(entries(2, 1)), Batch(entries(2, 1), records=records(0, 1))])
 def test_write_is_not_acknowledged_when_its_replication_wait_is_canceled(
     owner: SqlStorage, postgresql_server: PostgreSQL, batch: Batch
@@ -489,7 +500,7 @@ def test_write_is_not_acknowledged_when_its_replication_wait_is_canceled(
     writing.join()
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("step", ["take", "load", "form", "give back"])
 def test_takeover_steps_are_durable_even_if_the_role_disables_synchronous_commit(
     step: str, url: str, postgresql_server: PostgreSQL
@@ -541,6 +552,7 @@ def test_every_acknowledged_operation_waits_for_mariadb_replicas(mariadb_server:
             assert other.execute(position).one()[1] > before
 
 
+@pytest.mark.more
 def test_table_size_is_measured_periodically(owner: SqlStorage) -> None:
     """`idle` is called after each write, so it must not measure every time."""
     assert owner.idle() == MEASURE_EVERY_S

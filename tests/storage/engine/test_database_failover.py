@@ -22,8 +22,6 @@ from tests.support.databases.ownership import own
 from tests.support.databases.servers import PostgreSQL, ReplicatedPostgreSQL, new_schema, postgresql, replicated_postgresql
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.more
-
 #: Counts commits that wait for a standby.  There may be several, because coord retries a slow write.
 WAITING = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND application_name = 'coord'"
 
@@ -58,6 +56,7 @@ def opened(stack: ExitStack, url: str) -> SqlStorage:
     return stack.enter_context(closing(storage))
 
 
+@pytest.mark.more
 def test_active_node_replays_writes_that_the_new_database_server_lacks(asynchronous: ReplicatedPostgreSQL) -> None:
     """Entries, votes, records and snapshots.  Then it gives the storage up, and the next owner makes a new cluster."""
     url = f"{new_schema(asynchronous.url)}&coord_replication=asynchronous"
@@ -87,6 +86,7 @@ def test_active_node_replays_writes_that_the_new_database_server_lacks(asynchron
         assert len(other.read_records(records(0, 1)[0][0], 0, 10, 10_000)) == 5
 
 
+@pytest.mark.slow
 def test_new_cluster_replaces_the_old_one_atomically(asynchronous: ReplicatedPostgreSQL) -> None:
     """An owner that ends before it is complete leaves the same work to the next one."""
     url = f"{new_schema(asynchronous.url)}&coord_replication=asynchronous"
@@ -126,6 +126,7 @@ def test_new_cluster_replaces_the_old_one_atomically(asynchronous: ReplicatedPos
         assert other.read_chunk(Staging(int(restored.next_staging)), 0) is not None
 
 
+@pytest.mark.slow
 def test_former_active_node_stops_if_the_database_lost_the_takeover(asynchronous: ReplicatedPostgreSQL) -> None:
     """On the new server it is still the owner, and lacks no entry.  But the successor may have granted locks."""
     url = f"{new_schema(asynchronous.url)}&coord_replication=asynchronous"
@@ -142,6 +143,7 @@ def test_former_active_node_stops_if_the_database_lost_the_takeover(asynchronous
             successor.write(Batch())
 
 
+@pytest.mark.slow
 def test_takeover_waits_for_the_active_node_to_replay_lost_writes(
     asynchronous: ReplicatedPostgreSQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,6 +160,7 @@ def test_takeover_waits_for_the_active_node_to_replay_lost_writes(
         assert standby.take(standby.observe(), "n2", "")
 
 
+@pytest.mark.more
 def test_synchronous_failover_only_delays_writes() -> None:
     """The owner continues, and nothing is missing."""
     with replicated_postgresql(synchronous=True) as servers, ExitStack() as stack:
@@ -175,6 +178,7 @@ def test_synchronous_failover_only_delays_writes() -> None:
         assert content(own(opened(stack, url)))[1] == entries(2, 30)
 
 
+@pytest.mark.slow
 def test_write_waits_for_the_synchronous_standby_even_if_the_role_disables_synchronous_commit() -> None:
     """With synchronous_commit = off, it would be acknowledged, and lost with the primary."""
     with replicated_postgresql(synchronous=True) as servers, ExitStack() as stack:
@@ -194,18 +198,21 @@ def test_write_waits_for_the_synchronous_standby_even_if_the_role_disables_synch
             servers.standby.resume()
 
 
+@pytest.mark.slow
 def test_a_standby_server_is_not_used() -> None:
     """The message says how to find the primary."""
     with replicated_postgresql(synchronous=True) as servers, pytest.raises(Unavailable, match="name all servers"):
         open_engine(new_schema(servers.standby.url))
 
 
+@pytest.mark.slow
 def test_asynchronous_replication_is_refused_unless_the_url_declares_it(asynchronous: ReplicatedPostgreSQL) -> None:
     """The error names both solutions.  A subscriber of logical replication does not count as a standby server."""
     with pytest.raises(InvalidConfig, match=r"coord_replication=synchronous.*coord_replication=asynchronous"):
         open_engine(new_schema(asynchronous.url))
 
 
+@pytest.mark.more
 def test_restored_backup_of_a_synchronous_database_is_treated_as_lost_writes() -> None:
     """The operator has declared that a failover loses nothing.  But the last owner was active long ago."""
     with postgresql() as server, ExitStack() as stack:

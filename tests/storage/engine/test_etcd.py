@@ -25,7 +25,7 @@ from tests.support.databases.processes import program
 from tests.support.databases.servers import Etcd, etcd, new_schema
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.more
+pytestmark = pytest.mark.slow
 
 
 # --- limits ----------------------------------------------------------------------------------------------------------------------

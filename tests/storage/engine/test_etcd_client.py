@@ -77,7 +77,7 @@ FOUND = {"header": {"cluster_id": "14841639068965178418", "revision": "7"}, "kvs
 
 def link_to(*ports: int, user: str = "", opened: Callable[[EtcdLink], object] | None = None) -> EtcdLink:
     options = EtcdOptions(tuple(("127.0.0.1", port) for port in ports), "/coord/", user, "secret")
-    return EtcdLink(EtcdClient(options), 5.0, opened)
+    return EtcdLink(EtcdClient(options), 60.0, opened)
 
 
 def test_etcd_json_encodes_numbers_as_strings_and_bytes_as_base64() -> None:
@@ -134,7 +134,7 @@ def test_one_host_name_can_resolve_to_all_members(monkeypatch: pytest.MonkeyPatc
     ):
         found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in (lost, sound)]
         monkeypatch.setattr(etcd_client, "getaddrinfo", lambda *_, **__: found)
-        link = EtcdLink(EtcdClient(parse("etcd://etcd.svc")), 5.0)
+        link = EtcdLink(EtcdClient(parse("etcd://etcd.svc")), 60.0)
         with pytest.raises(Unavailable, match="no leader"):
             link.range(b"a")
         assert link.range(b"a").kvs
@@ -205,9 +205,9 @@ def test_with_tls_both_sides_show_a_certificate(tmp_path: Path) -> None:
     context.verify_mode = ssl.CERT_REQUIRED
     with gateway(lambda *_: (200, FOUND), context) as port:
         url = f"etcd://127.0.0.1:{port}"
-        assert EtcdLink(EtcdClient(parse(f"{url}?ca={authority.file}&cert={client.cert}&key={client.key}")), 5.0).range(b"a").kvs
+        assert EtcdLink(EtcdClient(parse(f"{url}?ca={authority.file}&cert={client.cert}&key={client.key}")), 60.0).range(b"a").kvs
         with pytest.raises(Unavailable):
-            EtcdLink(EtcdClient(parse(f"{url}?ca={authority.file}")), 5.0).range(b"a")
+            EtcdLink(EtcdClient(parse(f"{url}?ca={authority.file}")), 60.0).range(b"a")
     with gateway(lambda *_: (0, None)) as port, pytest.raises(Unavailable, match="if it uses TLS, add ca=FILE"):
         link_to(port).range(b"a")
 

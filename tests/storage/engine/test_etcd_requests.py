@@ -16,7 +16,7 @@ from tests.storage.topic_records import held, records
 from tests.support.databases.servers import new_schema
 
 
-@pytest.fixture(params=["in memory", pytest.param("real", marks=pytest.mark.more)])
+@pytest.fixture(params=["in memory", pytest.param("real", marks=pytest.mark.slow)])
 def url(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """The URL of an empty prefix in an etcd.  The request size limit is lowered."""
     monkeypatch.setattr(etcd_writer, "REQUEST_BYTES_MAX", 60_000)

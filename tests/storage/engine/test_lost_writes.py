@@ -60,7 +60,7 @@ class LostResponses:
         return getattr(self._link, name)
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("lost", [1, 2])
 def test_write_whose_response_is_lost_is_applied_once(owner: SqlStorage, lost: int) -> None:
     """The retry finds that the same rows are there already."""
@@ -87,7 +87,7 @@ WRITES = {
 }
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("what", WRITES)
 def test_lost_rows_are_noticed_and_written_again(
     owner: SqlStorage, options: EngineOptions, postgresql_server: PostgreSQL, what: str
@@ -110,6 +110,7 @@ def test_lost_rows_are_noticed_and_written_again(
         assert len(successor.read_records(records(0, 1)[0][0], 0, 10, 10_000)) == 1
 
 
+@pytest.mark.more
 def test_loss_beyond_the_replay_buffer_is_permanent(
     owner: SqlStorage, options: EngineOptions, postgresql_server: PostgreSQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:

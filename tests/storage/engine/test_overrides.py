@@ -96,7 +96,7 @@ def database_with(server: PostgreSQL, settings: dict[str, str]) -> str:
     return name
 
 
-@pytest.fixture(params=["database", *(pytest.param(way, marks=pytest.mark.more) for way in ("url", "PGOPTIONS", "pgbouncer"))])
+@pytest.fixture(params=["database", "url", "PGOPTIONS", "pgbouncer"])
 def hostile_url(request: pytest.FixtureRequest, postgresql_server: PostgreSQL, monkeypatch: pytest.MonkeyPatch) -> str:
     way, options = request.param, " ".join(f"-c{name}={value}" for name, value in POSTGRESQL_SETTINGS.items())
     name = database_with(postgresql_server, POSTGRESQL_SETTINGS if way in ("database", "pgbouncer") else {})
@@ -110,11 +110,12 @@ def hostile_url(request: pytest.FixtureRequest, postgresql_server: PostgreSQL, m
     return f"{url}?client_encoding=SQL_ASCII&prepare_threshold=0&options={quote(options)}" if way == "url" else url
 
 
+@pytest.mark.more
 def test_postgresql_works_with_any_settings(hostile_url: str) -> None:
     check_takeover(hostile_url)
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 def test_write_is_not_acknowledged_if_its_replication_wait_is_canceled(hostile_url: str, postgresql_server: PostgreSQL) -> None:
     """PostgreSQL reports success.  Only a warning says that no standby server has the write."""
     with owned(hostile_url) as owner, ThreadPoolExecutor(1) as thread:
@@ -128,6 +129,7 @@ def test_write_is_not_acknowledged_if_its_replication_wait_is_canceled(hostile_u
             writing.result(TIMEOUT_S)
 
 
+@pytest.mark.more
 def test_role_timeouts_do_not_abort_a_heartbeat(postgresql_server: PostgreSQL) -> None:
     """Other nodes would take over.  Here the beat waits for a transaction that changes its row."""
     with owned(new_schema(postgresql_server.url)) as owner, ThreadPoolExecutor(1) as thread:
@@ -144,6 +146,7 @@ def test_role_timeouts_do_not_abort_a_heartbeat(postgresql_server: PostgreSQL) -
         assert owner.observe().beat == before + 2
 
 
+@pytest.mark.more
 def test_heartbeat_succeeds_after_the_server_closed_an_idle_connection(postgresql_server: PostgreSQL) -> None:
     """No transaction can set `idle_session_timeout` for the time after it."""
     with owned(new_schema(postgresql_server.url)) as owner:
@@ -156,6 +159,7 @@ def test_heartbeat_succeeds_after_the_server_closed_an_idle_connection(postgresq
         assert owner.observe().beat == before + 1
 
 
+@pytest.mark.more
 def test_database_that_is_set_to_read_only_gets_no_write(postgresql_server: PostgreSQL) -> None:
     """Operators do that to a server that they are about to replace."""
     name = database_with(postgresql_server, {"default_transaction_read_only": "on"})
@@ -163,6 +167,7 @@ def test_database_that_is_set_to_read_only_gets_no_write(postgresql_server: Post
         open_engine(postgresql_server.url.replace("/postgres", f"/{name}"))
 
 
+@pytest.mark.more
 def test_postgresql_without_fsync_is_reported(postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture) -> None:
     """The servers of these tests run with fsync off."""
     open_engine(new_schema(postgresql_server.url)).close()
@@ -197,13 +202,13 @@ def global_setting(server: MariaDB, setting: str, value: str) -> Iterator[None]:
         server.execute(f"SET GLOBAL {setting} = {before!r}")
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("settings", MARIADB_SETTINGS)
 def test_mariadb_takeover_works_despite_overridden_session_settings(mariadb_server: MariaDB, settings: str) -> None:
     check_takeover(with_init_command(new_schema(mariadb_server.url), settings))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_mariadb_works_after_any_init_connect(mariadb_server: MariaDB) -> None:
     """It runs only for users without the privilege SUPER.  Such a user may not set everything."""
     url = sa.make_url(new_schema(mariadb_server.url))

@@ -91,6 +91,7 @@ def test_password_from_a_pipe_is_read_only_once(tmp_path: Path) -> None:
     assert (passwords.password(), passwords.is_followed) == ("old", False)
 
 
+@pytest.mark.more
 async def test_a_node_on_postgresql_waits_for_its_new_password(
     postgresql_server: PostgreSQL, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -134,7 +135,7 @@ def test_mariadb_gets_the_new_password(mariadb_server: MariaDB, tmp_path: Path) 
         own(storage).write(Batch(entries(2, 1)))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_etcd_gets_the_new_password(tmp_path: Path) -> None:
     with etcd() as server:
         for command in ("user add root:old", "user grant-role root root", "auth enable"):

@@ -38,6 +38,7 @@ def columns(connection: sa.Connection, name: str) -> list[sa.Row[tuple[object, .
     return list(connection.execute(found, {"name": name}))
 
 
+@pytest.mark.more
 def test_migrations_produce_the_same_tables_as_a_new_database_has(
     options: EngineOptions, connection: sa.Connection, postgresql_server: PostgreSQL
 ) -> None:
@@ -65,6 +66,7 @@ def test_revisions_constant_matches_the_migration_scripts() -> None:
     assert tuple(script.revision for script in reversed(list(scripts.walk_revisions()))) == schema.REVISIONS
 
 
+@pytest.mark.more
 def test_tables_of_a_newer_release_are_refused(postgresql_server: PostgreSQL) -> None:
     """This happens after a downgrade of the package."""
     url = new_schema(postgresql_server.url)
@@ -74,6 +76,7 @@ def test_tables_of_a_newer_release_are_refused(postgresql_server: PostgreSQL) ->
         open_engine(url)
 
 
+@pytest.mark.more
 def test_missing_privileges_are_reported(postgresql_server: PostgreSQL) -> None:
     """An administrator can create the schema beforehand; then the user needs no right on the database."""
     url = new_schema(postgresql_server.url)

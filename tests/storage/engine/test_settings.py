@@ -87,6 +87,7 @@ def test_mysql_must_wait_for_every_replica_that_may_take_over(found: dict[str, s
     assert not [*mysql_replication_problems({}, connected=0)]
 
 
+@pytest.mark.more
 def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture) -> None:
     """It is logged only once, and also by an owner that is never idle."""
 

@@ -93,8 +93,9 @@ def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
         yield node
 
 
+@pytest.mark.quick(8)
 @pytest.mark.parametrize(("name", "change"), CASES)
-@pytest.mark.parametrize("then", ["idle", pytest.param("close", marks=pytest.mark.more)])
+@pytest.mark.parametrize("then", ["idle", pytest.param("close", marks=pytest.mark.slow)])
 def test_idle_node_saves_its_data_after_another_program_has_changed_its_files(
     node: Node, name: str, change: str, then: str
 ) -> None:
@@ -106,6 +107,7 @@ def test_idle_node_saves_its_data_after_another_program_has_changed_its_files(
     node.assert_saved()
 
 
+@pytest.mark.quick(8)
 @pytest.mark.parametrize(("name", "change"), [(name, change) for name, change in CASES if name == WAL or change in CHANGES])
 def test_write_after_a_file_change_is_not_acknowledged(node: Node, name: str, change: str) -> None:
     (CHANGES | OVERWRITES)[change](node.path / name, node.old / name)

@@ -52,7 +52,7 @@ def killed_after(directory: Path, seed: int, writes: int) -> int:
         return seen + len(acknowledgements.readall())
 
 
-@pytest.mark.quick(4)
+@pytest.mark.search
 @pytest.mark.parametrize("seed", range(36))
 def test_acknowledged_writes_survive_sigkill(tmp_path: Path, seed: int) -> None:
     """The kill can come anywhere: before BEGIN, while the log's end is replaced, between COMMIT and the commit marker.

@@ -167,7 +167,7 @@ def test_truncation_does_not_make_a_damaged_row_valid(formed: SqliteStorage) -> 
 class TestCommitMarker:
     """The commit marker records outside the database what was acknowledged."""
 
-    @pytest.mark.quick(12)
+    @pytest.mark.quick(4)
     @pytest.mark.parametrize("position", range(36))
     def test_flipped_bit_in_the_commit_marker_is_detected(self, stopped: Path, open_sqlite: Open, position: int) -> None:
         """In the transaction number, it would hide a loss or report a false one."""
@@ -253,7 +253,7 @@ class TestCommitMarker:
         assert (crashed / "mark").read_bytes() == (tmp_path / "node" / "mark").read_bytes()
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("file", ["coord.db", "coord.db-wal", "mark"])
 def test_flipped_bit_anywhere_is_detected_or_harmless(tmp_path: Path, open_sqlite: Open, file: str) -> None:
     """No single bit of any file makes the node load something else than what was written."""

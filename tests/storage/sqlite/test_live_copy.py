@@ -81,7 +81,7 @@ def make_writing(tmp_path: Path) -> Iterator[MakeWriting]:
         each.storage.close()
 
 
-@pytest.mark.quick(6)
+@pytest.mark.quick(2, more=6)
 @pytest.mark.parametrize("seed", range(16))
 def test_a_copy_has_all_that_was_acknowledged_and_nothing_half_done(
     make_writing: MakeWriting, between_reads: BetweenReads, tmp_path: Path, open_sqlite: Open, seed: int
@@ -107,7 +107,7 @@ def test_a_copy_has_all_that_was_acknowledged_and_nothing_half_done(
     assert not (tmp_path / "node" / "moved").exists()
 
 
-@pytest.mark.quick(10)
+@pytest.mark.quick(4, more=10)
 @pytest.mark.parametrize("read", range(14))
 @pytest.mark.parametrize("was_running", [True, False])
 def test_node_may_stop_or_restart_while_it_is_copied(

@@ -134,6 +134,7 @@ def test_database_of_another_program_is_not_changed(tmp_path: Path, open_sqlite:
         open_sqlite(tmp_path / "node")
 
 
+@pytest.mark.more
 def test_a_start_without_a_migration_does_not_load_alembic(tmp_path: Path) -> None:
     """It costs a fifth of a second of processor time, which three nodes on two cores would notice at their cold start."""
     code = (

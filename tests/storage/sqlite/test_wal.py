@@ -16,8 +16,8 @@ def wal_size(directory: Path) -> int:
     return (directory / "coord.db-wal").stat().st_size
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(("count", "size"), [(1, 100), (64, 128), (8, 20_000)])
+@pytest.mark.quick(0, more=2)
+@pytest.mark.parametrize(("count", "size"), [(64, 128), (8, 20_000), (1, 100)])
 def test_the_write_ahead_log_is_bounded_under_load(formed: SqliteStorage, tmp_path: Path, count: int, size: int) -> None:
     """Without idle time, the checkpoint is made before a write; the file is then reused from its start."""
     written = 0
