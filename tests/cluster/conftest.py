@@ -14,7 +14,8 @@ def shared_nodes() -> Iterator[Nodes]:
 
 
 @pytest.fixture
-def nodes(shared_nodes: Nodes) -> Nodes:
+def nodes(shared_nodes: Nodes) -> Iterator[Nodes]:
     """Three nodes with a leader, and a separate namespace for this test.  The test may kill, stop and disconnect the nodes."""
     shared_nodes.renew()
-    return shared_nodes
+    yield shared_nodes
+    shared_nodes.suspend()

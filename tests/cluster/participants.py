@@ -14,7 +14,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).parents[2]
 #: The TTL of processes that must stay alive on a busy machine, and of those whose session is meant to expire.  The second one is
 #: long enough to outlive a failover and a stall of some seconds, so that the session does not expire too early.
-LONG_TTL_S, SHORT_TTL_S = 60.0, 10.0
+LONG_TTL_S, SHORT_TTL_S = 60.0, 15.0
 
 
 class Participant:

@@ -12,8 +12,6 @@ from tests.support.cluster.releases import NEXT_VERSION, ROOT, Release, next_rel
 from tests.support.cluster.writer import Writer
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.xdist_group("cluster"), pytest.mark.more]
-
 THIS_RELEASE = Release(ROOT)
 #: The results that a client of the next release gets for three calls: a new operation, an old operation with a new field, and an
 #: old operation without that field.
@@ -51,6 +49,7 @@ def count_past_a_comparison(nodes: Nodes) -> None:
     nodes.watch(lambda: asyncio.run(count()))
 
 
+@pytest.mark.more
 def test_upgrade_can_be_rolled_back_while_nodes_run_with_hold_version(tmp_path):
     """While nodes hold the version, the new release does nothing that the old one does not know."""
     later = next_release(tmp_path / "next")
@@ -88,6 +87,7 @@ def test_upgrade_can_be_rolled_back_while_nodes_run_with_hold_version(tmp_path):
         nodes.wait_caught_up()
 
 
+@pytest.mark.slow
 def test_operation_without_a_registered_version_is_refused_without_harming_the_nodes(tmp_path):
     """The next release forgot to register its new operation.  Nodes of both releases continue, and agree on their state."""
     careless = next_release(tmp_path / "next", listed=False)

@@ -10,7 +10,7 @@ from tests.support.cluster.nodes import TIMEOUT_S, Nodes
 from tests.support.dev_cluster import COORD
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("cluster")
+pytestmark = pytest.mark.slow
 
 
 def write_file(nodes: Nodes) -> Path:
@@ -23,7 +23,6 @@ def write_file(nodes: Nodes) -> Path:
     return file
 
 
-@pytest.mark.more
 def test_same_config_file_works_for_first_start_restart_and_disk_replacement(tmp_path: Path) -> None:
     """Only the name and the addresses come from the machine."""
     with Nodes(3, tmp_path) as nodes:

@@ -114,8 +114,8 @@ def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
         yield nodes, Drill(nodes, stack)
 
 
-@pytest.mark.xdist_group("cluster")
-@pytest.mark.parametrize("console", [pytest.param("first", marks=pytest.mark.more), pytest.param("last", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("console", ["first", "last"])
 def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path, console: str) -> None:
     """`console`: whether the console is upgraded before the nodes, or after them."""
     old = released(OLD_COMMIT, tmp_path / "old")

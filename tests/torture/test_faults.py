@@ -15,7 +15,7 @@ from tests.support.waiting import until
 from tests.torture.run import Plan, run
 from tests.torture.summary import summary
 
-pytestmark = pytest.mark.xdist_group("cluster")
+pytestmark = pytest.mark.search
 
 
 def replace_leader(nodes: Nodes, writer: Writer, cut) -> None:
@@ -94,7 +94,6 @@ def every_fault(nodes: Nodes) -> None:
         writer.check()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("network", ["auto", "proxy"])
 def test_a_cluster_survives_every_fault(tmp_path: Path, network: str) -> None:
     """A majority continues without the other nodes, a minority acknowledges nothing, and after healing all nodes agree."""

@@ -9,10 +9,9 @@ from tests.torture.deliveries import read_topics
 from tests.torture.run import Plan, run
 from tests.torture.summary import summary
 
-pytestmark = pytest.mark.xdist_group("cluster")
+pytestmark = pytest.mark.search
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("network", ["auto", "proxy"])
 def test_short_torture_run_finds_no_violations(tmp_path: Path, network: str):
     said: list[str] = []

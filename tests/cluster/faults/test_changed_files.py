@@ -11,7 +11,7 @@ from tests.support.dev_cluster import TIMEOUT_S
 from tests.support.waiting import until
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_acknowledged_writes_survive_changed_files_and_a_crash_of_all_nodes() -> None:
     changes = [(WAL, os.unlink), (DATABASE, os.unlink), (WAL, lambda path: os.truncate(path, 0)), (COMMIT_MARKER, os.unlink)]
     with Nodes(3) as nodes:

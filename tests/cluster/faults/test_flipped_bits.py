@@ -21,8 +21,6 @@ from tests.support.cluster.nodes import Nodes
 from tests.support.cluster.writer import Writer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("cluster")
-
 FILES = ("coord.db", "coord.db-wal", "mark")
 #: Enable snapshots and log compaction, so that every table has content.
 FLAGS = ("--snapshots.entries", "150", "--snapshots.trailing-entries", "60", "--snapshots.bytes", "20000")
@@ -39,8 +37,8 @@ def flip(path: Path, position: int, bit: int) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("rounds", [3, pytest.param(120, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.search
+@pytest.mark.parametrize("rounds", [3, pytest.param(120, marks=pytest.mark.timeout(1200))])
 def test_bit_flip_while_a_node_is_down_loses_no_data(tmp_path: Path, rounds: int):
     """A node is killed during writes, corrupted and restarted.  It either recovers fully, or refuses to start with a reason."""
     draw = random.Random(rounds)
@@ -140,10 +138,8 @@ def frames(log: Path) -> list[int]:
     return [at for at in found if at not in last]
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(
-    "share", [100, pytest.param(None, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])], ids=["some", "all"]
-)
+@pytest.mark.search
+@pytest.mark.parametrize("share", [100, pytest.param(None, marks=pytest.mark.timeout(3600))], ids=["some", "all"])
 def test_flipped_bit_in_a_header_is_detected_or_harmless(killed_node_directory: Path, tmp_path: Path, share: int | None):
     """After one flip in a header of a killed node's files, the storage loads the same data or refuses to load."""
     draw = random.Random(7)
@@ -179,7 +175,7 @@ def load_or_none(directory: Path) -> object:
         storage.close()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_node_that_starts_from_a_wrong_state_gets_the_leaders_state():
     """All checksums match, as if a bit had flipped in memory before the snapshot was written.  Only peers can detect that."""
     # Keep most of the log: a node that lags behind it would get the leader's snapshot before any states are compared.

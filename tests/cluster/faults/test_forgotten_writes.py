@@ -21,7 +21,7 @@ def next_fencing_token(client: coord_core.Client) -> int:
         return grant.token
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_acknowledged_writes_that_a_majority_lost_are_detected_and_reported() -> None:
     """The loss cannot be detected while the only node with the writes is down.  Once it is back, no fencing token is reused."""
     with Nodes(3) as nodes:

@@ -13,7 +13,7 @@ from tests.support.dev_cluster import COORD
 from tests.support.waiting import until
 
 pytestmark = [
-    pytest.mark.xdist_group("cluster"),
+    pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small file system"),
 ]
 
@@ -45,7 +45,6 @@ def disks(nodes: Nodes) -> Iterator[dict[str, SmallDisk]]:
             disk.close()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_full_disk_is_reported_loses_nothing_and_recovers(nodes: Nodes, disks: dict[str, SmallDisk], role: str):
     """The node may continue without writing, or stop.  In both cases the others acknowledge writes, none is lost, and the log names

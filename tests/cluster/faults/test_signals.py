@@ -15,7 +15,8 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.xdist_group("cluster")
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.more)])
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_node_shuts_down_gracefully_on_a_signal(nodes: Nodes, number: int):
     """The exit code is 0, and the other nodes continue."""
     leader = nodes.wait_leader()
@@ -28,27 +29,31 @@ def test_node_shuts_down_gracefully_on_a_signal(nodes: Nodes, number: int):
     assert nodes.wait_leader(nodes.rest(leader)) != leader
 
 
-def test_a_killed_leader_comes_back_as_a_follower(nodes: Nodes):
+@pytest.mark.smoke
+def test_lock_survives_a_killed_leader_that_comes_back_as_a_follower(nodes: Nodes):
     """kill -9 loses no acknowledged write."""
     with nodes.connect() as client, client.lock("/lock") as grant:
         leader = nodes.wait_leader()
         nodes.kill(leader)
         nodes.wait_leader(nodes.rest(leader))
+        with nodes.connect() as rival:
+            assert rival.lock("/lock").acquire(timeout=0) is None
         nodes.start(leader)
         nodes.wait_caught_up()
         grant.check()
 
 
+@pytest.mark.more
 def test_stalled_leader_steps_down_when_it_resumes(nodes: Nodes):
     """SIGSTOP closes no socket, and the node's own clock pauses.  The node must neither keep leading nor expire any session."""
     with nodes.connect() as client, client.lock("/lock") as grant:
+        before = {name: len(nodes.log(name)) for name in nodes.names}
         leader = nodes.wait_leader()
-        before = len(nodes.log(leader))
         nodes.signal(leader, signal.SIGSTOP)
         nodes.wait_leader(nodes.rest(leader))
         nodes.signal(leader, signal.SIGCONT)
         until(
-            lambda: re.search(f"node {leader} is now follower ", nodes.log(leader)[before:]),
+            lambda: re.search(f"node {leader} is now follower ", nodes.log(leader)[before[leader] :]),
             "the end of its term",
             timeout_s=TIMEOUT_S,
         )
@@ -56,7 +61,7 @@ def test_stalled_leader_steps_down_when_it_resumes(nodes: Nodes):
         grant.check()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_cluster_survives_a_stall_of_all_nodes():
     """As on a suspended machine, all clocks stop and resume together.  Sessions whose clients also stalled stay alive."""
     with Nodes(3) as nodes:

@@ -8,7 +8,7 @@ from tests.support.cluster.pausing_node import COMMAND, pause, slow_down
 from tests.support.cluster.writer import Writer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("cluster")
+pytestmark = pytest.mark.slow
 
 #: The timeouts and the pause are five times those of production, so that delays on a busy machine cause no election.
 FLAGS = ("--raft.tick", "250ms", "--raft.heartbeat", "250ms", "--raft.election-timeout", "1500ms")
@@ -17,7 +17,6 @@ PAUSES = 2
 TRIES_MAX = 3
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_paused_disk_causes_no_election_and_blocks_no_writes(role: str):
     """If it is the leader's disk, the followers' disks form a majority.  A follower keeps answering heartbeats."""
@@ -47,7 +46,6 @@ def test_paused_disk_causes_no_election_and_blocks_no_writes(role: str):
             writer.check()
 
 
-@pytest.mark.more
 def test_leader_with_a_hung_disk_hands_over_and_can_be_stopped():
     """Only the disk hangs: another node takes over, `coord status` reports the disk, and SIGTERM still stops the process."""
     with Nodes(3) as nodes:
@@ -69,7 +67,6 @@ def test_leader_with_a_hung_disk_hands_over_and_can_be_stopped():
             writer.check()
 
 
-@pytest.mark.more
 def test_slow_disks_are_reported_and_a_leader_is_elected():
     """The two writes of an election take longer than the longest election timeout."""
     with Nodes(3) as nodes:

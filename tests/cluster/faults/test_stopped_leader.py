@@ -19,7 +19,7 @@ TTL_S = 16
 HOLDERS = 3
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_resumed_leader_causes_no_second_holder_and_expires_no_live_session(start_dev: Callable[..., Dev], tmp_path: Path):
     """The old leader must not grant, renew or expire anything for the requests that waited in its sockets."""
     dev = start_dev()

@@ -9,7 +9,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.xdist_group("cluster")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_barrier_does_not_count_a_killed_process_and_survives_a_failover(nodes: Nodes):
     """A barrier of three: two parties wait, one of them is killed, and two more arrive."""
     with nodes.connect() as client:
@@ -34,7 +34,7 @@ def test_barrier_does_not_count_a_killed_process_and_survives_a_failover(nodes: 
     assert not dead.events("met")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_read_write_lock_keeps_its_queue_order_when_processes_are_killed(nodes: Nodes):
     """Killing a writer admits both readers, a killed waiter blocks no one, and a writer waits for the last reader."""
     with nodes.connect() as client:

@@ -21,11 +21,12 @@ def start_consumer(nodes: Nodes) -> Participant:
     return Participant(nodes, "take", program="bus_peer", ttl_s=TTL_S)
 
 
+@pytest.mark.search
 @pytest.mark.parametrize(
     ("senders", "takers", "count", "kills"),
     [
-        pytest.param(2, 2, 2_000, 1, id="some", marks=pytest.mark.more),
-        pytest.param(8, 4, 25_000, 12, id="200,000", marks=[pytest.mark.slow, pytest.mark.timeout(1800)]),
+        pytest.param(2, 2, 2_000, 1, id="some"),
+        pytest.param(8, 4, 25_000, 12, id="200,000", marks=pytest.mark.timeout(1800)),
     ],
 )
 def test_every_bus_request_gets_its_own_reply_or_an_error(nodes: Nodes, senders: int, takers: int, count: int, kills: int) -> None:

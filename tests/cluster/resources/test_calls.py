@@ -53,7 +53,7 @@ def test_call_runs_once_even_if_the_leader_dies_meanwhile(nodes: Nodes):
     """Results and exceptions are returned, across any number of failovers."""
     callee, other = start_callee(nodes), start_callee(nodes)
     killed: list[str] = []
-    with nodes.connect(ttl="30s") as client:
+    with nodes.connect() as client:
         remote = client.group("/g").member(callee.ready["member"])
         for number in range(2):
             call = Call(remote, "run", number, 2.0)
@@ -68,7 +68,7 @@ def test_call_runs_once_even_if_the_leader_dies_meanwhile(nodes: Nodes):
         assert ran(other) == []
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_scheduled_call_runs_after_all_nodes_were_killed(nodes: Nodes):
     callee = start_callee(nodes, 60)
     with nodes.connect(ttl="60s") as client:
@@ -80,7 +80,7 @@ def test_scheduled_call_runs_after_all_nodes_were_killed(nodes: Nodes):
         assert ran(callee) == [7]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_caller_of_a_killed_member_learns_whether_the_call_had_started(nodes: Nodes):
     begun, not_begun, heir = (start_callee(nodes, ttl_s) for ttl_s in (SHORT_TTL_S, SHORT_TTL_S, LONG_TTL_S))
     with nodes.connect() as client:

@@ -15,13 +15,12 @@ import pytest
 import coord_core
 from coord_core.errors import CoordError, OutcomeUnknown
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
-from tests.support.tiers import slow
 from tests.support.waiting import until
 from tests.torture.consumers import STARTS, Group
 from tests.torture.deliveries import check_deliveries, read_topics
 from tests.torture.records import Recorder
 
-pytestmark = [pytest.mark.xdist_group("cluster"), pytest.mark.more]
+pytestmark = pytest.mark.search
 
 TTL_S = 2.0
 #: The pause between two messages of a topic.
@@ -195,7 +194,7 @@ def test_consumers_that_die_or_are_replaced_lose_nothing(tmp_path: Path):
     run_steps(["start", "kill", "start", "end", "start", "delete"], tmp_path)
 
 
-@pytest.mark.parametrize("seed", [1, slow(2)])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_no_message_is_lost_under_mixed_faults(tmp_path: Path, seed: int):
     """The steps are standbys, lost sessions, new leaders and new groups, in any order."""
     (tmp_path / "nodes").mkdir()

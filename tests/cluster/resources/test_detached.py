@@ -71,7 +71,7 @@ def test_replaced_process_cannot_release_the_lock_after_it_resumes(nodes: Nodes)
         assert holder(client) == token
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_later_attempt_gets_the_lock_only_after_the_earlier_lease_ends(nodes: Nodes):
     """The earlier attempt is notified but does not react.
 

@@ -10,7 +10,7 @@ from bench.processes import resident_mb
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.xdist_group("cluster")
+pytestmark = pytest.mark.slow
 
 SIZE = 200
 CONCURRENCY = 256
@@ -53,10 +53,7 @@ async def consume(url: str, count: int) -> list[int]:
         return offsets
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(
-    "count", [10_000, pytest.param(1_000_000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])], ids=["some", "a million"]
-)
+@pytest.mark.parametrize("count", [10_000, pytest.param(1_000_000, marks=pytest.mark.timeout(3600))], ids=["some", "a million"])
 def test_many_messages_use_disk_instead_of_memory_and_survive_a_lost_disk(nodes: Nodes, count: int):
     """Memory stays bounded, a wiped follower gets all messages again, and a group resumes right after its last commit."""
     url = nodes.url()

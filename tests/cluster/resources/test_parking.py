@@ -76,7 +76,7 @@ def events(consumers: list[Participant], what: str) -> list[dict[str, Any]]:
     return sorted((line for each in consumers for line in each.events(what)), key=lambda line: line["at"])
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_parked_messages_are_processed_in_order_despite_crashes(nodes: Nodes):
     """Each piece is delivered at least once, and never again after its commit."""
     with nodes.connect() as client, nodes.connect() as holder:

@@ -59,7 +59,7 @@ def test_partitioned_leader_steps_down_before_the_next_is_elected(nodes: Nodes):
         assert client.election("/e").is_leader(elected["epoch"])
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_elected_candidate_stays_leader_through_repeated_raft_failovers(nodes: Nodes):
     """Sessions outlive failovers, so a failover elects no other candidate."""
     first, second = (Participant(nodes, "elect", "/e") for _ in range(2))
@@ -78,7 +78,7 @@ def test_elected_candidate_stays_leader_through_repeated_raft_failovers(nodes: N
 # --- groups ----------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_killed_member_is_removed_and_the_others_are_notified(nodes: Nodes):
     """Each of the other members is notified once."""
     members = [Participant(nodes, "join", "/g", ttl_s=ttl_s) for ttl_s in (LONG_TTL_S, SHORT_TTL_S, LONG_TTL_S)]
@@ -102,7 +102,7 @@ def test_existing_members_are_notified_before_a_join_completes(nodes: Nodes):
         assert events["at"] < third.ready["at"]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_group_join_waits_for_a_frozen_members_session_to_expire_and_reports_it(nodes: Nodes):
     """A stopped process must not block joins for longer than its session lives."""
     stopped = Participant(nodes, "join", "/g", ttl_s=SHORT_TTL_S)
@@ -150,7 +150,7 @@ def test_every_listening_process_gets_each_message_once_and_in_order(nodes: Node
         assert [line["offset"] for line in listener.events("message")] == list(range(200))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize(("ttl_s", "timeout", "reason"), [(SHORT_TTL_S, 60, "gone"), (60, 5, "deadline")])
 def test_atomic_publish_stops_waiting_for_a_frozen_listener_and_reports_it(nodes: Nodes, ttl_s: float, timeout: float, reason: str):
     """The publish completes when that session expires or the deadline passes.  The other listeners have the message by then."""
@@ -173,7 +173,7 @@ def test_atomic_publish_stops_waiting_for_a_frozen_listener_and_reports_it(nodes
 # --- watches ---------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_watcher_sees_every_revision_once_and_in_order_while_five_leaders_are_killed(nodes: Nodes):
     """The test makes ten thousand changes."""
     watcher = Participant(nodes, "watch", "/v")
@@ -196,7 +196,7 @@ async def _write_through_kills(nodes: Nodes, count: int, kills: int) -> list[int
     return sorted(versions)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_watcher_that_fell_behind_ends_in_the_right_state(nodes: Nodes):
     """Only changes that have left the ring buffer are skipped, and the last event is the current state."""
     watcher = Participant(nodes, "watch", "/v", ttl_s=60)

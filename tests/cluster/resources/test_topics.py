@@ -73,7 +73,7 @@ def read_into(seen: list[TopicMessage], messages: Iterable[TopicMessage]) -> Non
         seen.extend(messages)
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_all_nodes_killed_at_once_have_every_message_once(nodes: Nodes):
     """The nodes are killed repeatedly at random moments, when messages are stored as records or only in the log."""
     with nodes.connect() as client:
@@ -88,7 +88,7 @@ def test_all_nodes_killed_at_once_have_every_message_once(nodes: Nodes):
         publisher.check()
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_consumer_gets_every_message_in_order_across_failovers(nodes: Nodes):
     """A consumer that stays alive gets each message once, without knowing which node leads."""
     with nodes.connect() as client, nodes.connect() as consumer:
