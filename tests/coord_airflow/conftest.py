@@ -1,4 +1,4 @@
-"""Runs DAGs with `dag.test()` in this process, against three real nodes.
+"""Runs DAGs with `dag.test()` in this process, against a real node.
 
 Airflow reads its configuration when it is first imported.  So this file sets it, before any test module is imported.
 """
@@ -11,14 +11,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import pytest
 from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from coord_core.server.ports import reserve
-from coord_core.testing.real_cluster import RealCluster
-from tests.support.databases.selected_engine import new_engine
+from tests.support.dev_cluster import Dev
 
 if TYPE_CHECKING:
     from airflow.models.dagrun import DagRun
@@ -55,23 +55,22 @@ def airflow_database() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def cluster() -> Iterator[RealCluster]:
-    with RealCluster(3, engine=new_engine()) as cluster:
-        yield cluster
+def node(shared_cluster: Dev) -> str:
+    """The address of the shared cluster's only node."""
+    return urlsplit(shared_cluster.url).netloc
 
 
 @pytest.fixture
-def client(cluster: RealCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord_core.Client]:
+def client(node: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[coord_core.Client]:
     """A client in a namespace for this test only.  The DAG's tasks use the same one, through the connection `coord_default`.
 
-    The TTL is long, so that locks are not lost if the machine stalls for some seconds.
+    The TTL and the timeout are long, so that no lock is lost and no call fails if the machine stalls for some seconds.
     """
-    nodes = ",".join(cluster.address(number) for number in range(3))
-    namespace = f"t{next(_namespace_numbers)}"
-    connection = {"conn_type": "coord", "host": nodes, "schema": namespace, "extra": {"ttl": "60s"}}
+    namespace = f"airflow{next(_namespace_numbers)}"
+    connection = {"conn_type": "coord", "host": node, "schema": namespace, "extra": {"ttl": "60s", "timeout": "60s"}}
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
     monkeypatch.setattr("coord_airflow.hooks.coord._TEST_TIMEOUT_S", 60)
-    with coord_core.connect(f"coord://{nodes}/{namespace}?ttl=60s") as client:
+    with coord_core.connect(f"coord://{node}/{namespace}?ttl=60s&timeout=60s") as client:
         yield client
 
 

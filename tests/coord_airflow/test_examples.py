@@ -32,7 +32,7 @@ def blocks() -> Iterator[Any]:
 @pytest.fixture
 def agent(client: coord_core.Client) -> Iterator[None]:
     """Let this deployment lead, as `coord airflow-agent` does."""
-    with CoordHook().open(ttl=60, label="tests") as agent:
+    with CoordHook().open(ttl=300, label="tests") as agent:
         agent.election("/airflow/leader").enter()
         yield
 

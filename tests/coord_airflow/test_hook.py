@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from airflow.providers_manager import ProvidersManager
 from coord_airflow.compat import AirflowSkipException
+from coord_airflow.holding import held_by_another
 from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
@@ -45,17 +46,27 @@ def test_with_block_raises_lock_lost_at_its_end_if_the_lock_was_broken(client: c
         client.lock("/orders").break_(held.token, "a test")
 
 
-def test_killed_earlier_try_does_not_cause_a_skip_if_on_busy_is_set_to_skip(client: coord_core.Client):
-    """The lock of a try whose worker was killed is free after its `ttl`."""
+def test_killed_earlier_try_does_not_cause_a_skip_if_on_busy_is_set_to_skip(
+    client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
+):
+    """The task waits until the session of the try whose worker was killed has ended."""
+
+    def check_and_end_session(lock: coord_core.DistributedLock, label: str) -> str | None:
+        busy = held_by_another(lock, label)
+        assert client.end_session(lock.holder().session, force=True)
+        return busy
+
     with (
         CoordHook().lock("/orders", label="load"),
         pytest.raises(AirflowSkipException, match=r"/orders is held by .* load"),
         CoordHook().lock("/orders", on_busy="skip"),
     ):
         pass
-    killed = CoordHook().open(label="load", ttl=2)
+    killed = CoordHook().open(label="load", ttl=600)
     killed.lock("/orders").acquire()
     killed.abandon()
+    monkeypatch.setattr("coord_airflow.hooks.coord.held_by_another", check_and_end_session)
+    monkeypatch.setattr("coord_airflow.hooks.coord._RETRY_DELAY_S", 0)
     with CoordHook().lock("/orders", label="load", on_busy="skip"):
         pass
 

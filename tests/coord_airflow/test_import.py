@@ -44,6 +44,7 @@ def test_parsing_a_dag_file_opens_no_socket_and_does_not_import_the_client():
     assert [name for name in loaded if name.startswith(heavy)] == ["coord_airflow.triggers", "coord_airflow.triggers.watch"]
 
 
+@pytest.mark.more
 def test_provider_can_be_described_while_airflow_is_being_imported():
     """A program may import `CoordHook` before Airflow, which then requests the description before its own import has ended."""
     code = "import sys, coord_airflow.get_provider_info; print([name for name in sys.modules if name.startswith('airflow')])"

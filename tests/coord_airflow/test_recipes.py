@@ -18,7 +18,6 @@ from coord_airflow.hooks.coord import CoordHook
 
 import coord_core
 from coord_core.server.ports import reserve
-from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.releases import DagBag
 from tests.docs.pages import blocks_of
 from tests.support.recipe_node import production_node
@@ -87,7 +86,7 @@ def test_dag_fails_with_a_wrong_token(tmp_path: Path, wrong_token: str, run: Any
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", wrong_token.replace("://", "://:outdated@").partition("&")[0])
     (tmp_path / "load_orders.py").write_text(FILES["load_orders.py"])
     with pytest.raises(coord_core.AuthenticationFailed):
-        CoordHook().get_conn().wait_connected(30)
+        CoordHook().get_conn().wait_connected(60)
     assert run(DagBag(dag_folder=str(tmp_path)).dags["load_orders"]).states == {"load": "failed"}
 
 
@@ -131,16 +130,16 @@ def servers(directory: Path, *urls: str) -> Iterator[list[Server]]:
 
 
 @pytest.mark.more
-def test_one_web_server_leads_and_another_takes_over(tmp_path: Path, cluster: RealCluster):
-    url = f"{cluster.url.partition('?')[0]}/web?ttl=60s"
+def test_one_web_server_leads_and_another_takes_over(tmp_path: Path, node: str):
+    url = f"coord://{node}/web?ttl=600s&timeout=60s"
     with servers(tmp_path, url, url) as both:
         until(lambda: all(server.is_listening() for server in both), what="both servers")
         until(lambda: any(server.works() for server in both), what="a leader")
         leader, other = sorted(both, key=Server.works, reverse=True)
         assert not other.works()
         leader.process.send_signal(signal.SIGTERM)
-        assert leader.process.wait(30) in (0, -signal.SIGTERM)
-        until(other.works, "the next leader", timeout_s=30)
+        assert leader.process.wait(60) in (0, -signal.SIGTERM)
+        until(other.works, "the next leader")
         assert "leaders: 1" in leader.log.read_text()
 
 
@@ -153,6 +152,6 @@ def test_web_server_starts_and_logs_the_reason_if_it_cannot_join_the_election(
             until(server.is_listening, what="the server")
             until(lambda: "is no candidate in /scheduler" in server.log.read_text(), what="the reason")  # noqa: B023
             server.process.send_signal(signal.SIGTERM)
-            assert server.process.wait(30) in (0, -signal.SIGTERM)
+            assert server.process.wait(60) in (0, -signal.SIGTERM)
             reported = server.log.read_text()
             assert (reason in reported, "Traceback" in reported, server.works()) == (True, False, False), reported

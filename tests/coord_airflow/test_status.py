@@ -23,7 +23,6 @@ from coord_airflow.sensors.semaphore import SemaphoreSensor
 from fastapi.testclient import TestClient
 
 import coord_core
-from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.releases import has_form, needs_watchers
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
@@ -34,13 +33,14 @@ except ImportError:  # Airflow 3.1
     from airflow.serialization.serialized_objects import SerializedDAG as DagSerialization
 
 
-@pytest.fixture
-def browser(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[TestClient]:
-    """Airflow's own server, with the provider's plugins."""
-    monkeypatch.setenv("AIRFLOW__API_AUTH__JWT_SECRET", "of this test " * 8)
-    monkeypatch.setenv("AIRFLOW__CORE__TEST_CONNECTION", "Enabled")
-    with TestClient(create_app()) as browser:
-        yield browser
+@pytest.fixture(scope="module")
+def browser() -> Iterator[TestClient]:
+    """Airflow's own server, with the provider's plugins.  It reads the connection of `client` at each request."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AIRFLOW__API_AUTH__JWT_SECRET", "of this test " * 8)
+        patch.setenv("AIRFLOW__CORE__TEST_CONNECTION", "Enabled")
+        with TestClient(create_app()) as browser:
+            yield browser
 
 
 @pytest.mark.more
@@ -90,6 +90,7 @@ def test_page_shows_all_holders_and_waiters_and_when_they_expire(client: coord_c
     assert re.fullmatch(r"0:0[01]:.., unless renewed", rows[5][5])
 
 
+@pytest.mark.more
 def test_page_hides_internal_locks(client: coord_core.Client, browser: TestClient):
     session = "/airflow/" + "0f" * 20
     internal = [session, f"{session}/again", "/airflow/waits/7", "/airflow/published/0f", "/site/eu%20west"]
@@ -131,6 +132,7 @@ def test_page_marks_data_that_exceeds_its_limits(client: coord_core.Client, brow
     assert "the last 5 of each DAG" in browser.get("/coord/", headers=credentials("VIEWER")).text
 
 
+@pytest.mark.more
 def test_page_lists_contended_locks_first(client: coord_core.Client, browser: TestClient, monkeypatch: pytest.MonkeyPatch):
     """This also holds if the page cannot show all locks."""
     monkeypatch.setattr("coord_airflow.plugins.page._ROWS_MAX", 2)
@@ -174,19 +176,18 @@ def test_page_reports_a_missing_connection(monkeypatch: pytest.MonkeyPatch):
 
 @pytest.mark.more
 @has_form
-def test_connection_that_is_created_in_the_form_can_be_tested_there(cluster: RealCluster, browser: TestClient):
+def test_connection_that_is_created_in_the_form_can_be_tested_there(node: str, client: coord_core.Client, browser: TestClient):
     admin = credentials("ADMIN")
     kinds = browser.get("/ui/connections/hook_meta", headers=admin).json()
     form = next(kind for kind in kinds if kind["connection_type"] == "coord")
     shown = {name: field["title"] for name, field in form["standard_fields"].items() if field and not field["hidden"]}
     assert shown == {"host": "Nodes", "port": None, "url_schema": "Namespace", "password": "Token"}
 
-    nodes = ",".join(cluster.address(number) for number in range(3))
     filled = dict.fromkeys(form["extra_fields"]) | {"ttl": "20s"}
-    body = {"connection_id": "by_form", "conn_type": "coord", "host": nodes, "port": 7400, "extra": json.dumps(filled)}
+    body = {"connection_id": "by_form", "conn_type": "coord", "host": node, "port": 7400, "extra": json.dumps(filled)}
     assert browser.post("/api/v2/connections", headers=admin, json=body).status_code == 201
     tested = browser.post("/api/v2/connections/test", headers=admin, json=body).json()
-    assert tested == {"status": True, "message": "connected to a cluster of 3: n1, n2, n3"}
+    assert tested == {"status": True, "message": "connected to a cluster of 1: n1"}
 
 
 def press_test(browser: TestClient, name: str, **fields: Any) -> Any:
@@ -198,21 +199,22 @@ def press_test(browser: TestClient, name: str, **fields: Any) -> Any:
     return browser.post("/api/v2/connections/test", headers=admin, json=body)
 
 
-def test_connection_without_a_port_can_be_tested(cluster: RealCluster, client: coord_core.Client, browser: TestClient):
+@pytest.mark.more
+def test_connection_without_a_port_can_be_tested(node: str, client: coord_core.Client, browser: TestClient):
     for name, fields in {
-        "nodes": {"host": cluster.address(0), "schema": "probe"},
-        "url": {"host": f"coord://{cluster.address(0)}/probe"},
+        "nodes": {"host": node, "schema": "probe"},
+        "url": {"host": f"coord://{node}/probe"},
     }.items():
         assert press_test(browser, name, **fields).json()["status"] is True
     assert all("test of" not in str(row.owner) for row in client.list_sessions().rows)
-    with coord_core.connect(f"coord://{cluster.address(0)}/probe") as probe:
+    with coord_core.connect(f"coord://{node}/probe") as probe:
         assert not probe.list_locks().rows
     assert browser.post("/api/v2/connections/test", headers=credentials("ADMIN"), json=[0]).status_code == 422
     assert browser.get("/api/v2/plugins", headers=credentials("ADMIN")).status_code == 200
 
 
 @pytest.mark.more
-def test_connection_fails_its_test_if_its_token_cannot_take_a_lock(browser: TestClient, tmp_path: Path):
+def test_connection_fails_its_test_if_its_token_cannot_take_a_lock(client: coord_core.Client, browser: TestClient, tmp_path: Path):
     guarded = Cluster(tmp_path)
     try:
         fields = {"host": guarded.addresses, "schema": "shop", "extra": json.dumps({"ca": str(guarded.authority.file)})}
@@ -231,6 +233,7 @@ def test_connection_fails_its_test_if_its_token_cannot_take_a_lock(browser: Test
     assert "/shop/airflow/" in reported["mail"]["message"]
 
 
+@pytest.mark.more
 def test_task_links_to_its_row_on_the_page(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     # Reading a DAG for the scheduler turns extra links off for the whole process; the real web interface has its own process.
     monkeypatch.setattr(DagSerialization, "_load_operator_extra_links", True)

@@ -96,6 +96,7 @@ def test_decorator_refuses_an_f_string_with_an_airflow_object():
         locked(f"/warehouse/{dag.param('table', 'orders')}")
 
 
+@pytest.mark.more
 def test_task_output_in_an_f_string_adds_a_dependency(client: coord_core.Client, run: Any):
     """Airflow replaces its text with the output, but does not let the task wait for it."""
     with DAG("written", schedule=None) as dag:
@@ -138,6 +139,7 @@ def test_empty_or_compound_value_is_refused_as_a_name(given: Any):
         text("lock", given)
 
 
+@pytest.mark.more
 def test_native_template_rendering_yields_the_same_lock_and_topic_names(client: coord_core.Client, run: Any):
     """With `render_template_as_native_obj`, Airflow turns texts into numbers, dates and dictionaries."""
     held = []

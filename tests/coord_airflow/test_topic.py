@@ -25,6 +25,7 @@ def test_a_task_publishes_once_however_often_it_runs(client: coord_core.Client, 
     assert re.fullmatch('{"day": "2[0-9-]+", "site": "Zürich"}', message.payload.decode())
 
 
+@pytest.mark.more
 def test_a_task_publishes_only_while_its_lock_is_held(client: coord_core.Client, run: Any):
     """`late` runs after the lock is released."""
     with DAG("fenced", schedule=None) as dag:
@@ -48,6 +49,7 @@ def test_a_sensor_finds_the_message_that_matches(client: coord_core.Client, run:
     assert run(dag).result("wait") == 2
 
 
+@pytest.mark.more
 def test_deferred_sensor_times_out_without_a_message(client: coord_core.Client, run: Any):
     """The trigger checks its own deadline, because `dag.test()` has no timeout for triggers."""
     with DAG("vain", schedule=None) as dag:
@@ -55,6 +57,7 @@ def test_deferred_sensor_times_out_without_a_message(client: coord_core.Client, 
     assert run(dag).states == {"wait": "failed"}
 
 
+@pytest.mark.more
 def test_each_sensor_of_a_group_gets_its_own_message(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     """The first message is already there.  The second arrives while a trigger waits, and the worker commits it."""
     topic = client.topic("/orders")

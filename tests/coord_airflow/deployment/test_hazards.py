@@ -13,7 +13,6 @@ import pytest
 
 import coord_core
 from coord_core.protocol.locks import ListedDetached
-from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.runs import Api, Run, poll_slowly
 from tests.coord_airflow.stack import Stack
 from tests.support.waiting import until
@@ -83,18 +82,18 @@ with DAG("alone", schedule=None):
 
 
 @pytest.fixture(scope="module")
-def client(cluster: RealCluster) -> Iterator[coord_core.Client]:
+def client(node: str) -> Iterator[coord_core.Client]:
     """All tests share one namespace, because Airflow's processes keep their connection from test to test."""
-    with coord_core.connect(f"coord://{_node_addresses(cluster)}/hazards") as client:
+    with coord_core.connect(f"coord://{node}/hazards") as client:
         yield client
 
 
 @pytest.fixture(scope="module")
-def stack(cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
+def stack(node: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
     home = tmp_path_factory.mktemp("airflow")
     (home / "dags").mkdir()
     (home / "dags" / "section.py").write_text(DAG_FILE)
-    connection = {"conn_type": "coord", "host": _node_addresses(cluster), "schema": "hazards"}
+    connection = {"conn_type": "coord", "host": node, "schema": "hazards"}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
         patch.setenv("AIRFLOW__SCHEDULER__TASK_INSTANCE_HEARTBEAT_TIMEOUT", "40")
@@ -105,10 +104,6 @@ def stack(cluster: RealCluster, tmp_path_factory: pytest.TempPathFactory) -> Ite
 @pytest.fixture(scope="module")
 def api(stack: Stack) -> Api:
     return Api(stack.api)
-
-
-def _node_addresses(cluster: RealCluster) -> str:
-    return ",".join(cluster.address(number) for number in range(3))
 
 
 class Section:

@@ -26,6 +26,7 @@ import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.locks.interventions import left_s
+from tests.support.tiers import slow
 from tests.support.waiting import until
 
 LIMIT = SimpleNamespace(hold=1000, ttl=60, times_out=None)
@@ -64,7 +65,7 @@ def test_lock_task_has_the_absolute_weight_rule():
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("options", [{}, {"deferrable": True}, {"limit": 1}], ids=str)
+@pytest.mark.parametrize("options", [{}, slow({"deferrable": True}), {"limit": 1}], ids=str)
 def test_dag_test_runs_parallel_sections_one_after_the_other(client: coord_core.Client, run: Any, options: Any):
     steps = []
     with DAG("parallel", schedule=None) as dag:
@@ -219,7 +220,7 @@ def test_run_keeps_renewing_a_used_lock_while_it_waits_for_a_second_lock(client:
         try:
             until(blocker.waiters, "the run waits", timeout_s=120)
             record = client.value(f"/airflow/waits/{client.lock('/z').holder().session}")
-            recorded.append(until(record.get, "/z counts as used", timeout_s=30).value)
+            recorded.append(until(record.get, "/z counts as used").value)
         finally:
             blocker.release()
 
@@ -261,6 +262,7 @@ def test_task_that_needs_one_lock_twice_fails_at_once(client: coord_core.Client,
     assert run(dag).states["merge"] == "upstream_failed"
 
 
+@pytest.mark.more
 def test_waiting_task_frees_its_worker_slot_if_the_lock_holder_is_idle(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
 ):
@@ -269,6 +271,6 @@ def test_waiting_task_frees_its_worker_slot_if_the_lock_holder_is_idle(
     with DAG("mixed", schedule=None) as dag:
         with locked_section("/orders") as section:
             task(lambda: steps.append("load"), task_id="load")() >> task(lambda: steps.append("check"), task_id="check")()
-        section.locks[0] >> task(locked("/orders", timeout=60)(lambda: steps.append("alone")), task_id="alone")()
+        section.locks[0] >> task(locked("/orders", timeout=240)(lambda: steps.append("alone")), task_id="alone")()
     assert set(run(dag).states.values()) == {"success"}
     assert steps == ["load", "check", "alone"]

@@ -1,6 +1,7 @@
 """Actions of users and Airflow on tasks and runs under a lock: each row of the tables in `integrations/airflow/states.md`.
 
 All tests share one Airflow.  Each run gets its own lock from its parameters, and its tasks record whether their run holds it.
+Most tests are slow.  They also depend on the machine: Airflow fails a rescheduled task if its scheduler lags by 15 s.
 """
 
 import json
@@ -18,14 +19,12 @@ import pytest
 from coord_airflow.compat import AIRFLOW
 
 import coord_core
-from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.runs import Api, Run, poll_slowly
 from tests.coord_airflow.stack import Stack
 from tests.support.dev_cluster import is_running
-from tests.support.tiers import slow
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 PAGE = Path(__file__).resolve().parents[3] / "integrations" / "airflow" / "states.md"
 #: Long timeouts for the clients, because a busy machine can stall for seconds.
@@ -143,9 +142,8 @@ LOCK_TASKS_SOURCE = """
 
 
 @pytest.fixture(scope="module")
-def client(cluster: RealCluster) -> Iterator[coord_core.Client]:
-    nodes = ",".join(cluster.address(number) for number in range(3))
-    with coord_core.connect(f"coord://{nodes}/states?{urlencode(LONG_TIMEOUTS)}") as client:
+def client(node: str) -> Iterator[coord_core.Client]:
+    with coord_core.connect(f"coord://{node}/states?{urlencode(LONG_TIMEOUTS)}") as client:
         yield client
 
 
@@ -159,10 +157,9 @@ def dags(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def stack(cluster: RealCluster, dags: Path) -> Iterator[Stack]:
-    nodes = ",".join(cluster.address(number) for number in range(3))
+def stack(node: str, dags: Path) -> Iterator[Stack]:
     with pytest.MonkeyPatch.context() as patch:
-        connection = {"conn_type": "coord", "host": nodes, "schema": "states", "extra": LONG_TIMEOUTS}
+        connection = {"conn_type": "coord", "host": node, "schema": "states", "extra": LONG_TIMEOUTS}
         patch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
         with Stack(dags.parent, parallelism=4) as stack:
             yield stack
@@ -238,6 +235,21 @@ def test_each_row_of_states_md_has_a_test():
 # --- Start
 
 
+@pytest.mark.more
+def test_run_waits_for_the_lock_in_the_triggerer_and_then_works_under_it(stack: Stack, api: Api, section: Section):
+    """No task is rescheduled, so the result does not depend on the speed of the scheduler."""
+    assert section.lock.acquire(0)
+    run = api.run("deferrable", lock=section.path)
+    poll_slowly(section.has_waiters, "it waits")
+    poll_slowly(lambda: run.states()["lock"] == "deferred", "it waits in the triggerer")
+    assert section.recorded_steps() == []
+    section.release_blocker(stack, run)
+    run.wait()
+    assert section.recorded_steps() == ALL_STEPS
+    section.assert_free_within(60)
+
+
+@pytest.mark.slow
 @row("a run starts: by its schedule, an asset, a person or another DAG")
 def test_two_runs_work_one_after_the_other(api: Api, section: Section):
     runs = [api.run(dag_id, lock=section.path) for dag_id in ("starts", "plain")]
@@ -246,6 +258,7 @@ def test_two_runs_work_one_after_the_other(api: Api, section: Section):
     assert section.recorded_steps() == ALL_STEPS * 2
 
 
+@pytest.mark.slow
 @row("a backfill starts several runs")
 def test_runs_of_a_backfill_work_one_after_the_other(api: Api, section: Section):
     poll_slowly(lambda: api.has_parsed("days"), "the DAG was read")
@@ -256,6 +269,7 @@ def test_runs_of_a_backfill_work_one_after_the_other(api: Api, section: Section)
     assert section.recorded_steps() == ALL_STEPS * 2
 
 
+@pytest.mark.slow
 @row("a user tests one task: `airflow tasks test`")
 def test_task_run_with_airflow_tasks_test_takes_the_lock(stack: Stack, api: Api, client: coord_core.Client):
     section = Section(client, "/alone")
@@ -267,18 +281,20 @@ def test_task_run_with_airflow_tasks_test_takes_the_lock(stack: Stack, api: Api,
             assert section.recorded_steps() == []
         assert testing.wait(120) == 0
     assert section.recorded_steps() == ALL_STEPS[:2]
-    section.assert_free_within(30)
+    section.assert_free_within(60)
 
 
 # --- Repeat
 
 
+@pytest.mark.slow
 @row("Airflow retries a task")
 def test_retried_task_still_has_the_lock(api: Api, section: Section):
     api.run("retried", lock=section.path, fail=["first"]).wait()
     assert section.recorded_steps() == ALL_STEPS
 
 
+@pytest.mark.slow
 @row("Airflow retries a task later than `hold`")
 def test_task_that_is_retried_late_waits_for_the_lock(api: Api, section: Section):
     run = api.run("late", lock=section.path, fail=["first"])
@@ -301,9 +317,10 @@ CLEARS = {
 ROWS += CLEARS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dag_id", "clear"),
-    [*(("deferrable", each) for each in CLEARS), slow("plain", ONLY_FAILED), slow("permits", ONLY_FAILED)],
+    [*(("deferrable", each) for each in CLEARS), ("plain", ONLY_FAILED), ("permits", ONLY_FAILED)],
 )
 def test_cleared_task_takes_the_lock_again(stack: Stack, api: Api, section: Section, dag_id: str, clear: str):
     """Another client has it when the task is cleared.  After the last task, the lock is free."""
@@ -317,9 +334,10 @@ def test_cleared_task_takes_the_lock_again(stack: Stack, api: Api, section: Sect
     section.release_blocker(stack, run)
     run.wait("failed" if clear == "a user clears one task" else "success")
     assert section.recorded_steps() == (ALL_STEPS[:2] if clear == "a user clears one task" else ALL_STEPS)
-    section.assert_free_within(30)
+    section.assert_free_within(60)
 
 
+@pytest.mark.slow
 def test_cleared_tasks_of_one_run_share_the_reacquired_lock_and_run_in_parallel(stack: Stack, api: Api, section: Section):
     """Only one of them waits for the lock, and the last one releases it."""
     run = api.run("parallel", lock=section.path, fail=["first", "second"])
@@ -336,7 +354,7 @@ def test_cleared_tasks_of_one_run_share_the_reacquired_lock_and_run_in_parallel(
             section.wait_for_step(task_id, "begins")
     run.wait()
     assert sorted(section.recorded_steps()) == ALL_STEPS
-    section.assert_free_within(30)
+    section.assert_free_within(60)
 
 
 @pytest.mark.slow
@@ -354,6 +372,7 @@ def test_cleared_task_uses_no_concurrency_slot_while_it_waits_for_the_lock(api: 
     assert section.recorded_steps() == [*ALL_STEPS, *ALL_STEPS, *ALL_STEPS[2:]]
 
 
+@pytest.mark.slow
 @row("a user clears a task that is running")
 def test_running_task_that_is_cleared_is_stopped_before_its_next_try_starts(api: Api, section: Section):
     with section.gate("first"):
@@ -365,8 +384,9 @@ def test_running_task_that_is_cleared_is_stopped_before_its_next_try_starts(api:
     assert section.recorded_steps() == [ALL_STEPS[0], *ALL_STEPS]
 
 
+@pytest.mark.slow
 @row("a user clears `lock` while a later task has the lock, or waits for it")
-@pytest.mark.parametrize("dag_id", ["deferrable", slow("plain"), slow("permits")])
+@pytest.mark.parametrize("dag_id", ["deferrable", "plain", "permits"])
 def test_cleared_lock_task_does_not_deadlock_with_its_own_run(stack: Stack, api: Api, section: Section, dag_id: str):
     run = api.run(dag_id, lock=section.path, fail=["first"])
     run.wait("failed")
@@ -378,9 +398,10 @@ def test_cleared_lock_task_does_not_deadlock_with_its_own_run(stack: Stack, api:
     section.release_blocker(stack, run)
     run.wait()
     assert section.recorded_steps() == ALL_STEPS
-    section.assert_free_within(30)
+    section.assert_free_within(60)
 
 
+@pytest.mark.slow
 @row("a user clears only `unlock`")
 def test_cleared_release_task_succeeds_when_it_runs_again(api: Api, section: Section):
     run = api.run("plain", lock=section.path)
@@ -395,8 +416,9 @@ def test_cleared_release_task_succeeds_when_it_runs_again(api: Api, section: Sec
 # --- Pause
 
 
+@pytest.mark.slow
 @row("a user pauses the DAG while `lock` waits in the triggerer")
-@pytest.mark.parametrize("dag_id", ["deferrable", slow("permits")])
+@pytest.mark.parametrize("dag_id", ["deferrable", "permits"])
 def test_deferred_task_of_a_paused_dag_releases_the_lock(stack: Stack, api: Api, section: Section, dag_id: str):
     assert section.lock.acquire(0)
     run = api.run(dag_id, lock=section.path)
@@ -413,6 +435,7 @@ def test_deferred_task_of_a_paused_dag_releases_the_lock(stack: Stack, api: Api,
     assert section.recorded_steps() == ALL_STEPS
 
 
+@pytest.mark.slow
 @row("a user pauses the DAG while `lock` is queued or waits in a worker")
 @pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow does not tell tasks whether the DAG is paused")
 def test_paused_dag_takes_no_lock(api: Api, section: Section):
@@ -430,8 +453,9 @@ def test_paused_dag_takes_no_lock(api: Api, section: Section):
     assert section.recorded_steps() == ALL_STEPS
 
 
+@pytest.mark.slow
 @row("a user pauses the DAG between two tasks")
-@pytest.mark.parametrize("dag_id", ["brief", slow("kept")])
+@pytest.mark.parametrize("dag_id", ["brief", "kept"])
 def test_paused_run_keeps_the_lock_until_hold_expires_and_reacquires_it(api: Api, section: Section, dag_id: str):
     """With a keeper, it takes some time longer to notice that no task works."""
     with section.gate("first"):
@@ -454,8 +478,9 @@ def test_paused_run_keeps_the_lock_until_hold_expires_and_reacquires_it(api: Api
 # --- Skip
 
 
+@pytest.mark.slow
 @row("a branch leaves out the whole section, or only `lock`")
-@pytest.mark.parametrize("way", [slow([]), ["other"]], ids=["the section", "only the lock"])
+@pytest.mark.parametrize("way", [[], ["other"]], ids=["the section", "only the lock"])
 def test_branch_that_skips_the_lock_task_takes_no_lock(api: Api, section: Section, way: list[str]):
     with section.lock:
         run = api.run("branches", lock=section.path, way=way, free=True)
@@ -463,6 +488,7 @@ def test_branch_that_skips_the_lock_task_takes_no_lock(api: Api, section: Sectio
     assert section.recorded_steps() == (ALL_STEPS[:2] if way else [])
 
 
+@pytest.mark.slow
 @row("`lock` skips itself, because another run has the lock")
 def test_skipped_lock_task_skips_the_tasks_under_the_lock(api: Api, section: Section):
     with section.lock:
@@ -472,8 +498,9 @@ def test_skipped_lock_task_skips_the_tasks_under_the_lock(api: Api, section: Sec
     assert section.recorded_steps() == []
 
 
+@pytest.mark.slow
 @row("a user marks `lock` while it waits: as failed or skipped")
-@pytest.mark.parametrize("state", ["failed", slow("skipped")])
+@pytest.mark.parametrize("state", ["failed", "skipped"])
 def test_lock_task_that_a_user_marks_leaves_the_queue(api: Api, section: Section, state: str):
     with section.lock:
         run = api.run("plain", lock=section.path)
@@ -484,6 +511,7 @@ def test_lock_task_that_a_user_marks_leaves_the_queue(api: Api, section: Section
     assert section.recorded_steps() == []
 
 
+@pytest.mark.slow
 @row("a user marks `lock` while it waits: as successful")
 def test_next_task_takes_the_lock_if_the_lock_task_was_marked_successful(api: Api, section: Section):
     with section.lock:
@@ -500,16 +528,18 @@ def test_next_task_takes_the_lock_if_the_lock_task_was_marked_successful(api: Ap
 # --- End
 
 
+@pytest.mark.slow
 @row("a task fails in a DAG with `fail_fast`")
 def test_failed_task_releases_the_lock(api: Api, section: Section):
     run = api.run("fast", lock=section.path, fail=["first"])
     run.wait()  # The run succeeds: Airflow derives its state from its last task, which was skipped.
     assert run.states() == {"lock": "success", "first": "failed", "second": "skipped", "unlock": "success"}
-    section.assert_free_within(30)
+    section.assert_free_within(60)
 
 
+@pytest.mark.slow
 @row("a user marks a running task, or the whole run")
-@pytest.mark.parametrize("state", ["success", "run failed", *map(slow, ["failed", "skipped", "run success"])])
+@pytest.mark.parametrize("state", ["success", "run failed", "failed", "skipped", "run success"])
 def test_lock_release_is_delayed_after_a_user_marks_a_running_task(
     api: Api, client: coord_core.Client, section: Section, state: str
 ):
@@ -529,6 +559,7 @@ def test_lock_release_is_delayed_after_a_user_marks_a_running_task(
         assert (closure and closure.reason == "quarantine") or not is_running(process)
 
 
+@pytest.mark.slow
 @row("a user marks `unlock`")
 def test_lock_without_a_release_is_free_after_the_run(api: Api, section: Section):
     with section.gate("second"):
@@ -539,6 +570,7 @@ def test_lock_without_a_release_is_free_after_the_run(api: Api, section: Section
     section.assert_free_within(60)
 
 
+@pytest.mark.slow
 @row("the run exceeds its `dagrun_timeout`")
 def test_lock_of_a_run_that_timed_out_is_free(api: Api, section: Section):
     """Airflow does not start the teardowns of such a run."""
@@ -550,6 +582,7 @@ def test_lock_of_a_run_that_timed_out_is_free(api: Api, section: Section):
         section.assert_free_within(90)
 
 
+@pytest.mark.slow
 @row("a user deletes the run")
 def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
     with section.gate("first"):
@@ -561,8 +594,8 @@ def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
     assert section.recorded_steps() == ALL_STEPS
 
 
-@row("the DAG's file changes while the run works: `lock` and `unlock` are new")
 @pytest.mark.slow
+@row("the DAG's file changes while the run works: `lock` and `unlock` are new")
 def test_next_task_takes_a_lock_that_was_added_during_the_run(stack: Stack, api: Api, client: coord_core.Client, dags: Path):
     """The task reads the new file first.  Airflow adds `lock` to the run while that task waits."""
     file, lock = dags / "new.py", client.lock("/added")
@@ -581,9 +614,10 @@ def test_next_task_takes_a_lock_that_was_added_during_the_run(stack: Stack, api:
     assert [message.payload for message in client.topic("/noted/new").read()] == [b"first"]
     lock.release()
     run.wait()
-    Section(client, "/added").assert_free_within(30)
+    Section(client, "/added").assert_free_within(60)
 
 
+@pytest.mark.slow
 @row("the DAG's file changes while the run works: the lock has another name")
 def test_run_keeps_its_lock_if_the_dag_file_renames_it(api: Api, client: coord_core.Client, dags: Path):
     file, text = dags / "other.py", (CHANGING_DAG_FILE + LOCK_TASKS_SOURCE).replace("PATH", "other")
@@ -596,4 +630,4 @@ def test_run_keeps_its_lock_if_the_dag_file_renames_it(api: Api, client: coord_c
         poll_slowly(lambda: run.states()["second"] == "running", "the second task works")
         assert client.lock("/before").acquire(0) is None
     run.wait()
-    Section(client, "/before").assert_free_within(30)
+    Section(client, "/before").assert_free_within(60)

@@ -40,7 +40,7 @@ def url(client: coord_core.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     return url
 
 
-@pytest.mark.more
+@pytest.mark.search
 @pytest.mark.timeout(600 + 60 * len(SEEDS))
 def test_generated_dags_keep_the_guarantees_in_a_full_deployment(
     client: coord_core.Client, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

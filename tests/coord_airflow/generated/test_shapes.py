@@ -15,13 +15,14 @@ from coord_airflow.runs.shape import sections_of
 from tests.coord_airflow.generated.outcomes import outcomes
 from tests.coord_airflow.generated.shapes import WRAPPER_IMPORT, Shape, chosen_seeds, generate_shape
 from tests.coord_airflow.generated.work import name_of
+from tests.support.tiers import more, slow
 
 #: Number of failures to show, the shortest DAGs first.
 _FAILURES_SHOWN = 3
 _group_numbers = itertools.count()
 
 
-@pytest.mark.parametrize("seeds", [range(300), pytest.param(range(300, 2300), marks=pytest.mark.more)], ids=["quick", "more"])
+@pytest.mark.parametrize("seeds", [range(50), more(range(50, 400)), slow(range(400, 2300))], ids=["quick", "more", "slow"])
 def test_generated_dags_have_the_expected_guards_and_outcomes(seeds: range):
     shapes = (generate_shape(seed, size=2 + seed % 5, plan="any" if seed % 3 else None) for seed in chosen_seeds(seeds))
     found = [(shape, violations) for shape in shapes if (violations := find_violations(shape))]

@@ -31,7 +31,7 @@ def campaign(client: coord_core.Client) -> Iterator[Callable[..., coord_core.Can
     """Become a candidate as the agent of a deployment does.  The first one leads."""
     with contextlib.ExitStack() as agents:
 
-        def campaign(deployment: str, ttl: float = 60) -> coord_core.Candidacy:
+        def campaign(deployment: str, ttl: float = 300) -> coord_core.Candidacy:
             agent = agents.enter_context(CoordHook().open(ttl=ttl, label=deployment))
             return agent.election("/leader").enter()
 

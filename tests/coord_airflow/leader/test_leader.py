@@ -30,7 +30,7 @@ from tests.coord_airflow.leader.deployments import (
 from tests.coord_airflow.lock_tasks import task_context
 from tests.support.waiting import until
 
-#: Sensor options: long enough to query a healthy cluster, and short enough for a test to wait.
+#: Options for a sensor that must time out.
 SHORT_TIMEOUT: dict[str, Any] = {"poke_interval": 0.1, "timeout": 1}
 
 
@@ -48,6 +48,7 @@ def test_run_of_the_leader_continues_and_gets_its_epoch(campaign: Any, run: Any,
     assert (result["election"], result["member"], result["epoch"]) == ("/leader", "tests", leads.epoch)
 
 
+@pytest.mark.more
 def test_fence_raises_after_the_deployment_has_lost_leadership(campaign: Any, run: Any):
     """A fence notices at the next check; the sensor checked only once, earlier."""
     leads = campaign("tests")
@@ -59,7 +60,7 @@ def test_fence_raises_after_the_deployment_has_lost_leadership(campaign: Any, ru
         fence.check()
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @WAIT_MODES
 @pytest.mark.parametrize(("policy", "state", "then"), [("skip", "skipped", "skipped"), ("fail", "failed", "upstream_failed")])
 def test_runs_of_a_standby_are_skipped_or_fail(campaign: Any, run: Any, how: dict[str, Any], policy: str, state: str, then: str):
@@ -68,7 +69,7 @@ def test_runs_of_a_standby_are_skipped_or_fail(campaign: Any, run: Any, how: dic
     assert run(nightly("standby", on_not_leader=policy, **how)).states == {"leads": state, "work": then}
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=2)
 @WAIT_MODES
 @pytest.mark.parametrize("ttl", [None, 20], ids=["nobody", "one whose lease ends soon"])
 def test_run_is_not_skipped_without_a_confirmed_leader(campaign: Any, run: Any, how: dict[str, Any], ttl: float | None):
@@ -78,7 +79,7 @@ def test_run_is_not_skipped_without_a_confirmed_leader(campaign: Any, run: Any, 
     assert run(nightly("vacuum", on_not_leader="skip", **SHORT_TIMEOUT, **how)).states["leads"] == "failed"
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("policy", ["fail", "wait"])
 def test_run_is_not_skipped_while_the_cluster_does_not_answer(
     run: Any, unused_address: str, monkeypatch: pytest.MonkeyPatch, policy: str
@@ -89,6 +90,7 @@ def test_run_is_not_skipped_while_the_cluster_does_not_answer(
     assert run(dag).states["leads"] == "failed"
 
 
+@pytest.mark.more
 def test_deferred_run_of_a_standby_continues_when_its_deployment_is_elected(client: coord_core.Client, campaign: Any, run: Any):
     other = campaign("elsewhere")
     ours = campaign("tests")
@@ -99,12 +101,12 @@ def test_deferred_run_of_a_standby_continues_when_its_deployment_is_elected(clie
 
     failover = threading.Thread(target=hand_over)
     failover.start()
-    done = run(nightly("takeover", deferrable=True, timeout=60))
+    done = run(nightly("takeover", deferrable=True, timeout=240))
     failover.join()
     assert done.result("leads")["epoch"] == ours.epoch
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @WAIT_MODES
 def test_claimed_interval_does_not_run_again_after_a_leader_change(campaign: Any, run: Any, how: dict[str, Any]):
     """The standby skips a claimed interval also with on_not_leader="wait", because there is nothing to wait for."""
@@ -162,7 +164,7 @@ def test_run_is_skipped_while_another_run_leads(client: coord_core.Client, run: 
     assert client.election("/section").leader() is None
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @WAIT_MODES
 def test_waiting_run_keeps_its_place_among_the_candidates(client: coord_core.Client, run: Any, how: dict[str, Any]):
     election = client.election("/section")
@@ -176,7 +178,7 @@ def test_waiting_run_keeps_its_place_among_the_candidates(client: coord_core.Cli
     resigning = threading.Thread(target=resign)
     resigning.start()
     leaders: list[Any] = []
-    done = run(section("turn", lambda: leaders.append(election.leader()), poke_interval=0.1, timeout=60, **how))
+    done = run(section("turn", lambda: leaders.append(election.leader()), poke_interval=0.1, timeout=240, **how))
     resigning.join()
     assert set(done.states.values()) == {"success"}
     assert leaders[0].epoch == done.result("leads")["epoch"]
@@ -275,7 +277,7 @@ def test_run_whose_interval_is_claimed_while_it_waits_withdraws(client: coord_co
 
     claiming = threading.Thread(target=claim)
     claiming.start()
-    done = run(section("overtaken", claim="monday", poke_interval=0.1, timeout=60, **how))
+    done = run(section("overtaken", claim="monday", poke_interval=0.1, timeout=240, **how))
     claiming.join()
     assert done.states["leads"] == "skipped"
     assert election.leader() is None

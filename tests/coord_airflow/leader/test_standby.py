@@ -59,7 +59,7 @@ def test_standby_skips_tasks_with_any_trigger_rule(campaign: Any, run: Any):
     assert (worked, set(done.states.values())) == ([], {"skipped"})
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("options", [{}, {"on_not_leader": "wait", "soft_fail": True, "timeout": 0, "deferrable": True}])
 def test_standby_deployment_skips_tasks_even_if_airflow_starts_them(
     campaign: Any, run: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
@@ -95,7 +95,7 @@ def test_tasks_in_the_leading_deployment_run_according_to_their_trigger_rules(ca
     assert sorted(worked) == ["all_done", "always", "mapped", "mapped", "none_failed", "none_skipped", "one_done", "teardown"]
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(("leader", "expected"), [("elsewhere", []), ("tests", ["work"])])
 def test_sensor_marked_successful_lets_tasks_run_only_in_the_leading_deployment(
     client: coord_core.Client, campaign: Any, leader: str, expected: list[str]
@@ -164,7 +164,7 @@ def test_run_continues_after_a_take_over_but_fails_at_a_second_sensor(campaign: 
     assert (run(dag).states["again"], worked) == ("failed", ["work"])
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.usefixtures("manual_run")
 @WAIT_MODES
 @pytest.mark.parametrize(
@@ -232,6 +232,7 @@ def test_cluster_policy_changes_nothing_in_the_leading_deployment(campaign: Any,
     assert (run(dag).states, sorted(worked)) == ({**states, TASK_ID: "success"}, expected)
 
 
+@pytest.mark.more
 def test_policy_stops_all_tasks_in_a_standby(campaign: Any, run: Any):
     campaign("elsewhere")
     dag = many_roots("stopped")

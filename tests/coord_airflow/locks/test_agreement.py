@@ -64,7 +64,7 @@ async def test_trigger_stops_waiting_for_the_lock_when_its_session_has_ended(cli
     first = Triggerer(deferral.value.trigger)
     await until_async(blocker.waiters, "the trigger waits", in_thread=True)
     await first.stop(by_user=True)  # ends the trigger's session, as an expired lease would
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(90):
         assert await Triggerer(deferral.value.trigger).event()
 
 
@@ -108,7 +108,7 @@ async def test_lock_task_marked_as_finished_does_not_block_later_tasks_of_its_ru
     def later_task() -> bool:
         with agreement_lock_of(client, context):
             blocker.release()
-            if granted := blocker.acquire(timeout=20):
+            if granted := blocker.acquire(timeout=60):
                 blocker.release()
             return granted is not None
 
@@ -187,8 +187,9 @@ def test_lock_is_kept_if_the_response_to_a_hand_off_is_lost(client: coord_core.C
     assert tokens == [held["token"]] * 2
 
 
-def test_reacquired_lock_has_a_lease_long_enough_for_its_first_renewal(client: coord_core.Client):
+def test_reacquired_lock_has_a_lease_long_enough_for_its_first_renewal(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """Otherwise a slow worker would lose it before it starts to work, and take it again and again."""
+    monkeypatch.setattr("coord_airflow.sensors.holding.HOLD_S_MIN", 600)
     sensor, context = sensor_before(hold=1)
     held = sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
-    assert Lease(held, 1, 60).left_s(client) > 1
+    assert Lease(held, 1, 60).left_s(client) > 300

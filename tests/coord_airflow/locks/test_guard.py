@@ -13,6 +13,7 @@ from coord_airflow.sensors.lock import LockSensor
 import coord_core
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.locks.interventions import break_lock, mark, token
+from tests.support.tiers import slow
 
 pytestmark = pytest.mark.more
 
@@ -23,6 +24,7 @@ def assert_all_free(client: coord_core.Client, *paths: str) -> None:
     assert [token(client, path) for path in paths] == [None] * len(paths)
 
 
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("named_by", ["a task", "the argument", "the index"])
 def test_task_of_a_mapped_group_reacquires_the_lost_lock_of_its_own_item(client: coord_core.Client, run: Any, named_by: str):
     paths = [f"/{name}" for name in (range(2) if named_by == "the index" else TABLES)]
@@ -43,7 +45,7 @@ def test_task_of_a_mapped_group_reacquires_the_lost_lock_of_its_own_item(client:
     @task_group
     def rebuild(path: Any) -> None:
         name = same(path) if named_by == "a task" else path if named_by == "the argument" else "/{{ ti.map_index }}"
-        lock = AcquireLockOperator(task_id="lock", lock=name, timeout=5)
+        lock = AcquireLockOperator(task_id="lock", lock=name, timeout=60)
         unlock = ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
         with TaskGroup("inner"):
             work = first(path), second(path, lock.output)
@@ -77,7 +79,7 @@ def test_reacquired_lock_name_is_rendered_in_the_context_of_the_lock_task(client
     assert_all_free(client, path)
 
 
-@pytest.mark.parametrize("is_lost", [False, True], ids=["held", "lost"])
+@pytest.mark.parametrize("is_lost", [slow(False), True], ids=["held", "lost"])
 @pytest.mark.parametrize("shape", ["mapped operators", "mapped group"])
 def test_task_after_mapped_lock_tasks_needs_all_their_locks(client: coord_core.Client, run: Any, shape: str, is_lost: bool):
     paths, seen = [f"/{name}" for name in TABLES], []
@@ -94,7 +96,7 @@ def test_task_after_mapped_lock_tasks_needs_all_their_locks(client: coord_core.C
 
     @task_group
     def each(path: Any) -> None:
-        lock = LockSensor(task_id="lock", lock=path, timeout=5)
+        lock = LockSensor(task_id="lock", lock=path, timeout=60)
         chain(lock, *work, ReleaseLockOperator(task_id="unlock", held=lock.output))
 
     with DAG("all", schedule=None) as dag:
@@ -102,7 +104,7 @@ def test_task_after_mapped_lock_tasks_needs_all_their_locks(client: coord_core.C
         if shape == "mapped group":
             each.expand(path=paths)
         else:
-            held = AcquireLockOperator.partial(task_id="lock", timeout=5).expand(lock=paths).output
+            held = AcquireLockOperator.partial(task_id="lock", timeout=60).expand(lock=paths).output
             chain(held, *work, ReleaseLockOperator.partial(task_id="unlock").expand(held=held))
     assert set(run(dag).states.values()) == {"success"}
     assert seen == [True, True]
@@ -122,7 +124,7 @@ def test_task_of_a_nested_mapped_group_finds_the_lock_of_the_outer_item(client: 
 
     @task_group
     def outer(path: Any) -> None:
-        lock = AcquireLockOperator(task_id="lock", lock=path, timeout=5)
+        lock = AcquireLockOperator(task_id="lock", lock=path, timeout=60)
         lock >> inner.expand(number=[1, 2]) >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
 
     with DAG("nested", schedule=None) as dag:
@@ -146,7 +148,7 @@ def test_last_task_releases_the_mapped_locks_that_it_has_reacquired(client: coor
         seen.extend(token(client, path) is not None for path in paths)
 
     with DAG("orphans", schedule=None) as dag:
-        held = AcquireLockOperator.partial(task_id="lock", timeout=5).expand(lock=paths).output
+        held = AcquireLockOperator.partial(task_id="lock", timeout=60).expand(lock=paths).output
         held >> first() >> second() >> ReleaseLockOperator.partial(task_id="unlock").expand(held=held)
     run(dag)
     assert seen == [True, True]
@@ -191,6 +193,7 @@ def test_task_still_needs_the_lock_if_the_lock_task_skipped_itself(client: coord
     assert (states["lock"], states["work"]) == ("skipped", "failed")
 
 
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("state", ["running", "deferred"])
 def test_release_task_waits_for_a_task_that_still_runs_under_the_lock(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch, state: str
@@ -253,12 +256,12 @@ def test_release_task_is_paired_with_the_lock_task_that_its_template_names(clien
     assert_all_free(client, "/orders", "/returns")
 
 
-@pytest.mark.parametrize("options", [{}, {"deferrable": True}, {"on_busy": "skip"}], ids=["waits", "defers", "skips"])
+@pytest.mark.parametrize("options", [{}, slow({"deferrable": True}), {"on_busy": "skip"}], ids=["waits", "defers", "skips"])
 def test_lock_task_succeeds_if_a_later_task_has_taken_the_lock(client: coord_core.Client, run: Any, options: dict[str, Any]):
     """With this trigger rule, Airflow starts `early` although `lock` has not started."""
     tokens = []
     with DAG("early", schedule=None) as dag:
-        lock = LockSensor(task_id="lock", lock="/orders", timeout=5, **options)
+        lock = LockSensor(task_id="lock", lock="/orders", timeout=60, **options)
 
         @task
         def prepare() -> None: ...
@@ -281,7 +284,7 @@ def test_next_task_finds_the_lock_even_if_the_lock_task_stored_no_output(client:
     """Airflow deletes the output when `lock` starts again.  There is none if `lock` is new in the DAG's file."""
     tokens = []
     with DAG("no_output", schedule=None) as dag:
-        lock = AcquireLockOperator(task_id="lock", lock="/orders", timeout=5, do_xcom_push=False, hold=30)
+        lock = AcquireLockOperator(task_id="lock", lock="/orders", timeout=60, do_xcom_push=False, hold=120)
 
         @task
         def work() -> None:

@@ -38,8 +38,8 @@ from tests.support.waiting import until
 
 
 def test_no_renewal_shortens_a_lease(client: coord_core.Client):
-    held, longest_s, draw = take_lock(hold=100), 100, random.Random(1)
-    for hold in [draw.choice([30, 200, 1000, 5000]) for _ in range(8)]:
+    held, longest_s, draw = take_lock(hold=500), 500, random.Random(1)
+    for hold in [draw.choice([100, 1000, 2000, 5000]) for _ in range(8)]:
         Lease(held, hold, 60).renew(client)
         longest_s = max(longest_s, hold)
         assert longest_s * 0.7 < left_s(client) <= longest_s
@@ -108,6 +108,7 @@ def test_lease_switches_to_the_new_grant_when_the_lock_task_runs_again(client: c
     assert left_s(client) > 500
 
 
+@pytest.mark.more
 def test_running_task_renews_the_lock_even_if_the_dag_has_a_lock_keeper(client: coord_core.Client, run: Any):
     """The keeper's triggerer may be down."""
     seen = []
@@ -131,7 +132,7 @@ def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any
     class Load(BaseOperator):
         def execute(self, context: Any) -> None:
             break_lock(client, "/orders")
-            time.sleep(30)
+            time.sleep(120)
             steps.append("wrote")
 
         def on_kill(self) -> None:
@@ -153,7 +154,7 @@ def test_child_process_of_a_task_that_loses_its_lock_is_killed(
 
     @task
     def load() -> None:
-        with subprocess.Popen(["sleep", "30"]) as child:
+        with subprocess.Popen(["sleep", "120"]) as child:
             children.append(child)
             break_lock(client, "/orders")
             child.wait()
@@ -170,7 +171,7 @@ def test_child_process_ends_if_airflow_signals_only_the_task(client: coord_core.
 
     @task
     def load() -> int:
-        with subprocess.Popen(["sleep", "30"]) as child:
+        with subprocess.Popen(["sleep", "120"]) as child:
             signal.raise_signal(signal.SIGTERM)
             return child.wait()
 
@@ -179,17 +180,18 @@ def test_child_process_ends_if_airflow_signals_only_the_task(client: coord_core.
     assert run(dag).result("load") == -signal.SIGTERM
 
 
+@pytest.mark.more
 def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     is_over, steps = threading.Event(), []
 
     def hang(lease: Lease, _observer: Any) -> None:
         lease.until_s = time.monotonic()
-        is_over.wait(60)
+        is_over.wait(240)
 
     @task
     def load() -> None:
         monkeypatch.setattr(Lease, "renew", hang)
-        is_over.wait(30)
+        is_over.wait(120)
         steps.append("wrote")
 
     monkeypatch.setattr("coord_airflow.runs.watchdog._RENEW_INTERVAL_S_MAX", 0.1)
@@ -199,7 +201,7 @@ def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run:
     is_over.set()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_task_that_starts_late_ignores_timeouts_while_reacquiring_the_lock(client: coord_core.Client, run: Any):
     """Airflow was slow to start it, so the run has given the lock up."""
     blocker = client.lock("/orders")
@@ -210,7 +212,7 @@ def test_task_that_starts_late_ignores_timeouts_while_reacquiring_the_lock(clien
         threading.Thread(target=give_back).start()
 
     def give_back() -> None:
-        until(blocker.waiters, "the task waits", timeout_s=30)
+        until(blocker.waiters, "the task waits")
         time.sleep(3)
         blocker.release()
 
@@ -273,7 +275,7 @@ def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client
             renewed.set()
 
     async def wait_for_renewal(trigger: DagStateTrigger) -> AsyncIterator[TriggerEvent]:
-        yield TriggerEvent({"renewed": await asyncio.to_thread(renewed.wait, 20), "runs": trigger.run_ids})
+        yield TriggerEvent({"renewed": await asyncio.to_thread(renewed.wait, 90), "runs": trigger.run_ids})
 
     class Starting(TriggerDagRunOperator):
         def execute_complete(self, context: Any, event: Any) -> Any:
@@ -315,12 +317,13 @@ def test_short_lease_is_extended_when_a_task_defers(client: coord_core.Client, r
     left = []
     Query.is_done.set()
     monkeypatch.setattr(RenewingTrigger, "around", lambda trigger, _: left.append(left_s(client)) or trigger)
-    with DAG("short", schedule=None) as dag, locked_section("/orders", hold=20, ttl=500):
+    with DAG("short", schedule=None) as dag, locked_section("/orders", hold=60, ttl=500):
         Deferring(task_id="query")
     assert run(dag).state == "success"
     assert left[0] > 400
 
 
+@pytest.mark.more
 def test_task_fails_if_its_lock_was_lost_while_it_was_deferred(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
 ):
@@ -361,7 +364,7 @@ async def test_deferred_task_that_loses_its_lock_is_killed(client: coord_core.Cl
     assert Query.is_killed.is_set()
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("how", ["unlock is marked", "unlock is no teardown", "there is no unlock"])
 def test_end_of_a_run_releases_its_lock(client: coord_core.Client, run: Any, how: str):
     @task
@@ -379,7 +382,7 @@ def test_end_of_a_run_releases_its_lock(client: coord_core.Client, run: Any, how
     assert not client.lock("/orders").locked() or left_s(client) <= QUARANTINE_S
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(
     "fault", ["the guard cannot be built", "Airflow does not call the listener", "Airflow does not call hooks"]
 )
@@ -403,7 +406,7 @@ def test_no_task_runs_without_a_lock_check_if_airflow_internals_change(
     assert (run(dag).state, held) == (("success", [True]) if fault == "Airflow does not call hooks" else ("failed", []))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_execution_timeout_covers_the_wait_for_the_lock(client: coord_core.Client, run: Any, caplog: pytest.LogCaptureFixture):
     """The log also shows why the task waits, outside of the group that Airflow's web interface hides."""
 
@@ -421,6 +424,7 @@ def test_execution_timeout_covers_the_wait_for_the_lock(client: coord_core.Clien
     assert blocker.waiters() == ()
 
 
+@pytest.mark.more
 def test_pre_execute_hook_that_is_a_generator_runs_under_the_lock(client: coord_core.Client, run: Any):
     seen = []
 
@@ -433,6 +437,7 @@ def test_pre_execute_hook_that_is_a_generator_runs_under_the_lock(client: coord_
     assert (run(dag).state, seen) == ("success", [("hook", True), ("task", True)])
 
 
+@pytest.mark.more
 def test_task_that_is_terminated_during_its_lock_check_does_not_start(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
 ):

@@ -84,7 +84,7 @@ def test_log_names_the_holder_of_the_lock(client: coord_core.Client, caplog: pyt
         assert sum("waiting" in message for message in caplog.messages) == 1
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @WAIT_MODES
 def test_task_that_times_out_fails_and_leaves_the_queue(client: coord_core.Client, run: Any, options: dict[str, Any]):
     with client.lock("/orders"):
@@ -94,7 +94,7 @@ def test_task_that_times_out_fails_and_leaves_the_queue(client: coord_core.Clien
         assert client.lock("/orders").waiters() == ()
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @WAIT_MODES
 def test_task_that_times_out_is_skipped_with_soft_fail(client: coord_core.Client, run: Any, options: dict[str, Any]):
     with client.lock("/orders"):
@@ -155,7 +155,6 @@ def test_timed_out_run_keeps_its_lock_until_its_processes_can_be_stopped():
     assert remaining_hold_s(3600, ttl=1, times_out=0) == QUARANTINE_S
 
 
-@pytest.mark.more
 def test_clearing_a_task_also_clears_the_lock_keeper_task():
     """Together with a task, Airflow clears only its setups and their teardowns.  So the keeper has to be a teardown."""
     with DAG("kept", schedule=None) as dag:
@@ -166,6 +165,7 @@ def test_clearing_a_task_also_clears_the_lock_keeper_task():
     assert set(dag.partial_subset("work", include_upstream=False).task_ids) == {"lock", "work", "keep", "unlock"}
 
 
+@pytest.mark.more
 def test_release_fails_if_the_lock_was_lost(client: coord_core.Client, run: Any):
     def take_away() -> None:
         holder = client.lock("/orders").holder()

@@ -49,6 +49,7 @@ def test_each_mapped_task_has_its_own_lock(client: coord_core.Client, run: Any):
     assert sorted(held) == [["orders"], ["returns"]]
 
 
+@pytest.mark.more
 def test_oldest_run_gets_the_lock_first(client: coord_core.Client):
     """The template can be rendered even without a logical date."""
     order = []
@@ -76,6 +77,7 @@ def test_oldest_run_gets_the_lock_first(client: coord_core.Client):
     assert order == [datetime(2026, 3, 1, tzinfo=UTC).timestamp(), None]
 
 
+@pytest.mark.more
 def test_failed_try_releases_the_lock_for_the_next_one(client: coord_core.Client, run: Any):
     tokens = []
     with DAG("retried", schedule=None) as dag:
@@ -92,6 +94,7 @@ def test_failed_try_releases_the_lock_for_the_next_one(client: coord_core.Client
     assert tokens[0] < tokens[1]
 
 
+@pytest.mark.more
 def test_task_fails_if_the_lock_is_not_free_in_time(client: coord_core.Client, run: Any):
     entered = []
     with DAG("busy", schedule=None) as dag:
@@ -107,6 +110,7 @@ def test_task_fails_if_the_lock_is_not_free_in_time(client: coord_core.Client, r
     assert not entered
 
 
+@pytest.mark.more
 def test_task_is_skipped_if_the_lock_is_held_and_on_busy_is_set_to_skip(client: coord_core.Client, run: Any):
     with DAG("skipped", schedule=None) as dag:
 

@@ -126,6 +126,7 @@ def test_group_can_be_mapped_over_the_output_of_a_setup(client: coord_core.Clien
     assert set(run(dag).states.values()) == {"success"}
 
 
+@pytest.mark.more
 def test_task_does_not_wait_for_the_lock_of_its_own_section(client: coord_core.Client, run: Any):
     @task
     def load() -> None:

@@ -13,6 +13,7 @@ from coord_airflow.sensors.lock import LockSensor
 import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.coord_airflow.lock_tasks import task_context
+from tests.support.tiers import slow
 from tests.support.waiting import until
 
 FIRST, SECOND = datetime(2026, 3, 1, tzinfo=UTC), datetime(2026, 3, 2, tzinfo=UTC)
@@ -34,10 +35,16 @@ def section(**options: Any) -> DAG:
     return dag
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(
     "options",
-    [{}, {"deferrable": True}, {"mode": "reschedule", "poke_interval": 0.1}, {"limit": 1}, {"limit": 1, "deferrable": True}],
+    [
+        {},
+        slow({"deferrable": True}),
+        slow({"mode": "reschedule", "poke_interval": 0.1}),
+        {"limit": 1},
+        slow({"limit": 1, "deferrable": True}),
+    ],
     ids=str,
 )
 def test_logical_date_determines_the_place_in_the_queue(client: coord_core.Client, options: dict[str, Any]):
@@ -80,7 +87,6 @@ def test_a_run_without_a_logical_date_waits_in_order_of_arrival(client: coord_co
     assert {str(each.state) for each in done.get_task_instances()} == {"success"}
 
 
-@pytest.mark.quick(1)
 @pytest.mark.parametrize(("order", "rank"), [(None, None), ("{{ ds }}", None), (5, "5"), ("{{ 2 * 3 }}", "6"), (FIRST, str(FIRST))])
 def test_the_order_can_be_a_number_or_a_date(order: Any, rank: str | None):
     sensor = LockSensor(task_id="lock", lock="/orders", order=order)

@@ -41,6 +41,7 @@ def locked_and_led() -> DAG:
     return dag
 
 
+@pytest.mark.more
 def test_lock_is_free_at_once_after_skipped_and_empty_tasks(client: coord_core.Client, run: Any):
     """A branch skips some of them, and Airflow starts no process for an `EmptyOperator`."""
     with DAG("branches", schedule=None) as dag:
@@ -69,11 +70,13 @@ def test_lock_is_free_at_once_after_skipped_and_empty_tasks(client: coord_core.C
     assert client.lock("/orders").closure() is None
 
 
+@pytest.mark.more
 def test_leadership_ends_at_once_after_a_task_that_exited_normally(client: coord_core.Client, run: Any):
     run(locked_and_led())
     assert client.election("/refresh").leader() is None
 
 
+@pytest.mark.more
 def test_next_holder_waits_for_a_process_that_outlives_its_task(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
 ):
@@ -172,7 +175,7 @@ def test_task_is_killed_together_with_its_supervisor():
             if os.fork() == 0:
                 section.die_with_parent(itself)
                 os.write(write, b"started")
-            time.sleep(20)
+            time.sleep(120)
             os.write(write, b"survived")
         finally:
             os._exit(0)

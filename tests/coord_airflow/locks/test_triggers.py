@@ -2,7 +2,9 @@
 
 import asyncio
 import io
+import json
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -24,11 +26,23 @@ from coord_core import AsyncWatch
 from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.triggerer import TASK, Triggerer, take_lock
+from tests.support.databases.selected_engine import new_engine
 from tests.support.waiting import until_async
 
 
+@pytest.fixture
+def three_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[RealCluster]:
+    """A cluster that a test can partition.  Triggers reach it through the connection `coord_default`."""
+    with RealCluster(3, engine=new_engine()) as cluster:
+        connection = {"conn_type": "coord", "host": ",".join(map(cluster.address, range(3))), "extra": {"ttl": "60s"}}
+        monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(connection))
+        yield cluster
+
+
 def wait_for_lock(session: TaskSession = TASK) -> Triggerer:
-    return Triggerer(LockTrigger(lock="/orders", coord_conn_id="coord_default", session=session.plain(), deadline=time.time() + 60))
+    return Triggerer(
+        LockTrigger(lock="/orders", coord_conn_id="coord_default", session=session.plain(), deadline=time.time() + 600)
+    )
 
 
 def waiting(client: coord_core.Client) -> list[str]:
@@ -59,7 +73,7 @@ async def test_cancelled_trigger_still_reads_airflows_response(monkeypatch: pyte
     await is_asked.wait()
     await triggerer.stop()
     is_answered.set()
-    await asyncio.wait_for(is_read.wait(), 30)
+    await asyncio.wait_for(is_read.wait(), 90)
 
 
 async def test_place_in_the_queue_outlives_the_triggerer(client: coord_core.Client):
@@ -125,17 +139,17 @@ async def test_leader_trigger_falls_back_to_polling_if_another_trigger_takes_its
 
 
 @pytest.mark.more
-async def test_trigger_waits_through_a_cluster_outage(client: coord_core.Client, cluster: RealCluster):
+async def test_trigger_waits_through_a_cluster_outage(three_nodes: RealCluster):
     """The trigger must not report a lock that the cluster has not granted."""
     for number in (0, 1):
-        cluster.partition(number)
+        three_nodes.partition(number)
     try:
         trigger = wait_for_lock()
         with pytest.raises(coord_core.Unavailable):
-            await asyncio.to_thread(client.lock("/orders").holder)
+            await asyncio.to_thread(three_nodes.client.lock("/orders").holder)
         assert trigger.is_pending
     finally:
-        cluster.heal()
+        three_nodes.heal()
     assert not (await trigger.event())["lost"]
 
 
@@ -147,14 +161,14 @@ async def test_lock_trigger_stops_waiting_at_its_deadline(client: coord_core.Cli
 
 
 @pytest.mark.more
-async def test_wait_ends_with_its_deadline_even_if_the_cluster_does_not_answer(client: coord_core.Client, cluster: RealCluster):
+async def test_wait_ends_with_its_deadline_even_if_the_cluster_does_not_answer(three_nodes: RealCluster):
     for number in (0, 1):
-        cluster.partition(number)
+        three_nodes.partition(number)
     try:
         trigger = LockTrigger(lock="/orders", coord_conn_id="coord_default", session=TASK.plain(), deadline=time.time() + 0.1)
         await Triggerer(trigger).event()
     finally:
-        cluster.heal()
+        three_nodes.heal()
 
 
 async def test_keeper_renews_the_lock_until_it_is_released(client: coord_core.Client):
