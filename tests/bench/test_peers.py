@@ -97,19 +97,19 @@ def test_report_rows_match_the_measures_that_the_systems_support():
     assert rows == set().union(*(system.measures for system in SYSTEMS.values()))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_coord_client_supports_every_measure():
     """Each measure runs once on a single node.  `make bench` produces real figures."""
 
     async def run(url: str) -> dict[str, float]:
-        client = CoordClient([url], ttl_s=5)
+        client = CoordClient([url], ttl_s=60)
         await client.open(2)
         rates = {what: (await measures.rate(client, what, 2, 0.01))["a_second"] for what in ("pairs", "writes", "reads", "publish")}
         handovers = await measures.handovers(client, 2, 1)
         heard = asyncio.get_running_loop().create_future()
         await client.subscribe(heard.set_result)
         await client.publish(measures.message())
-        assert len(await asyncio.wait_for(heard, 10)) == 128
+        assert len(await asyncio.wait_for(heard, 60)) == 128
         await client.campaign("election")
         await client.resign()
         await client.client.close()

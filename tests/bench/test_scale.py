@@ -6,7 +6,7 @@ from bench import scale
 from bench.scale_nodes import ScaleCluster
 from bench.scale_rows import ROWS
 
-pytestmark = [pytest.mark.more, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_every_scale_scenario_fills_a_cluster_with_the_requested_amount():
@@ -25,7 +25,6 @@ def test_every_scale_scenario_fills_a_cluster_with_the_requested_amount():
                 scale.check(cluster, ROWS[state], 1_000_000)
 
 
-@pytest.mark.slow
 def test_scale_scenario_yields_a_result_for_every_table_column():
     found = scale.run("locks", items=20, nodes=3, rounds=1, seconds=0.05)
     cells = [scale.line(which, figures).count("|") for which, figures in found.items()]

@@ -62,7 +62,7 @@ def plain(answer: Any) -> Any:
     return answer.code if isinstance(answer, Failed) else answer
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(2, more=4)
 @pytest.mark.usefixtures("small_window")
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("seed", SEEDS)
@@ -88,6 +88,7 @@ def test_random_traffic_covers_the_intended_cases() -> None:
     assert [what for what in expected if seen[what] < 10] == [], seen
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_invariants_hold_while_ended_sessions_are_freed_incrementally(seed: int) -> None:
     """An ended session does not count at a barrier and is never granted a lock, even before its cleanup step."""

@@ -734,6 +734,7 @@ def test_ill_formed_command_is_refused(field: str, command: OpenDetached) -> Non
     assert (refused.code, refused.details["field"]) == ("InvalidRequest", field)
 
 
+@pytest.mark.more
 def test_live_attempts_of_one_name_are_bounded() -> None:
     """Each acquire of the last attempt searches all of them.  An attempt that ends no longer counts."""
     log = Log()

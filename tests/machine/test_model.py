@@ -49,8 +49,8 @@ def _run_random_traffic(machine: Machine, seed: int, steps: int = STEPS) -> list
     return history
 
 
+@pytest.mark.quick(1, more=3)
 @pytest.mark.usefixtures("small_window")
-@pytest.mark.quick(2)
 @each_seed
 def test_machine_answers_as_the_naive_model_does(seed: int) -> None:
     """Exactly-once, FIFO, timeouts, cancels, ended sessions: every response equals the model's, in the same order."""
@@ -102,6 +102,7 @@ def test_every_request_is_granted_at_most_once_and_tokens_of_a_lock_only_rise(se
         traffic.deliver_responses(command, applied)
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("small_window")
 def test_random_traffic_covers_the_intended_cases() -> None:
     """A random test that never waits, expires or repeats would pass for any machine."""
@@ -131,7 +132,7 @@ def test_random_traffic_covers_the_intended_cases() -> None:
     assert [name for name in expected if seen[name] < 10] == [], seen
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1, more=3)
 @each_seed
 def test_two_machines_with_the_same_entries_answer_the_same_and_have_the_same_digest(seed: int) -> None:
     """Replicas differ in nothing but the moment at which they apply."""

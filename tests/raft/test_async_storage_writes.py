@@ -296,7 +296,7 @@ class ThreadedChaos(Chaos):
         super().heal()
 
 
-@pytest.mark.quick(6)
+@pytest.mark.quick(2, more=6)
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", range(8))
 def test_no_schedule_with_storage_threads_violates_raft_guarantees(seed: int, size: int):
@@ -306,6 +306,7 @@ def test_no_schedule_with_storage_threads_violates_raft_guarantees(seed: int, si
     chaos.heal()
 
 
+@pytest.mark.more
 def test_schedules_with_storage_threads_cover_the_rare_cases():
     """Writes that queue up, entries that are replaced, snapshots that are installed."""
     elections = installed = replaced = 0

@@ -12,8 +12,8 @@ from coord_core.raft.messages import EntryKind
 from tests.raft.chaos import Chaos
 
 
+@pytest.mark.quick(4, more=16)
 @pytest.mark.parametrize("size", [3, 5])
-@pytest.mark.quick(4)
 @pytest.mark.parametrize("seed", range(25))
 def test_no_schedule_violates_raft_guarantees(seed: int, size: int):
     """Figure 3, and liveness once the network and the disks behave."""
@@ -22,6 +22,7 @@ def test_no_schedule_violates_raft_guarantees(seed: int, size: int):
     chaos.heal()
 
 
+@pytest.mark.more
 def test_schedules_cover_the_rare_cases():
     """A random schedule that never elects twice, never replaces a suffix and never installs a snapshot would prove nothing."""
     elections = installed = replaced = reads = changes = 0

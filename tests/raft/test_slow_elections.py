@@ -63,6 +63,7 @@ class SlowCluster(Cluster):
         return {self[node]._state.backoff for node in self.servers.keys() - self.down}
 
 
+@pytest.mark.quick(12)
 @pytest.mark.parametrize("seed", range(60))
 def test_majority_elects_a_stable_leader_however_slow_its_disks_and_network_are(seed: int) -> None:
     """From the start, and after the death of the leader with the smallest majority."""

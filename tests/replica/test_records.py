@@ -253,7 +253,7 @@ def test_a_node_gets_only_the_records_that_it_lacks(monkeypatch: pytest.MonkeyPa
     assert nodes.offsets() == list(range(160))
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1, more=2)
 @pytest.mark.usefixtures("evict_at_once")
 @pytest.mark.parametrize("seed", range(6))
 def test_record_transfer_tolerates_lost_and_repeated_messages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

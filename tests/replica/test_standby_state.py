@@ -312,7 +312,7 @@ class Clients(Everything):
         return ReportingMachine()
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1, more=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_takeover_from_a_standbys_cached_state_equals_a_start_from_the_database(engine: SharedMemory, seed: int) -> None:
     """The same state, the same answers to the entries after it, and the same messages on the disk."""

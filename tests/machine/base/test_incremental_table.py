@@ -45,7 +45,7 @@ def test_dict_is_converted_to_an_incremental_table_only_once() -> None:
     assert incremental(table) is table
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(1, more=3)
 @pytest.mark.parametrize("seed", range(10))
 def test_machine_behaves_the_same_with_incremental_tables(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One of two machines uses incremental tables from two claims on.  Responses, states and snapshots must be equal."""

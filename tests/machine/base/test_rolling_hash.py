@@ -105,6 +105,7 @@ def test_diverged_lock_holder_changes_the_hash_at_the_next_use_of_the_lock(meets
     assert hashes[0][1] != hashes[1][1]
 
 
+@pytest.mark.more
 def test_state_hashes_that_have_diverged_never_match_again() -> None:
     """The leader compares hashes only periodically, so later entries must not make unequal hashes equal again."""
     one, other = Log(), Log()

@@ -84,6 +84,7 @@ def non_default_later_fields(value):
             yield from non_default_later_fields(getattr(value, name))
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("kind", [StreamTraffic, GatheringTraffic, TopicTraffic, ParkingTraffic])
 def test_snapshot_of_version_1_leaves_fields_of_later_versions_at_their_defaults(kind, seed, monkeypatch):

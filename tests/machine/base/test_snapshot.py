@@ -52,8 +52,8 @@ class Writer:
             self.finished += 1
 
 
+@pytest.mark.quick(6, more=12)
 @pytest.mark.parametrize("kind", [Traffic, StreamTraffic, ClaimTraffic, GatheringTraffic, TopicTraffic, ParkingTraffic])
-@pytest.mark.quick(2)
 @pytest.mark.parametrize("seed", range(8))
 def test_snapshot_is_consistent_while_entries_are_applied(seed: int, kind: type[Traffic]) -> None:
     """A snapshot that mixes two indexes causes requests to be applied twice, or false expiries, after a restore."""
@@ -67,6 +67,7 @@ def test_snapshot_is_consistent_while_entries_are_applied(seed: int, kind: type[
     assert writer.finished >= 5, "too few snapshots for a verdict"
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_snapshot_is_unaffected_by_changes_to_resources_and_clients_not_yet_written(seed: int) -> None:
     """They are listed incrementally.  Meanwhile names are dropped, bound again, changed and created, and their holders end."""
@@ -233,6 +234,7 @@ def test_snapshot_with_trailing_data_is_refused() -> None:
         Machine.restore([chunk, b"\0"])
 
 
+@pytest.mark.quick(3)
 @pytest.mark.parametrize("seed", range(10))
 def test_snapshot_with_a_changed_byte_is_restored_or_refused_cleanly(seed: int) -> None:
     """Checksums are verified elsewhere.  Here, the only errors allowed are those for an unreadable snapshot."""
@@ -346,6 +348,7 @@ def park(process: Process, key: str) -> object:
     return process.call(Park("/lot", key, "piece", b"", "/lock"))
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("way", [Process.hold, lambda process, path: process.taken(path=path), Process.share, meet, park])
 def test_teardown_of_a_client_with_many_locks_is_split_into_many_steps(way: Callable[[Process, str], object]) -> None:
     """Neither its table of claims nor its unacknowledged responses may be freed in one step."""

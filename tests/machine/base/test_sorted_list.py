@@ -8,6 +8,7 @@ from coord_core.machine.base import sorted_list
 from coord_core.machine.base.sorted_list import SortedList
 
 
+@pytest.mark.quick(1, more=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_sorted_list_behaves_like_a_plain_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorted_list, "_BLOCK_MAX", 4)

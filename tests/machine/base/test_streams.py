@@ -278,7 +278,7 @@ def test_snapshot_contains_the_subscriptions_and_the_buffered_records(log: Log, 
     ]
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(2, more=6)
 @pytest.mark.parametrize("seed", range(30))
 def test_replaying_the_records_gives_the_current_state(seed: int) -> None:
     """Under random traffic, the records of a group and of an election add up to the state that a query returns."""

@@ -228,7 +228,7 @@ def test_lowering_the_burst_does_not_let_a_waiter_get_its_permits_early(log: Log
     assert log.limiter().level == 0
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("rates", [[(1, 20, 1), (3, 100, 1)], [(1, 30, 1), (333_333_333, 9_999_999_967, 1)]])
 def test_clients_that_disagree_about_the_rate_do_not_round_permits_away(log: Log, rates: list[tuple[int, int, int]]) -> None:
     """Both send a request every millisecond, which adds less than one unit of the other rate.  Also if no unit fits both rates."""

@@ -266,6 +266,7 @@ class Model:
         return first
 
 
+@pytest.mark.quick(5)
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.usefixtures("log")
 def test_the_queue_serves_as_the_naive_model_does(seed: int) -> None:

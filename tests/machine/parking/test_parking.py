@@ -714,7 +714,7 @@ class World:
         worker.expire()
 
 
-@pytest.mark.quick(3)
+@pytest.mark.quick(1, more=5)
 @pytest.mark.parametrize("seed", range(25))
 def test_all_parked_messages_are_processed_despite_random_failures(seed: int) -> None:
     """No piece is lost or stuck, whichever process dies when.  The invariants are checked after every entry."""
@@ -729,7 +729,7 @@ def test_all_parked_messages_are_processed_despite_random_failures(seed: int) ->
     assert not world.log.machine.logs
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(2, more=3)
 @pytest.mark.parametrize("seed", range(10))
 def test_without_races_or_failures_messages_are_processed_once_in_parking_order(seed: int) -> None:
     """Whatever the others do meanwhile."""
@@ -757,7 +757,7 @@ def test_consumer_can_release_a_queue_of_parked_messages_that_no_longer_exists(l
     assert log.open().call(ParkingRelease(LOT)).result == Done()
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(1, more=5)
 @pytest.mark.parametrize("seed", range(30))
 def test_stored_records_match_the_parked_messages_under_random_traffic(seed: int) -> None:
     """Every stored message was emitted as a record of its segment, in order and without gaps, and is deleted with the segment."""

@@ -245,6 +245,7 @@ def test_topic_at_a_path_of_another_type_is_refused(log: Log, process: Process) 
 # --- retention -------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.more
 def test_retention_by_count_keeps_at_most_one_64th_more_records_than_the_limit(log: Log, process: Process) -> None:
     """Exact below 64."""
     keep(process, Retention(records=10, age_ms=None))
@@ -542,7 +543,7 @@ def test_topics_are_listed_in_order_by_prefix_in_pages(log: Log, process: Proces
     assert listed("/b") == (["/b", "/b/2", "/b/3"], False)
 
 
-@pytest.mark.quick(3)
+@pytest.mark.quick(1, more=3)
 @pytest.mark.parametrize("seed", range(8))
 def test_records_emitted_for_storage_match_the_topic_offsets_in_the_state_machine(seed: int) -> None:
     """A store that follows `records` and `trimmed` has exactly the offsets from each topic's earliest to its end."""

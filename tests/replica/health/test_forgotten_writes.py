@@ -319,7 +319,7 @@ def test_no_fencing_token_is_reused_after_the_first_loss_report(monkeypatch: pyt
     assert set(nodes.reports()) == (set(nodes.others) if version == VERSION_MAX else set())
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("victims", [(0,), (1, 2), (0, 1, 2)], ids=str)
 def test_lost_entries_are_reported_after_a_crash_at_any_loop_iteration(
     monkeypatch: pytest.MonkeyPatch, victims: tuple[int, ...]
@@ -443,7 +443,7 @@ class ForkedHistories(ClusterAfterLoss):
         self.settle(20)
 
 
-@pytest.mark.quick(8)
+@pytest.mark.quick(3, more=9)
 @pytest.mark.parametrize("snapshots", [SMALL_SNAPSHOTS, NO_SNAPSHOTS], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize("alike", [1, 70])
 @pytest.mark.parametrize(
@@ -468,6 +468,7 @@ def test_lost_entries_are_detected_if_forked_logs_start_a_term_identically(
     assert set(nodes.found) == {nodes.knowing}
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("snapshots", [SMALL_SNAPSHOTS, NO_SNAPSHOTS], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize(
     ("alike", "later", "version"), [(0, 0, VERSION_MAX), (1, 2, 3)], ids=["no command yet", "with an older release"]
@@ -483,6 +484,7 @@ def test_committed_entries_beyond_the_end_of_the_leaders_log_are_reported_as_los
     assert_equal(nodes)
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("snapshots", [SMALL_SNAPSHOTS, NO_SNAPSHOTS], ids=["snapshots", "no snapshots"])
 @pytest.mark.parametrize("first", ["a change of the members", "many empty entries"])
 def test_lost_entries_are_detected_if_a_term_does_not_start_with_a_command(snapshots: SnapshotConfig, first: str) -> None:

@@ -113,6 +113,7 @@ def test_disk_stall_of_half_a_second_causes_no_leader_change():
     assert not cluster.facts_of(DiskHangs)
 
 
+@pytest.mark.more
 def test_leader_with_a_hung_disk_hands_over_sooner_if_unstored_entries_fill_its_memory():
     """At 25 MB/s it would reach half of its memory limit before the disk counts as hung."""
     cluster = Cluster()

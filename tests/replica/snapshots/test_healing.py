@@ -201,6 +201,7 @@ def test_node_reports_that_a_leader_of_the_first_release_cannot_heal_it() -> Non
     assert_equal(nodes)
 
 
+@pytest.mark.more
 def test_node_that_diverges_repeatedly_waits_longer_before_each_repair() -> None:
     """The leader should not spend its time on sending its state to this node."""
     assert [pause_ms(times) for times in (1, 2, 3, 4)] == [0, PAUSE_MS, 2 * PAUSE_MS, 4 * PAUSE_MS]

@@ -99,6 +99,7 @@ def test_a_large_state_is_not_written_again_for_a_few_entries():
     assert len(nodes.facts_of(SnapshotTaken)) - before <= 1
 
 
+@pytest.mark.more
 def test_many_small_values_are_snapshotted_less_often_than_few_large_ones():
     """Applying an entry takes as long as writing and reading two locks, whatever their size."""
 
@@ -436,6 +437,7 @@ def test_interrupted_transfer_resumes_where_it_stopped():
     assert leader
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("seed", range(5))
 def test_lost_messages_of_a_transfer_are_resent(seed: int):
     """A third of them is lost."""

@@ -8,7 +8,7 @@ from tests.simulator.named_mixes import CALLS
 from tests.simulator.run import run
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seeds", [(2,), (1, 3, 4)], ids=["one seed", "others"])
 def test_calls_start_at_most_once_and_report_their_true_outcome(seeds: tuple[int, ...]) -> None:
     """Members die before they return a result, callers give up, leaders change, and retryable calls move to other members."""

@@ -8,6 +8,7 @@ from tests.simulator.named_mixes import CONSUMERS, MEMBERSHIP
 from tests.simulator.run import run
 
 
+@pytest.mark.more
 def test_consumer_groups_get_every_message():
     """A run in which no group changes its consumer, or no topic is deleted, would prove nothing."""
     seen = run(3, mix=CONSUMERS).deliveries
@@ -23,7 +24,7 @@ def test_consumer_groups_get_every_message_in_more_seeds(first: int):
         assert run(seed, mix=CONSUMERS).deliveries["processed"] > 0
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_consumer_groups_get_every_message_during_membership_changes(seed: int):
     """A new node starts empty and receives all data; a lost disk is replaced."""

@@ -6,12 +6,11 @@ import pytest
 
 from tests.simulator.named_mixes import DETACHED_SESSIONS
 from tests.simulator.run import run
-from tests.support.tiers import slow
 
-pytestmark = pytest.mark.more
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("first", [1, slow(6)])
+@pytest.mark.parametrize("first", [1, 6])
 def test_detached_sessions_pass_between_processes_under_faults(first: int) -> None:
     """Processes are killed, stopped, and superseded while they run; leaders change; state machines are restored from snapshots."""
     seen: Counter[str] = Counter()

@@ -41,6 +41,12 @@ def on_files() -> Iterator[Files]:
 
 
 @pytest.mark.more
+def test_seed_on_real_files_breaks_no_guarantee() -> None:
+    with on_files() as files:
+        assert run(1, mix=POWER_CUTS, disks=files).operations > 0
+
+
+@pytest.mark.slow
 def test_real_files_survive_power_cuts_and_corruption_is_detected() -> None:
     """Every restart compares the content of the files with what was written.  The seed also decides what a power cut loses."""
     disks: list[FileDisk] = []

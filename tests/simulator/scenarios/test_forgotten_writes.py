@@ -42,7 +42,7 @@ def replaced(monkeypatch: pytest.MonkeyPatch) -> list[Node]:
     return found
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_cluster_that_lost_writes_converges_again(replaced: list[Node], seed: int) -> None:
     simulator = Simulator(seed)
@@ -115,8 +115,8 @@ class IssuedNumbers:
         monkeypatch.setattr(Checkers, "turned", turned)
 
 
+@pytest.mark.quick(0, more=2)
 @pytest.mark.usefixtures("replaced")
-@pytest.mark.more
 @pytest.mark.parametrize("seed", range(1, 17))
 def test_report_of_lost_writes_survives_crashes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Nodes crash at random steps before the first report, and at the report.  The node that had the writes then stays down."""

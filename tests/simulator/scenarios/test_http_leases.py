@@ -10,7 +10,7 @@ from tests.simulator.run import run
 from tests.simulator.workloads.http_leases import PATHS
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("mix", [HTTP_LEASES, LOST_HTTP_LEASES], ids=["disks", "database"])
 def test_seeds_cover_every_outcome_of_an_http_lease(mix: Mix) -> None:
     seen: Counter[str] = Counter()

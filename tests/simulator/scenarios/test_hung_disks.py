@@ -14,7 +14,7 @@ from tests.simulator.simulator import SECOND, Simulator
 TIMEOUT_US = 8 * SECOND
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seeds", [(1,), (2, 3, 4)], ids=["one seed", "others"])
 def test_hung_disks_break_no_guarantee(seeds: tuple[int, ...]) -> None:
     """The mix also has crashes, transfers and partitions.  Afterwards all clients work, even if a disk still hangs."""
@@ -22,7 +22,7 @@ def test_hung_disks_break_no_guarantee(seeds: tuple[int, ...]) -> None:
     assert sum(report.operations for report in reports) > 100 * len(reports)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_commands_are_committed_while_disks_hang_one_after_the_other() -> None:
     """There are no other faults, so the cluster has no reason to stop."""
     simulator = Simulator(3)

@@ -1,5 +1,6 @@
 """A node with silently corrupted state is detected by its peers, and is stopped or repaired."""
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import msgspec
@@ -17,7 +18,6 @@ from tests.simulator.named_mixes import CRASHES, CUTS, PARTITIONS, SNAPSHOTS, TO
 from tests.simulator.node import Node
 from tests.simulator.run import Failure, _Run, run
 from tests.simulator.simulator import SECOND
-from tests.support.tiers import slow
 
 #: The faults of these runs end at this time.
 FAULTS_US = 20 * SECOND
@@ -37,15 +37,13 @@ def disks_forget_their_last_entry(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SimulatedDisk, "crash", forgetful)
 
 
-def causes(seeds: int, mix: Mix) -> list[BaseException]:
-    """Return the causes of the seeds that fail."""
-    found: list[BaseException] = []
+def causes(seeds: int, mix: Mix) -> Iterator[BaseException]:
+    """Yield the causes of the seeds that fail."""
     for seed in range(1, seeds + 1):
         try:
             run(seed, mix=mix)
         except Failure as failure:
-            found.append(failure.cause)
-    return found
+            yield failure.cause
 
 
 @pytest.mark.more
@@ -149,12 +147,12 @@ class FlippedBits:
             chunks[:] = [replace(chunk, data=b"wrong") for chunk in chunks]
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize(
     ("mix", "seeds"),
     [
         pytest.param(replace(CRASHES, snapshots=OCCASIONAL_SNAPSHOTS), range(1, 5), id="five nodes that crash"),
-        slow(replace(CRASHES, snapshots=OCCASIONAL_SNAPSHOTS), range(5, 13), id="more seeds"),
+        pytest.param(replace(CRASHES, snapshots=OCCASIONAL_SNAPSHOTS), range(5, 13), id="more seeds"),
         pytest.param(PARTITIONS, range(1, 9), id="partitions"),
         pytest.param(SNAPSHOTS, range(1, 9), id="snapshots"),
         pytest.param(TOPICS, range(1, 9), id="topics"),
@@ -180,7 +178,7 @@ def test_node_with_diverged_state_gets_the_leaders_state(monkeypatch: pytest.Mon
     assert bits.replaced
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seeds", [(1,), (2, 3)], ids=["one seed", "others"])
 def test_state_hash_comparison_stops_no_healthy_node(monkeypatch: pytest.MonkeyPatch, seeds: tuple[int, ...]) -> None:
     """The runs include snapshots, restarts and new leaders, and compare hashes very often."""
@@ -205,15 +203,15 @@ def disks_fill_up(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Node, "_tick", tick_with_disk_space)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("seeds", [(1,), pytest.param((2, 3, 4), marks=pytest.mark.more)], ids=["one seed", "others"])
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("seeds", [(1,), (2, 3, 4)], ids=["one seed", "others"])
 @pytest.mark.parametrize(
     "mix",
     [
         pytest.param(CRASHES, id="crashes"),
-        pytest.param(PARTITIONS, id="partitions", marks=pytest.mark.more),
-        pytest.param(SNAPSHOTS, id="snapshots", marks=pytest.mark.more),
-        pytest.param(CUTS, id="cuts", marks=pytest.mark.more),
+        pytest.param(PARTITIONS, id="partitions"),
+        pytest.param(SNAPSHOTS, id="snapshots"),
+        pytest.param(CUTS, id="cuts"),
     ],
 )
 def test_full_disks_break_no_guarantee(monkeypatch: pytest.MonkeyPatch, mix: Mix, seeds: tuple[int, ...]) -> None:

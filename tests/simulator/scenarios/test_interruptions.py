@@ -98,14 +98,14 @@ def silences_after_pause(seed: int, *, of_all: bool) -> list[int]:
     return [writer.longest_silence_us(3 * SECOND, 14 * SECOND) - pause_us for writer in writers]
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_clients_are_served_soon_after_their_leader_stalled(seed: int) -> None:
     """Clients that have left the leader must not wait for the stopped follower while the leader works again."""
     assert max(silences_after_pause(seed, of_all=False)) < FIND_LEADER_US
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_clients_are_served_soon_after_the_whole_machine_stalled(seed: int) -> None:
     """No node was silent for longer than the clients themselves, so they have no reason to leave the leader."""

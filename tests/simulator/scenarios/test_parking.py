@@ -7,9 +7,8 @@ import pytest
 from coord_core.replica import record_buffer as bounds
 from tests.simulator.named_mixes import MEMBERSHIP, PARKING
 from tests.simulator.run import run
-from tests.support.tiers import slow
 
-pytestmark = pytest.mark.more
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["in memory", "from the disk"])
@@ -20,7 +19,7 @@ def _vary_record_source(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
 
 
 @pytest.mark.usefixtures("_vary_record_source")
-@pytest.mark.parametrize("first", [1, *map(slow, range(5, 17, 4))])
+@pytest.mark.parametrize("first", range(1, 17, 4))
 def test_every_task_runs_once_expires_or_is_revoked_despite_crashes(first: int) -> None:
     """Processes die at each stage: parked, called, fetched, forwarded, committed and running.  Each key's queue keeps its order."""
     parked = called = copies = 0

@@ -11,12 +11,34 @@ from tests.simulator.mix import KINDS, RINGS, WINDOWS, Mix
 from tests.simulator.named_mixes import DRAWN, MEMBERSHIP, NAMED_MIXES, STREAMS, draw
 from tests.simulator.run import run
 from tests.simulator.simulator import Simulator
+from tests.support.tiers import more, slow
+
+#: The mixes of which one seed runs in every build.  No other scenario covers them there.
+MIXES_OF_EVERY_BUILD = {
+    "membership",
+    "parking",
+    "relays",
+    "revocations",
+    "pauses",
+    "takeovers",
+    "lost tails",
+    "synchronous databases",
+    "http leases",
+    "lost http leases",
+}
+
+
+def test_first_seed_breaks_no_guarantee() -> None:
+    report = run(1)
+    assert report.undecided == 0, "histories of keys that were not judged"
+    assert report.leaders > 1
+    assert report.operations > 0
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds",
-    [range(1, 6), pytest.param(range(6, 21), marks=pytest.mark.more)],
+    [more(range(1, 6)), slow(range(6, 21))],
     ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}",
 )
 def test_seeds_break_no_guarantee(seeds: range) -> None:
@@ -38,7 +60,7 @@ def test_seeds_break_no_guarantee(seeds: range) -> None:
     assert told["waited"] >= len(reports) // 4
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [757, 1307, 1688])
 def test_seed_that_once_failed_passes(seed: int) -> None:
     """The bug that each seed found:
@@ -50,8 +72,9 @@ def test_seed_that_once_failed_passes(seed: int) -> None:
     run(seed)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("mix", NAMED_MIXES.values(), ids=NAMED_MIXES)
+@pytest.mark.parametrize(
+    "mix", [(more if name in MIXES_OF_EVERY_BUILD else slow)(mix, id=name) for name, mix in NAMED_MIXES.items()]
+)
 def test_named_mix_breaks_no_guarantee(mix: Mix) -> None:
     """Otherwise a seed that fails with a known bug (`tests/mutants/bugs.txt`) would prove nothing."""
     run(1, mix=mix)
@@ -94,7 +117,7 @@ def test_seeds_cover_stream_deliveries_and_announcements() -> None:
     assert told["failover"] > 3
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_seeds_cover_membership_changes() -> None:
     """An operator whose changes never succeed would prove nothing about membership changes."""
     reports = [run(seed, mix=MEMBERSHIP) for seed in (1, 2)]

@@ -14,8 +14,8 @@ from tests.simulator.run import run
 from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 
 
-@pytest.mark.quick(1)
-@pytest.mark.parametrize("seeds", [(1,), pytest.param(range(2, 7), marks=pytest.mark.more)], ids=["one seed", "others"])
+@pytest.mark.more
+@pytest.mark.parametrize("seeds", [(1,), pytest.param(range(2, 7), marks=pytest.mark.slow)], ids=["one seed", "others"])
 @pytest.mark.parametrize("name", ["slow disks", "slow network", "slow database"])
 def test_a_slow_majority_elects_a_leader(name: str, seeds: range) -> None:
     assert all(run(seed, mix=NAMED_MIXES[name]).leaders >= 2 for seed in seeds)
@@ -58,8 +58,8 @@ def test_cluster_starts_on_slow_disks_and_its_leader_knows_their_speed(nodes: in
     assert not cluster.leader().replica.status().slow_disks
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.more), pytest.param(3, marks=pytest.mark.more)])
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_leader_stays_when_every_write_is_slow_enough_to_look_hung(seed: int) -> None:
     """The nodes know that their disks are only slow after two writes.
 
@@ -77,7 +77,7 @@ def test_leader_stays_when_every_write_is_slow_enough_to_look_hung(seed: int) ->
     assert len(cluster.all_checks.consensus.committed) > entries
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("write_ms", [400, 2_500])
 def test_a_busy_leader_hands_over_to_a_node_with_a_slow_disk(write_ms: int) -> None:
     """If the leader accepted commands again before that node has stored its vote, the node's log would be too short to win."""
@@ -92,8 +92,8 @@ def test_a_busy_leader_hands_over_to_a_node_with_a_slow_disk(write_ms: int) -> N
         assert (cluster.leader(), successor.replica.status().term) == (successor, term + 1)
 
 
-@pytest.mark.quick(2)
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.more) for seed in range(2, 6))])
+@pytest.mark.quick(1)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 @pytest.mark.parametrize("before", ["nothing", "slowness", "partition", "outage"])
 def test_failover_on_fast_disks_takes_a_tenth_of_a_second(before: str, seed: int) -> None:
     """This also holds right after the cluster has recovered from a long time without a leader."""

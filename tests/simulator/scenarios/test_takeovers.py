@@ -8,7 +8,7 @@ from tests.simulator.named_mixes import LOST_TAILS, SYNCHRONOUS, TAKEOVERS
 from tests.simulator.run import run
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_seeds_cover_every_way_in_which_the_active_node_is_replaced() -> None:
     seen: Counter[str] = Counter()
     for seed in range(1, 16):
@@ -29,7 +29,7 @@ def test_seeds_cover_every_way_in_which_the_active_node_is_replaced() -> None:
     assert {name: seen[name] for name in least if seen[name] < least[name]} == {}
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_a_new_cluster_continues_after_the_database_has_lost_writes() -> None:
     seen: Counter[str] = Counter()
     for seed in range(1, 11):
@@ -39,7 +39,7 @@ def test_a_new_cluster_continues_after_the_database_has_lost_writes() -> None:
     assert {name: seen[name] for name in least if seen[name] < least[name]} == {}
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_failover_to_a_synchronous_database_replica_breaks_no_guarantee() -> None:
     seen: Counter[str] = Counter()
     for seed in range(1, 16):

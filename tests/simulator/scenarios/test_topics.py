@@ -9,7 +9,7 @@ from tests.simulator.named_mixes import MEMBERSHIP, TOPICS
 from tests.simulator.run import run
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize(("seeds", "reads"), [((3, 4), "memory"), ((1, 2), "memory"), ((5, 6, 7, 8), "the disk")])
 def test_each_message_is_stored_once_at_its_offset(seeds: tuple[int, ...], reads: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Power is lost while records are in memory, being written, written but not acknowledged, or arriving with a snapshot."""
@@ -21,7 +21,7 @@ def test_each_message_is_stored_once_at_its_offset(seeds: tuple[int, ...], reads
         assert report.messages["fetched"] > 20, report
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_nodes_have_all_messages_after_membership_changes(seed: int) -> None:
     """A new node starts empty and receives all data; a lost disk is replaced."""
