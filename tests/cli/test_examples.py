@@ -11,7 +11,8 @@ import pytest
 from coord_core.cli.main import coord
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+SHELL_BLOCK = re.compile(r"^```(?:console|sh|bash|shell)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if SHELL_BLOCK.search(page.read_text())]
 
 
 def commands(command: click.Command = coord, *path: str) -> Iterator[tuple[str, click.Command]]:
@@ -72,7 +73,7 @@ def test_help_ends_with_an_example_of_that_command(path: str, parse) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_command_lines_in_the_documentation_parse(page: Path, parse) -> None:
     """This covers the shell code blocks."""
-    blocks = re.findall(r"^```(?:console|sh|bash|shell)\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
+    blocks = SHELL_BLOCK.findall(page.read_text())
     lines = "\n".join(blocks).replace("\\\n", " ").splitlines()
     for line in lines:
         if re.match(r"(\$ )?(\w+=\S+ )*coord ", line) and (words := words_after_coord(line)) is not None:

@@ -12,7 +12,7 @@ import pytest
 
 from coord_core.cli import processes
 from coord_core.cli.processes import ForkedProcess
-from tests.support.dev_cluster import COORD
+from tests.support.dev_cluster import COORD, TIMEOUT_S
 from tests.support.waiting import until
 
 LAPTOP = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parents[1] / "laptop")}
@@ -56,7 +56,7 @@ def url() -> Iterator[str]:
         started = json.loads(dev.stdout.readline())
         yield started["url"]
         dev.terminate()
-        assert dev.wait(20) == 0
+        assert dev.wait(TIMEOUT_S) == 0
     for node in started["nodes"]:
         with pytest.raises(ProcessLookupError):
             os.kill(node["pid"], 0)
@@ -81,7 +81,7 @@ def test_command_runs_under_a_lock(url: str) -> None:
     assert subprocess.run([*words, "kill -TERM $$"], env=LAPTOP, timeout=50, check=False).returncode == 128 + 15
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_celery_runs_a_singleton_task(url: str, tmp_path: Path) -> None:
     """Celery uses its default prefork pool."""
     (tmp_path / "tasks.py").write_text(TASKS)

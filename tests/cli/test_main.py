@@ -18,10 +18,10 @@ from coord_core.cli.compat import NO_ARGUMENTS
 from coord_core.cli.exits import Exit, exit_of
 from coord_core.cli.main import coord, run
 from coord_core.config import OPTIONS
-from tests.support.dev_cluster import COORD
+from tests.support.dev_cluster import COORD, closed_address
 
-#: Nobody listens here: port 1 needs privileges that no test server has.
-NOBODY = "coord://127.0.0.1:1"
+#: Nobody listens here.
+NOBODY = f"coord://{closed_address()}"
 RECENT_CLICK = pytest.mark.skipif(not hasattr(click, "NoSuchCommand"), reason="click before 8.4 has other words")
 
 
@@ -131,6 +131,7 @@ sys.exit(f"loaded: {heavy}" if heavy else 0)
 """
 
 
+@pytest.mark.more
 def test_help_imports_no_heavy_packages() -> None:
     """`coord --help` and shell completion must be quick."""
     found = subprocess.run([sys.executable, "-c", HELP_AND_COUNT], capture_output=True, text=True, check=False)
@@ -159,7 +160,7 @@ def test_wrong_usage_is_exit_code_2_and_says_what_is_wrong(arguments: list[str],
     assert "Traceback" not in shown.err
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(
     "arguments", [["status"], ["lock", "/a", "--no-wait", "--", "true"], ["topic", "subscribe", "/a", "--", "true"]]
 )
@@ -367,7 +368,7 @@ def test_process_exits_without_a_final_garbage_collection(monkeypatch: pytest.Mo
     assert (ended.value.code, frozen) == (Exit.CONFLICT, [True])
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_closed_standard_stream_is_replaced_by_dev_null(number: int) -> None:
     """A stream is closed after `>&-`.  Programs that `coord` starts get /dev/null, too."""
@@ -378,6 +379,7 @@ def test_closed_standard_stream_is_replaced_by_dev_null(number: int) -> None:
     assert bool(run.stdout) is (number != 1)
 
 
+@pytest.mark.more
 def test_status_watch_prints_each_update_even_if_stdout_is_a_pipe() -> None:
     with subprocess.Popen([*COORD, "--url", NOBODY, "status", "--watch"], stdout=subprocess.PIPE, text=True) as watching:
         assert watching.stdout is not None
@@ -387,6 +389,7 @@ def test_status_watch_prints_each_update_even_if_stdout_is_a_pipe() -> None:
     assert lines[0] in lines[1:]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("arguments", "variables"),
     [(["--help"], {}), (["completion", "bash"], {}), ([], {"_COORD_COMPLETE": "zsh_source"})],

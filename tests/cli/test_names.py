@@ -137,7 +137,7 @@ def test_names_are_escaped_for_people_and_unchanged_in_json(used: Dev, command: 
         assert not any(SHOWN in text for text in texts)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("command", ["locks ls", "topic read"])
 def test_names_are_escaped_if_the_terminal_cannot_show_them(used: Dev, command: str) -> None:
     """As in a shell with LANG=en_US, which is not UTF-8."""
@@ -147,7 +147,7 @@ def test_names_are_escaped_if_the_terminal_cannot_show_them(used: Dev, command: 
     assert SHOWN.encode("latin-1", "backslashreplace").decode("latin-1") in found.stdout
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("command", RUNNING)
 def test_long_running_commands_escape_names(used: Dev, command: str) -> None:
     arguments, where = RUNNING[command]

@@ -2,10 +2,13 @@
 
 import contextlib
 import copy
+import functools
 import io
 import json
 import os
+import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +19,7 @@ import pytest
 
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
+from coord_core.server.ports import reserve
 from tests.support.databases.selected_engine import engine_of, new_engine
 from tests.support.waiting import until
 
@@ -47,6 +51,16 @@ def _is_alive(stat: Path) -> bool:
         return stat.read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+def closed_address() -> str:
+    """Return an address that refuses connections for as long as this process runs."""
+    return "{}:{}".format(*_closed_port().getsockname())
+
+
+@functools.cache
+def _closed_port() -> socket.socket:
+    return reserve("127.0.0.1")
 
 
 def on_engine(*arguments: str) -> list[str]:
@@ -137,7 +151,7 @@ _QUERY_COMMANDS = {"backup", "bus", "elections", "group", "locks", "members", "p
 def coord(*arguments: str, seconds: float = TIMEOUT_S, **more: Any) -> "subprocess.CompletedProcess[str]":
     """Run `coord` to completion.  Queries run in this process, because starting an interpreter takes longer than the query."""
     if not more and "--" not in arguments and not _QUERY_COMMANDS.isdisjoint(arguments):
-        return _run_in_process(arguments)
+        return coord_in_process(*arguments)
     return subprocess.run([*COORD, *arguments], capture_output=True, text=True, timeout=seconds, check=False, **more)
 
 
@@ -153,7 +167,13 @@ def retry_until_answered(command: Callable[[], "subprocess.CompletedProcess[str]
     return found
 
 
-def _run_in_process(arguments: Sequence[str]) -> "subprocess.CompletedProcess[str]":
+def without_waiting_notes(output: str) -> str:
+    """Remove the note that `coord lock` prints if it does not get the lock within a second, as on a busy machine."""
+    return re.sub(r"(?m)^coord: waiting for .*\n", "", output)
+
+
+def coord_in_process(*arguments: str) -> "subprocess.CompletedProcess[str]":
+    """Run `coord` in this process.  It must not fork or handle signals, so this is for queries and usage errors."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         code = run(arguments)

@@ -18,7 +18,7 @@ import coord_core
 from coord_core import Client
 from coord_core.cli.airflow_health import SchedulerHealth, url_from
 from coord_core.cli.exits import Exit
-from tests.support.dev_cluster import TIMEOUT_S, Dev, coord, running
+from tests.support.dev_cluster import TIMEOUT_S, Dev, coord_in_process, running
 from tests.support.waiting import until
 
 
@@ -57,18 +57,18 @@ def leading_pid(client: Client, election: str) -> int | None:
 def test_next_deployment_leads_at_once_when_an_agent_is_terminated(cluster: Dev, client: Client, tmp_path: Path) -> None:
     """The agent runs --on-lost first, and exits with 0, which a service manager takes for a clean end."""
     said = tmp_path / "said"
-    with agent(cluster, "/a/term", "eu", "--on-lost", f"sh -c 'echo eu $COORD_EPOCH >> {said}'") as first:
+    with agent(cluster, "/a/term", "eu", "--ttl", "1h", "--on-lost", f"sh -c 'echo eu $COORD_EPOCH >> {said}'") as first:
         epoch = until(lambda: client.election("/a/term").leader(), what="a leader").epoch
         with agent(cluster, "/a/term", "us"):
             until(lambda: client.election("/a/term").candidates(), what="the second waiting")
             assert [member.metadata for member in client.group("/a/term/up").members()] == [b"eu", b"us"]
             first.terminate()
-            until(lambda: leading(client, "/a/term") == "us", "the second leading", timeout_s=30)
+            until(lambda: leading(client, "/a/term") == "us", what="the second leading")
             assert said.read_text() == f"eu {epoch}\n"
             assert first.wait(TIMEOUT_S) == Exit.OK
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_next_deployment_leads_when_an_agent_is_killed(cluster: Dev, client: Client) -> None:
     with agent(cluster, "/a/kill", "eu", *SHORT) as first:
         until(lambda: leading(client, "/a/kill") == "eu", what="the first leading")
@@ -94,7 +94,7 @@ def test_second_agent_with_the_same_name_does_not_campaign_until_the_first_exits
             until(lambda: leading(client, "/a/name") == "eu", what="the second leading")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_paused_agent_that_lost_its_name_waits_until_the_name_is_free(cluster: Dev, client: Client, tmp_path: Path) -> None:
     """--on-lost has run once for each time that --on-elected ran."""
     said, log = tmp_path / "said", tmp_path / "log"
@@ -115,7 +115,7 @@ def test_paused_agent_that_lost_its_name_waits_until_the_name_is_free(cluster: D
         until(lambda: open_hooks(said) == "up\n", what="the first leading again")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_agent_outlives_an_outage_of_the_cluster(cluster: Dev, client: Client, tmp_path: Path) -> None:
     """The agent notices the loss before the cluster is back.  Then it leads again, and is a member of the group again."""
     said, log = tmp_path / "said", tmp_path / "log"
@@ -133,6 +133,7 @@ def test_agent_outlives_an_outage_of_the_cluster(cluster: Dev, client: Client, t
     assert "another agent" not in log.read_text()  # its own earlier session does not count as another agent
 
 
+@pytest.mark.more
 def test_agent_notifies_systemd_when_it_is_ready_and_when_it_stops(cluster: Dev, client: Client, tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
@@ -147,22 +148,23 @@ def test_agent_notifies_systemd_when_it_is_ready_and_when_it_stops(cluster: Dev,
             assert heard.recv(1000) == b"STOPPING=1"
 
 
-def test_ttl_with_which_sensors_would_wait_forever_is_refused() -> None:
+def test_ttl_with_which_sensors_would_wait_forever_is_refused(cluster: Dev) -> None:
     """The agent renews its lease every third of the TTL, so two thirds of it are always left."""
     words = ("airflow-agent", "--election", "/a", "--member", "eu", "--ttl", "30s")
-    refused = coord(*words, "--min-remaining", "20s")
+    refused = coord_in_process("--url", cluster.url, *words, "--min-remaining", "20s")
     assert refused.returncode == Exit.USAGE
     assert "20 s is not less than two thirds of --ttl (30 s), so LeaderSensors would wait forever" in refused.stderr
 
 
+@pytest.mark.more
 def test_agent_warns_if_its_ttl_is_too_short_for_the_default_min_remaining_of_sensors(cluster: Dev, client: Client) -> None:
     with running(cluster, "airflow-agent", "--election", "/a/short", "--member", "eu", "--ttl", "1s") as process:
         assert process.stderr is not None
         assert "unless its min_remaining is less than two thirds of --ttl (1 s)" in process.stderr.readline()
 
 
-def test_agent_without_a_name_is_refused() -> None:
-    assert coord("airflow-agent", "--election", "/a").returncode == Exit.USAGE
+def test_agent_without_a_name_is_refused(cluster: Dev) -> None:
+    assert coord_in_process("--url", cluster.url, "airflow-agent", "--election", "/a").returncode == Exit.USAGE
 
 
 HEALTHY, UNHEALTHY = (json.dumps({"scheduler": {"status": status}}).encode() for status in ("healthy", "unhealthy"))
@@ -243,13 +245,12 @@ def test_health_url_follows_the_settings_of_airflow() -> None:
     assert url_from({"AIRFLOW__API__BASE_URL": "http://user:secret@127.0.0.1:1"}) is url_from({}) is None
 
 
-@pytest.mark.more
 def test_airflow_claims_command_lists_and_frees_claims_of_dag_runs(cluster: Dev, client: Client) -> None:
     client.value("/airflow/claims/nightly/monday").set(b'["eu", "nightly", "run"]')
     client.value("/airflow/claims/nightly/odd").set(b"\xff")
     words = ("--url", cluster.url, "-o", "json", "airflow-claims")
     monday = {"name": "nightly/monday", "deployment": "eu", "dag_id": "nightly", "run_id": "run"}
     odd = {"name": "nightly/odd", "deployment": "", "dag_id": "", "run_id": ""}
-    assert json.loads(coord(*words, "ls", "nightly/").stdout)["claims"] == [monday, odd]
-    assert json.loads(coord(*words, "free", "nightly/monday").stdout).items() >= monday.items()
-    assert coord(*words, "free", "nightly/monday").returncode == Exit.NOT_FOUND
+    assert json.loads(coord_in_process(*words, "ls", "nightly/").stdout)["claims"] == [monday, odd]
+    assert json.loads(coord_in_process(*words, "free", "nightly/monday").stdout).items() >= monday.items()
+    assert coord_in_process(*words, "free", "nightly/monday").returncode == Exit.NOT_FOUND

@@ -152,7 +152,7 @@ def test_verify_shows_valid_backups_and_reports_damaged_ones(stopped: Path, tmp_
     assert (again.returncode, "a backup overwrites nothing" in again.stderr) == (Exit.USAGE, True)
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_terminated_backup_leaves_no_file_behind(stopped: Path, tmp_path: Path, number: signal.Signals) -> None:
     """The signal may come from a timer's time limit, a machine that shuts down, or a closed terminal.

@@ -11,7 +11,7 @@ import pytest
 
 import coord_core
 from coord_core.cli.exits import Exit
-from tests.support.dev_cluster import COORD, Dev, coord, is_running
+from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, coord, is_running
 from tests.support.waiting import until
 
 
@@ -41,7 +41,7 @@ def test_bus_serve_answers_messages_with_its_command_until_it_is_terminated(clus
     # The group member's metadata must not contain the secret that callers need.
     assert member["metadata"] == f"{instance['endpoint']} takes upper"
     served.send_signal(signal.SIGTERM)
-    assert served.wait(20) == 128 + signal.SIGTERM
+    assert served.wait(TIMEOUT_S) == 128 + signal.SIGTERM
     found = bus(cluster, "send", "/services", "upper", "hello")
     assert (found.returncode, found.stdout) == (Exit.UNAVAILABLE, "")
     assert "'upper' on /services has no consumer" in found.stderr
@@ -64,6 +64,7 @@ def test_invalid_json_message_is_a_usage_error(message: str, cluster: Dev) -> No
     assert bus(cluster, "send", "/services", "upper", message, "--json").returncode == Exit.USAGE
 
 
+@pytest.mark.more
 def test_missing_command_is_reported_before_any_message_arrives(cluster: Dev) -> None:
     found = bus(cluster, "serve", "/nothing", "job", "--", "no-such-command")
     assert (found.returncode, found.stdout) == (Exit.COMMAND_NOT_FOUND, "")
@@ -74,7 +75,7 @@ def test_missing_command_is_reported_before_any_message_arrives(cluster: Dev) ->
 def test_handler_command_does_not_outlive_bus_serve(cluster: Dev, tmp_path: Path) -> None:
     """This holds even if the server is killed: the message goes to another one, and would be processed twice at a time."""
     running = tmp_path / "pid"
-    command = [*COORD, "--url", cluster.url, "bus", "serve", "/slow", "job", "--", "sh", "-c", f"echo $$ > {running}; sleep 60"]
+    command = [*COORD, "--url", cluster.url, "bus", "serve", "/slow", "job", "--", "sh", "-c", f"echo $$ > {running}; sleep 600"]
     with subprocess.Popen(command, stderr=subprocess.PIPE) as server:
         try:
             assert server.stderr is not None

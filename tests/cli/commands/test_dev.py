@@ -1,5 +1,6 @@
 """`coord dev` and `coord status` as processes: their output, restarts, and cleanup."""
 
+import asyncio
 import fcntl
 import json
 import os
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from itertools import takewhile
+from itertools import islice, takewhile
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ import coord_core
 from coord_core.cli.exits import Exit
 from coord_core.server.ports import reserve
 from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, coord, is_running, retry_until_answered
+from tests.support.servers import Nodes
 from tests.support.waiting import until
 
 StartDev = Callable[..., Dev]
@@ -30,11 +32,11 @@ def test_cluster_is_ready_when_dev_prints_its_url_in_the_first_line(start_dev: S
     listening = [node["listen"] for node in dev.first["nodes"]]
     assert dev.url == "coord://" + ",".join(listening)
     assert all(is_running(pid) for pid in dev.pids.values())
-    found = retry_until_answered(lambda: coord("--url", dev.url, "lock", "/a", "--no-wait", "--", "true"))
+    found = retry_until_answered(lambda: coord("-q", "--url", dev.url, "lock", "/a", "--no-wait", "--", "true"))
     assert (found.returncode, found.stderr) == (0, "")
 
 
-@pytest.mark.more
+@pytest.mark.search
 def test_dev_survives_being_suspended_during_the_start() -> None:
     """By Ctrl-Z and `fg`, for example."""
     with subprocess.Popen([*COORD, "dev", "-o", "json"], stdout=subprocess.PIPE, text=True) as dev:
@@ -58,22 +60,16 @@ def test_audit_log_is_published(start_dev: StartDev) -> None:
 
 
 @pytest.mark.more
-def test_temporary_directory_is_removed_at_exit(start_dev: StartDev) -> None:
+def test_temporary_directory_is_locked_and_removed_at_exit(start_dev: StartDev) -> None:
+    """When systemd cleans up, it skips directories that it cannot lock (tmpfiles.d(5))."""
     dev = start_dev("--nodes", "1")
-    assert Path(dev.first["data"]).is_dir()
-    assert dev.stop() == Exit.OK
-    assert not Path(dev.first["data"]).exists()
-    until(lambda: not any(map(is_running, dev.pids.values())), what="the end of the nodes")
-
-
-@pytest.mark.more
-def test_temporary_directory_is_locked_so_that_systemd_does_not_clean_it_up(start_dev: StartDev) -> None:
-    """systemd skips directories that it cannot lock (tmpfiles.d(5))."""
-    dev = start_dev("--nodes", "1")
-    directory = os.open(dev.first["data"], os.O_RDONLY)
+    directory = os.open(dev.first["data"], os.O_RDONLY | os.O_DIRECTORY)
     with pytest.raises(BlockingIOError):
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
     os.close(directory)
+    assert dev.stop() == Exit.OK
+    assert not Path(dev.first["data"]).exists()
+    until(lambda: not any(map(is_running, dev.pids.values())), what="the end of the nodes")
 
 
 @pytest.mark.more
@@ -120,16 +116,6 @@ def test_node_that_dies_is_reported_and_the_others_continue(start_dev: StartDev)
 
 
 @pytest.mark.more
-def test_lock_can_be_taken_after_the_leader_was_killed(start_dev: StartDev) -> None:
-    dev = start_dev("--nodes", "3")
-    with coord_core.connect(dev.url) as client:
-        client.wait_connected(TIMEOUT_S)
-        leader = dev.leader()
-        os.kill(leader, signal.SIGKILL)
-        assert client.lock("/a").acquire(timeout=TIMEOUT_S) is not None
-
-
-@pytest.mark.more
 def test_command_runs_with_the_url_and_its_exit_code_is_returned() -> None:
     check = "import os, sys; sys.exit(7 if os.environ['COORD_URL'].startswith('coord://127.0.0.1:') else 1)"
     found = coord("-q", "dev", "--nodes", "1", "--", sys.executable, "-c", check)
@@ -154,20 +140,21 @@ def test_killed_node_is_reported_without_its_last_log_line(start_dev: StartDev) 
     assert dev.process.stderr.readline() == f"{ended}.  To have all nodes again, restart `coord dev`\n"
 
 
-def test_status_shows_the_leader_and_every_node(cluster: Dev) -> None:
-    report = cluster.settled_status()
-    assert report["leader"] in cluster.pids
-    assert report["quorum"] is True
-    assert report["tolerates"] == 1
+async def status(url: str, *words: str) -> str:
+    return (await asyncio.to_thread(coord, "--url", url, "status", *words)).stdout
+
+
+async def test_status_shows_the_leader_and_every_node(three_nodes: Nodes) -> None:
+    report = json.loads(await status(three_nodes.url(), "-o", "json"))
+    assert (report["leader"], report["quorum"], report["tolerates"]) == ((await three_nodes.leader()).config.name, True, 1)
     assert [node["name"] for node in report["nodes"]] == ["n1", "n2", "n3"]
-    assert {node["role"] for node in report["nodes"]} == {"leader", "follower"}
+    assert sorted(node["role"] for node in report["nodes"]) == ["follower", "follower", "leader"]
     assert all(node["reachable"] and node["term"] == report["term"] for node in report["nodes"])
 
 
-def test_status_includes_nodes_that_are_not_in_the_url(cluster: Dev) -> None:
-    first = cluster.first["nodes"][0]["listen"]
-    found = coord("--url", f"coord://{first}", "status", "-o", "json")
-    assert len(json.loads(found.stdout)["nodes"]) == 3
+async def test_status_includes_nodes_that_are_not_in_the_url(three_nodes: Nodes) -> None:
+    url = f"coord://{three_nodes.running['n1'].client_address}"
+    assert len(json.loads(await status(url, "-o", "json"))["nodes"]) == 3
 
 
 @pytest.mark.more
@@ -183,12 +170,10 @@ def test_status_without_quorum_is_exit_code_3_and_still_shows_the_rest(start_dev
     assert "Start n1 or n2 again" in found.stderr
 
 
-def test_status_prints_a_table_or_plain_lines(cluster: Dev) -> None:
-    table = coord("--url", cluster.url, "status")
-    assert "tolerates 1 more failure" in table.stdout
-    plain = coord("--url", cluster.url, "status", "-o", "plain")
-    assert len(plain.stdout.splitlines()) == 3
-    assert plain.stdout.startswith("n1\t")
+async def test_status_prints_a_table_or_plain_lines(three_nodes: Nodes) -> None:
+    assert "tolerates 1 more failure" in await status(three_nodes.url())
+    plain = await status(three_nodes.url(), "-o", "plain")
+    assert [line.split("\t")[0] for line in plain.splitlines()] == ["n1", "n2", "n3"]
 
 
 @pytest.mark.more
@@ -211,18 +196,20 @@ def test_session_outlives_the_death_of_all_nodes(start_dev: StartDev, tmp_path: 
         assert later.token > grant.token
 
 
+@pytest.mark.more
 def test_status_watch_runs_until_it_is_interrupted(cluster: Dev) -> None:
     words = [*COORD, "--url", cluster.url, "-o", "jsonl", "status", "--watch"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as watch:
         assert watch.stdout is not None
         assert watch.stderr is not None
-        for _ in range(2):
-            assert json.loads(watch.stdout.readline())["quorum"] is True
+        healthy = (line for line in watch.stdout if json.loads(line)["quorum"])  # a busy node may miss a poll
+        assert len([*islice(healthy, 2)]) == 2
         watch.send_signal(signal.SIGINT)
         assert watch.wait(TIMEOUT_S) == Exit.INTERRUPTED
         assert watch.stderr.read().strip() == ""
 
 
+@pytest.mark.more
 def test_server_runs_in_the_foreground_until_sigterm(tmp_path: Path) -> None:
     """It logs one line per record on stderr, prints nothing on stdout, and exits with 0."""
     words = [

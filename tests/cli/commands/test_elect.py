@@ -11,15 +11,15 @@ import pytest
 
 import coord_core
 from coord_core.cli.exits import Exit
-from tests.support.dev_cluster import TIMEOUT_S, Dev, coord, retry_until_answered, running
+from tests.support.dev_cluster import TIMEOUT_S, Dev, coord, coord_in_process, retry_until_answered, running
 from tests.support.waiting import until
 
 #: A script that prints its epoch and pid, ignores SIGTERM, and keeps running.
 IGNORES_SIGTERM = "trap '' TERM; echo $COORD_EPOCH $$; while :; do sleep 0.05; done"
-SLEEPS = "echo $COORD_EPOCH $$; exec sleep 60"
+SLEEPS = "echo $COORD_EPOCH $$; exec sleep 600"
 
 
-def electing(cluster: Dev, name: str, script: str, ttl: str = "15s") -> Any:
+def electing(cluster: Dev, name: str, script: str, ttl: str = "1m") -> Any:
     return running(cluster, "elect", name, "--ttl", ttl, "--", "sh", "-c", script)
 
 
@@ -45,6 +45,7 @@ def show(cluster: Dev, name: str) -> dict[str, Any]:
     return document
 
 
+@pytest.mark.more
 def test_command_gets_its_election_name_and_rising_epochs(cluster: Dev) -> None:
     epochs = []
     for _ in range(2):
@@ -67,9 +68,10 @@ def test_candidate_not_elected_in_time_exits_with_75_and_names_the_leader(cluste
         assert show(cluster, "/elect/busy")["candidates"] == [], "who gave up stands no more"
 
 
+@pytest.mark.more
 def test_next_candidate_leads_at_once_when_the_command_ends(cluster: Dev) -> None:
-    """It does not wait for the TTL of fifteen seconds."""
-    with electing(cluster, "/elect/next", SLEEPS) as leader:
+    """It does not wait for the TTL of an hour."""
+    with electing(cluster, "/elect/next", SLEEPS, ttl="1h") as leader:
         first, _ = numbers_of(leader)
         with electing(cluster, "/elect/next", SLEEPS) as second:
             until(lambda: len(show(cluster, "/elect/next")["candidates"]) == 1, what="the second waiting")
@@ -77,7 +79,7 @@ def test_next_candidate_leads_at_once_when_the_command_ends(cluster: Dev) -> Non
             assert numbers_of(second)[0] > first
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_dead_or_frozen_leaders_command_is_killed_before_another_leads(cluster: Dev) -> None:
     """This includes a command that ignores SIGTERM."""
     with electing(cluster, "/elect/stopped", IGNORES_SIGTERM, ttl="3s") as leader:
@@ -106,7 +108,7 @@ def test_leadership_transfer_ends_the_command_with_76(cluster: Dev) -> None:
 @pytest.mark.more
 def test_command_of_a_replaced_leader_has_ended_before_the_next_one_starts(cluster: Dev) -> None:
     """This includes a command that ignores SIGTERM."""
-    with electing(cluster, "/elect/replaced", IGNORES_SIGTERM, ttl="5s") as leader:
+    with electing(cluster, "/elect/replaced", IGNORES_SIGTERM, ttl="15s") as leader:
         _, command = numbers_of(leader)
         look = f"cut -d ' ' -f 3 /proc/{command}/stat || echo gone; exec sleep 60"
         with electing(cluster, "/elect/replaced", look) as second:
@@ -142,6 +144,7 @@ def test_watch_prints_every_leader_starting_with_the_current_one(cluster: Dev) -
         assert watch.wait(TIMEOUT_S) == 128 + signal.SIGTERM
 
 
+@pytest.mark.more
 def test_hooks_run_when_leadership_is_gained_and_lost(cluster: Dev, tmp_path: Path) -> None:
     said = tmp_path / "said"
     say = f"sh -c 'echo {{}} $COORD_EPOCH >> {said}'"
@@ -180,7 +183,6 @@ def test_leadership_is_not_transferred_without_another_candidate(cluster: Dev) -
         assert (found.returncode, "nobody else" in found.stderr) == (Exit.NOT_FOUND, True)
 
 
-@pytest.mark.quick(1)
 @pytest.mark.parametrize(
     "words",
     [
@@ -191,16 +193,15 @@ def test_leadership_is_not_transferred_without_another_candidate(cluster: Dev) -
         ("elect", "/e", "--on-elected", "true", "--", "true"),
     ],
 )
-def test_options_that_do_not_go_together_are_refused(words: tuple[str, ...]) -> None:
-    assert coord(*words).returncode == Exit.USAGE
+def test_options_that_do_not_go_together_are_refused(cluster: Dev, words: tuple[str, ...]) -> None:
+    assert coord_in_process("--url", cluster.url, *words).returncode == Exit.USAGE
 
 
-@pytest.mark.quick(1)
 @pytest.mark.parametrize("hook", ["logger it's over", ""])
 @pytest.mark.parametrize("words", [("elect", "/e"), ("airflow-agent", "--election", "/e", "--member", "eu")])
-def test_invalid_hook_command_is_refused_at_once(words: tuple[str, ...], hook: str) -> None:
+def test_invalid_hook_command_is_refused_at_once(cluster: Dev, words: tuple[str, ...], hook: str) -> None:
     """The error must not wait until leadership is lost."""
-    found = coord(*words, "--on-elected", "true", "--on-lost", hook)
+    found = coord_in_process("--url", cluster.url, *words, "--on-elected", "true", "--on-lost", hook)
     assert (found.returncode, "'--on-lost'" in found.stderr) == (Exit.USAGE, True)
 
 
@@ -237,7 +238,7 @@ def test_group_membership_lasts_while_the_command_runs(cluster: Dev) -> None:
     assert coord("--url", cluster.url, "group", "ls", "/group/c", "-o", "plain").stdout == ""
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("words", [("lock",), ("elect",), ("group", "join")])
 def test_token_can_come_from_a_pipe(cluster: Dev, words: tuple[str, ...]) -> None:
     """As in `--token-file <(pass coord)`.  It can be read only once."""

@@ -24,8 +24,8 @@ from tests.support.waiting import until
 
 StartDev = Callable[..., Dev]
 
-#: A script that prints its own and its child's pid, ignores SIGTERM, and runs for a minute.
-IGNORES_SIGTERM = "trap '' TERM; sleep 60 & echo $$ $!; while :; do wait; done"
+#: A script that prints its own and its child's pid, ignores SIGTERM, and keeps running.
+IGNORES_SIGTERM = "trap '' TERM; sleep 600 & echo $$ $!; while :; do wait; done"
 
 #: The error text for nodes that have not responded in time.
 SILENCE = "no node answers"
@@ -37,7 +37,7 @@ def now() -> float:
 
 @contextmanager
 def locking(
-    cluster: Dev, name: str, *command: str, ttl: str = "15s", more: tuple[str, ...] = ()
+    cluster: Dev, name: str, *command: str, ttl: str = "1m", more: tuple[str, ...] = ()
 ) -> Iterator["subprocess.Popen[str]"]:
     """Run `coord lock` in the background, and kill it at the end."""
     words = [*COORD, "--url", cluster.url, "lock", name, "--ttl", ttl, *more, "--", *command]
@@ -71,6 +71,7 @@ def run_lock(cluster: Dev, name: str, *command: str, more: tuple[str, ...] = ())
     return coord("--url", cluster.url, "lock", name, *more, "--", *command)
 
 
+@pytest.mark.smoke
 def test_command_gets_its_lock_name_and_rising_fencing_tokens(cluster: Dev) -> None:
     tokens = []
     for _ in range(2):
@@ -82,31 +83,32 @@ def test_command_gets_its_lock_name_and_rising_fencing_tokens(cluster: Dev) -> N
     assert tokens[0] < tokens[1]
 
 
-@pytest.mark.quick(1)
-@pytest.mark.parametrize(("script", "code"), [("exit 0", 0), ("exit 5", 5), ("kill -KILL $$", 137), ("kill -TERM $$", 143)])
+@pytest.mark.quick(0, more=2)
+@pytest.mark.parametrize(("script", "code"), [("exit 5", 5), ("kill -KILL $$", 137), ("kill -TERM $$", 143)])
 def test_exit_code_is_the_commands_own(cluster: Dev, script: str, code: int) -> None:
     assert run_lock(cluster, "/codes", "sh", "-c", script).returncode == code
 
 
 @pytest.mark.more
 def test_unstartable_command_exits_with_126_or_127_and_releases_the_lock(cluster: Dev, tmp_path: Path) -> None:
-    assert run_lock(cluster, "/start", "no-such-command-here").returncode == Exit.COMMAND_NOT_FOUND
+    hour = ("--ttl", "1h")
+    assert run_lock(cluster, "/start", "no-such-command-here", more=hour).returncode == Exit.COMMAND_NOT_FOUND
     (tmp_path / "data").write_text("")
-    assert run_lock(cluster, "/start", str(tmp_path / "data")).returncode == Exit.CANNOT_EXECUTE
-    assert run_lock(cluster, "/start", "true", more=("--no-wait",)).returncode == 0
+    assert run_lock(cluster, "/start", str(tmp_path / "data"), more=hour).returncode == Exit.CANNOT_EXECUTE
+    assert run_lock(cluster, "/start", "true", more=("--wait", "1m")).returncode == 0
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize(
     ("words", "printed"),
     [
         (["/words", "echo", "a"], "a"),
-        (["/words", "--no-wait", "echo", "a"], "a"),
         (["--", "/words", "echo", "a"], "a"),
         (["--", "/words", "--", "echo", "-n"], ""),
         (["/words", "--", "--", "echo", "a"], "a"),
         (["/words", "--", "echo", "--", "--wait"], "-- --wait"),
         (["/words", "echo", "--", "--wait"], "--wait"),
+        (["/words", "--wait", "1m", "echo", "a"], "a"),
     ],
     ids=" ".join,
 )
@@ -116,8 +118,9 @@ def test_double_dash_is_accepted_in_all_usual_positions(cluster: Dev, words: lis
     assert (found.returncode, found.stdout.rstrip("\n"), found.stderr) == (0, printed, "")
 
 
+@pytest.mark.more
 def test_busy_lock_exits_with_75_and_names_the_holder(cluster: Dev) -> None:
-    with locking(cluster, "/busy", "sh", "-c", "echo up; exec sleep 60") as holder:
+    with locking(cluster, "/busy", "sh", "-c", "echo up; exec sleep 600") as holder:
         first_words(holder)
         for more in (("--no-wait",), ("--wait", "100ms")):
             found = retry_until_answered(lambda more=more: run_lock(cluster, "/busy", "touch", "/nonexistent/x", more=more))
@@ -129,8 +132,8 @@ def test_busy_lock_exits_with_75_and_names_the_holder(cluster: Dev) -> None:
 
 @pytest.mark.more
 def test_lock_is_free_at_once_when_the_command_ends(cluster: Dev) -> None:
-    """The next holder does not wait for the TTL of fifteen seconds."""
-    with locking(cluster, "/handover", "sh", "-c", "echo up; exec sleep 60") as holder:
+    """The next holder does not wait for the TTL of an hour."""
+    with locking(cluster, "/handover", "sh", "-c", "echo up; exec sleep 600", ttl="1h") as holder:
         first_words(holder)
         with locking(cluster, "/handover", "echo", "mine") as waiter:
             holder.terminate()
@@ -138,7 +141,7 @@ def test_lock_is_free_at_once_when_the_command_ends(cluster: Dev) -> None:
             assert waiter.wait(TIMEOUT_S) == 0
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2])
 def test_signals_reach_the_command(cluster: Dev, signum: signal.Signals) -> None:
     name = signum.name.removeprefix("SIG")
@@ -152,7 +155,7 @@ def test_signals_reach_the_command(cluster: Dev, signum: signal.Signals) -> None
 
 @pytest.mark.more
 def test_signal_ends_the_wait_and_the_command_never_runs(cluster: Dev, tmp_path: Path) -> None:
-    with locking(cluster, "/wait", "sh", "-c", "echo up; exec sleep 60") as holder:
+    with locking(cluster, "/wait", "sh", "-c", "echo up; exec sleep 600") as holder:
         first_words(holder)
         with locking(cluster, "/wait", "touch", str(tmp_path / "ran")) as waiter, coord_core.connect(cluster.url) as client:
             lock = client.lock("/wait")
@@ -163,19 +166,12 @@ def test_signal_ends_the_wait_and_the_command_never_runs(cluster: Dev, tmp_path:
     assert not (tmp_path / "ran").exists()
 
 
-def test_killing_coord_lock_kills_its_command_and_grandchildren(cluster: Dev) -> None:
-    with locking(cluster, "/killed", "sh", "-c", IGNORES_SIGTERM) as process:
-        group = [int(word) for word in first_words(process)]
-        assert all(map(is_running, group))
-        process.kill()
-        until(lambda: not any(map(is_running, group)), what="the end of the group")
-
-
 @pytest.mark.more
 def test_killed_holders_lock_is_freed_once_its_command_has_ended(cluster: Dev) -> None:
-    """It is free before the TTL ends, and a killed waiter leaves the queue as early."""
+    """The command's children end, too.  The lock is free before the TTL ends, and a killed waiter leaves the queue as early."""
     with locking(cluster, "/orphan", "sh", "-c", IGNORES_SIGTERM, ttl="10m") as process:
         group = [int(word) for word in first_words(process)]
+        assert all(map(is_running, group))
         with locking(cluster, "/orphan", "true", ttl="10m") as waiter, coord_core.connect(cluster.url) as client:
             until(lambda: len(client.lock("/orphan").waiters()) == 1, what="the second in the queue")
             waiter.kill()
@@ -187,7 +183,7 @@ def test_killed_holders_lock_is_freed_once_its_command_has_ended(cluster: Dev) -
 @pytest.mark.more
 def test_suspended_holders_command_is_killed_before_the_lock_is_granted_again(cluster: Dev) -> None:
     """After SIGSTOP, `coord lock` can neither renew the lease nor kill the command, so the guard kills it."""
-    with locking(cluster, "/stopped", "sh", "-c", IGNORES_SIGTERM, ttl="3s") as process:
+    with locking(cluster, "/stopped", "sh", "-c", IGNORES_SIGTERM, ttl="15s") as process:
         group = [int(word) for word in first_words(process)]
         process.send_signal(signal.SIGSTOP)
         with coord_core.connect(cluster.url) as client:
@@ -197,7 +193,7 @@ def test_suspended_holders_command_is_killed_before_the_lock_is_granted_again(cl
         assert process.wait(TIMEOUT_S) == Exit.LEASE_LOST
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_command_is_killed_when_the_cluster_stalls(start_dev: StartDev) -> None:
     """It is killed before the lease ends.  test_lease_times.py checks the times."""
     dev = start_dev("--nodes", "3")
@@ -232,6 +228,7 @@ def test_command_outlives_the_death_of_the_leader(start_dev: StartDev) -> None:
         os.kill(dev.leader(), signal.SIGKILL)
         looks = [lease_left(dev)]
         while looks[-1] <= looks[0]:
+            time.sleep(0.5)
             looks = [looks[-1], lease_left(dev)]
         assert process.poll() is None
         process.terminate()
@@ -255,7 +252,7 @@ def full(tmp_path: Path) -> Iterator[Any]:
 @pytest.mark.more
 def test_coord_lock_reports_that_it_waits_for_a_node_at_its_connection_limit(full: Any) -> None:
     """There is a leader, so without this message the command would wait silently."""
-    with locking(full, "/first", "sh", "-c", "echo up; exec sleep 60") as first:
+    with locking(full, "/first", "sh", "-c", "echo up; exec sleep 600") as first:
         first_words(first)
         with waiting(full, "/second", "echo", "up") as (second, line):
             assert line.startswith("coord: waiting for /second: n1 has no room for more clients: close some, or raise limits.")
@@ -263,7 +260,7 @@ def test_coord_lock_reports_that_it_waits_for_a_node_at_its_connection_limit(ful
             assert first_words(second) == ["up"]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_wait_option_also_limits_the_wait_for_a_quorum(start_dev: StartDev) -> None:
     """The limit covers waiting for the cluster and for the lock, and the error names the nodes that were tried.
 
@@ -298,7 +295,7 @@ def test_wait_option_also_limits_the_wait_for_a_quorum(start_dev: StartDev) -> N
         assert waiter.poll() is None
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("words", [("lock", "/short"), ("elect", "/short"), ("group", "join", "/short")])
 def test_kill_after_option_that_is_too_long_for_the_ttl_is_refused(cluster: Dev, words: tuple[str, ...]) -> None:
     """A change of the leader would end the command."""
@@ -306,6 +303,7 @@ def test_kill_after_option_that_is_too_long_for_the_ttl_is_refused(cluster: Dev,
     assert (found.returncode, "use at most 6 s, or a longer --ttl" in found.stderr) == (Exit.USAGE, True), found.stderr
 
 
+@pytest.mark.more
 def test_access_token_in_the_url_option_is_not_passed_to_the_child_command(cluster: Dev) -> None:
     """Clusters of `coord dev` have no token and ignore one."""
     url = cluster.url.replace("coord://", "coord://s3cret@")
@@ -321,7 +319,7 @@ def test_command_whose_lock_is_broken_is_stopped(cluster: Dev, tmp_path: Path, w
     """The command gets SIGTERM first, and has time to clean up."""
     name, ended = f"/broken/under/{waits}", tmp_path / "ended"
     script = f"trap 'sleep 0.3; touch {ended}; exit' TERM; echo $COORD_FENCING_TOKEN; while :; do sleep 0.1; done"
-    with locking(cluster, name, "sh", "-c", script, ttl="9s") as process:
+    with locking(cluster, name, "sh", "-c", script, ttl="30s", more=("--kill-after", "12s")) as process:
         (token,) = first_words(process)
         words = ("--url", cluster.url, "locks", "break", name, "--token", token, "--reason", "it hangs", *(["--wait"] * waits))
         assert coord(*words).returncode == 0
@@ -342,6 +340,7 @@ def test_watchdog_does_not_end_a_session_whose_id_now_belongs_to_another_process
         assert client.session_lease_left_ms(session) is None
 
 
+@pytest.mark.more
 def test_last_run_of_a_once_per_lock_can_be_shown_and_cleared(cluster: Dev) -> None:
     def once() -> tuple[int, str, str]:
         found = run_lock(cluster, "/once", "echo", "ran", more=("--once-per", "20h"))

@@ -4,6 +4,7 @@ import json
 import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from coord_core.cli.exits import Exit
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockClosure, LockParty, LockState
 from coord_core.types import AttachmentId, FencingToken, SessionId
-from tests.support.dev_cluster import COORD, Dev, coord
+from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, coord, retry_until_answered
 from tests.support.waiting import until
 
 
@@ -71,21 +72,22 @@ def test_lock_list_does_not_truncate_long_names_or_labels(cluster: Dev, client: 
 
 def test_locks_show_and_locks_why_report_holders_and_waiters(cluster: Dev, client: coord_core.Client) -> None:
     """People get one plain sentence, for locks and semaphores.  Programs get the same data."""
-    grant = client.lock("/why/l", label="nightly backup").acquire()
+    lock = client.lock("/why/l", label="nightly backup")
+    grant = lock.acquire()
     assert grant is not None
-    words = [*COORD, "--url", cluster.url, "lock", "/why/l", "--", "true"]
-    with subprocess.Popen(words, stderr=subprocess.PIPE) as process:
+    with ThreadPoolExecutor(1) as thread, coord_core.connect(cluster.url, label="report") as other:
+        acquiring = thread.submit(other.lock("/why/l").acquire)
         waiting(client, "/why/l", 1)
         sentence = coord("--url", cluster.url, "locks", "why", "why/l").stdout
         shown = ask(cluster, "locks", "show", "/why/l")
         table = coord("--url", cluster.url, "locks", "show", "/why/l").stdout
-        process.kill()
-        process.communicate()
+        lock.release()
+        acquiring.result(TIMEOUT_S)
     assert sentence.startswith("/why/l is held by ")
-    for part in ("nightly backup", f"token {grant.token}", "since ", "its lease has ", "1 waits, the first is true (pid "):
+    for part in ("nightly backup", f"token {grant.token}", "since ", "its lease has ", "1 waits, the first is report (pid "):
         assert part in sentence
     assert sentence.count("\n") == 1
-    assert [party["label"] for party in (*shown["holders"], *shown["waiters"])] == ["nightly backup", "true"]
+    assert [party["label"] for party in (*shown["holders"], *shown["waiters"])] == ["nightly backup", "report"]
     assert "holder" in table
     assert "waiter" in table
     client.semaphore("/why/s", 1).acquire()
@@ -183,7 +185,7 @@ def test_read_write_lock_is_described_by_readers_and_writers(cluster: Dev, clien
 def test_barrier_description_has_the_number_of_missing_parties(cluster: Dev, client: coord_core.Client) -> None:
     """It also names the parties that have arrived."""
     barrier = client.barrier("/meet/a", 3, label="reindex")
-    threads = [threading.Thread(target=barrier.wait, args=(30,)) for _ in range(3)]
+    threads = [threading.Thread(target=barrier.wait, args=(TIMEOUT_S,)) for _ in range(3)]
     threads[0].start()
     until(lambda: barrier.state().waiters_total == 1, what="one who waits")
     sentence = coord("--url", cluster.url, "locks", "why", "/meet/a").stdout
@@ -234,7 +236,14 @@ def test_quarantined_lock_is_reported_with_the_reason(cluster: Dev, client: coor
     assert "released it with this quarantine; nobody waits." in sentence
     (row,) = ask(cluster, "locks", "ls", "/closed")["locks"]
     assert 500 < row["closed"]["seconds_left"] <= 600
-    busy = coord("--url", cluster.url, "lock", "/closed", "--no-wait", "--", "true")
+
+
+@pytest.mark.more
+def test_command_does_not_run_under_a_quarantined_lock(cluster: Dev, client: coord_core.Client) -> None:
+    lock = client.lock("/closed")
+    lock.acquire()
+    lock.release(quarantine=600)
+    busy = retry_until_answered(lambda: coord("--url", cluster.url, "lock", "/closed", "--no-wait", "--", "true"))
     assert (busy.returncode, "closed (quarantine)" in busy.stderr) == (Exit.NOT_ACQUIRED, True)
 
 
@@ -269,6 +278,7 @@ def test_sessions_are_listed_and_ended(cluster: Dev, client: coord_core.Client) 
     assert "free" in coord("--url", cluster.url, "locks", "why", "/of/session").stdout
 
 
+@pytest.mark.more
 def test_ending_a_session_frees_its_lock_only_after_its_command_exits(cluster: Dev, client: coord_core.Client) -> None:
     """There is never a second holder, however soon the lock is requested."""
     words = [*COORD, "--url", cluster.url, "lock", "/of/killed", "--", "sh", "-c"]
@@ -291,7 +301,7 @@ def test_ending_a_session_frees_its_lock_only_after_its_command_exits(cluster: D
 def test_command_gets_time_to_clean_up_when_an_operator_ends_its_session(cluster: Dev, client: coord_core.Client) -> None:
     """SIGTERM comes before SIGKILL, as when a leadership is transferred."""
     script = "trap 'echo cleaned up; exit 3' TERM; echo ready; while :; do sleep 0.1; done"
-    words = [*COORD, "--url", cluster.url, "lock", "/of/tidy", "--", "sh", "-c", script]
+    words = [*COORD, "--url", cluster.url, "lock", "/of/tidy", "--ttl", "30s", "--kill-after", "12s", "--", "sh", "-c", script]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as holder:
         assert holder.stdout is not None
         holder.stdout.readline()
@@ -323,11 +333,11 @@ def test_detached_sessions_are_listed_with_their_names(shared_cluster: Dev, clie
     worker = coord_core.Client(shared_cluster.url, detached=coord_core.Detached("/etl/load", attempt=3))
     worker.lock("/of/detached").acquire()
     session = worker.session.session_id
-    worker.hand_off(hold=60)
+    worker.hand_off(hold=600)
     rows = {row["session"]: row for row in ask(shared_cluster, "sessions", "ls")["sessions"]}
     detached = rows[session]["detached"]
     assert (detached["name"], detached["attempt"], detached["superseded"]) == ("/etl/load", 3, False)
-    assert 0 < detached["held_seconds"] <= 60
+    assert 0 < detached["held_seconds"] <= 600
     assert rows[session]["lease_left_seconds"] is None
     assert "/etl/load #3, handed off, held" in coord("--url", shared_cluster.url, "sessions", "ls").stdout
     assert coord("--url", shared_cluster.url, "sessions", "kill", str(session)).returncode == 0
@@ -339,14 +349,15 @@ def test_permits_option_limits_how_many_commands_run_at_a_time(cluster: Dev, cli
     words = [*COORD, "--url", cluster.url, "lock", "/pool", "-N", "2", "--", "sh", "-c", "echo $COORD_FENCING_TOKEN; exec cat"]
     processes = [subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(2)]
     tokens = [process.stdout.readline() for process in processes if process.stdout is not None]
-    busy = coord("--url", cluster.url, "lock", "/pool", "-N", "2", "--no-wait", "--", "true")
+    at_once = ("--url", cluster.url, "lock", "/pool", "-N", "2", "--no-wait", "--", "true")
+    busy = retry_until_answered(lambda: coord(*at_once))
     for process in processes:
         process.communicate("")
     assert len(set(tokens)) == 2
     assert busy.returncode == Exit.NOT_ACQUIRED
     assert "2 of 2 permits are taken" in busy.stderr
     assert [process.returncode for process in processes] == [0, 0]
-    assert coord("--url", cluster.url, "lock", "/pool", "-N", "2", "--no-wait", "--", "true").returncode == 0
+    assert retry_until_answered(lambda: coord(*at_once)).returncode == 0
 
 
 def test_client_label_cannot_break_the_output_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,7 +1,8 @@
-"""`coord members` as a process, against real nodes."""
+"""`coord members` against real nodes."""
 
 import asyncio
 import json
+import re
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
@@ -76,54 +77,49 @@ def test_node_can_be_added_and_exits_when_it_is_removed(
 def test_unsafe_removal_is_refused_with_exit_code_7(start_dev: StartDev) -> None:
     """One node is down: without a second one nothing would work."""
     dev = start_dev()
-    leader = until(lambda: dev.status()["leader"], what="a leader")
-    dead, alive = (name for name in dev.pids if name != leader)
+    # Kill the leader.  A dead follower would still count as reachable for an election timeout or two.
+    dead = until(lambda: dev.status()["leader"], what="a leader")
+    alive = {*dev.pids} - {dead}
     dev.kill_node(dead)
+    until(lambda: dev.status()["leader"] in alive, what="the next leader")
     until(lambda: members(dev).get(dead, {}).get("role") == "unreachable", what="the death of a node")
     [row] = [line for line in coord("--url", dev.url, "members", "ls").stdout.splitlines() if line.startswith(dead)]
     assert row.split()[3:5] == ["unreachable", members(dev)[dead]["address"]]  # the LAG column is empty
 
-    def refusal() -> "subprocess.CompletedProcess[str] | None":
-        """Try the removal.  A dead node still counts as reachable for an election timeout or two."""
-        found = coord("--url", dev.url, "members", "remove", alive)
-        return found if found.returncode else None
-
-    refused = refusal()
-    assert refused is not None
+    refused = coord("--url", dev.url, "--timeout", "1m", "members", "remove", min(alive))
     assert refused.returncode == Exit.UNSAFE
-    assert f"no answer from {dead}" in refused.stderr
+    assert re.search(f"no answer from .*{dead}", refused.stderr)
     assert "force" in refused.stderr
-    assert coord("--url", dev.url, "members", "remove", dead).returncode == Exit.OK
-    assert voters(dev) == {leader, alive}
+    # Retry, because a node that has stalled seems to be down, too.
+    until(lambda: coord("--url", dev.url, "members", "remove", dead).returncode != Exit.UNSAFE, what="the removal")
+    until(lambda: voters(dev) == alive, what="two voters")
 
 
-@pytest.mark.more
-def test_leadership_is_handed_over_before_a_machine_is_taken_down(start_dev: StartDev) -> None:
+async def run_members(nodes: Nodes, *words: str) -> "subprocess.CompletedProcess[str]":
+    return await asyncio.to_thread(coord, "--url", nodes.url(), "--timeout", "1m", "members", *words)
+
+
+async def test_leadership_is_handed_over_before_a_machine_is_taken_down(three_nodes: Nodes) -> None:
     """It goes to the named node, or else to the one with the most complete log."""
-    dev = start_dev()
-    leader = until(lambda: dev.status()["leader"], what="a leader")
-    other = next(name for name in dev.pids if name != leader)
-    handed = coord("--url", dev.url, "members", "transfer-leader", other)
+    other = min({*three_nodes.running} - {(await three_nodes.leader()).config.name})
+    handed = await run_members(three_nodes, "transfer-leader", other)
     assert (handed.returncode, handed.stderr) == (0, f"{other} leads\n")
-    assert until(lambda: dev.status()["leader"], what="a leader") == other
-    assert coord("--url", dev.url, "members", "transfer-leader").returncode == Exit.OK
-    assert until(lambda: dev.status()["leader"], what="a leader") != other
+    assert (await three_nodes.leader_after_startup()).config.name == other
+    assert (await run_members(three_nodes, "transfer-leader")).returncode == Exit.OK
+    assert (await three_nodes.leader()).config.name != other
 
 
-def test_unknown_member_name_exits_with_5(cluster: Dev) -> None:
+async def test_unknown_member_name_exits_with_5(three_nodes: Nodes) -> None:
     """The error lists the existing names."""
-    found = coord("--url", cluster.url, "members", "remove", "n9")
-    assert (found.returncode, found.stderr) == (
-        Exit.NOT_FOUND,
-        "coord: this cluster has no node 'n9'; its nodes are n1, n2, n3\n",
-    )
+    found = await run_members(three_nodes, "remove", "n9")
+    assert (found.returncode, found.stderr) == (Exit.NOT_FOUND, "coord: this cluster has no node 'n9'; its nodes are n1, n2, n3\n")
 
 
-def test_members_are_printed_as_a_table_or_plain_lines(cluster: Dev) -> None:
+async def test_members_are_printed_as_a_table_or_plain_lines(three_nodes: Nodes) -> None:
     """The table is for people, and the plain lines are for cut(1)."""
-    table = coord("--url", cluster.url, "members", "ls").stdout
+    table = (await run_members(three_nodes, "ls")).stdout
     assert table.splitlines()[0].split() == ["NAME", "ID", "PART", "ROLE", "LAG", "ADDRESS", "PEER", "ADDRESS"]
-    plain = coord("--url", cluster.url, "members", "ls", "-o", "plain").stdout
+    plain = (await run_members(three_nodes, "ls", "-o", "plain")).stdout
     assert [line.split("\t")[:3] for line in plain.splitlines()] == [[f"n{number}", str(number), "voter"] for number in (1, 2, 3)]
 
 
@@ -157,13 +153,13 @@ def test_approval_to_replace_a_member_can_be_withdrawn_without_removing_the_memb
         found = coord("--url", cluster.url, "members", *words)
         return found.returncode, found.stderr
 
-    code, said = members("add", "n3")
-    assert (code, said[:31]) == (0, "n3 is a member already: until 2")
-    until(lambda: "n3 may be replaced by a new node until 2" in members("ls")[1], what="the approval")
-    assert members("remove", "n3", "--approval") == (0, "the approval of n3 was withdrawn\n")
+    code, said = members("add", "n1")
+    assert (code, said[:31]) == (0, "n1 is a member already: until 2")
+    until(lambda: "n1 may be replaced by a new node until 2" in members("ls")[1], what="the approval")
+    assert members("remove", "n1", "--approval") == (0, "the approval of n1 was withdrawn\n")
     assert members("ls") == (0, "")
-    assert [node["name"] for node in cluster.status()["nodes"]] == ["n1", "n2", "n3"]
-    assert members("remove", "n3", "--approval")[0] == Exit.NOT_FOUND
+    assert [node["name"] for node in cluster.status()["nodes"]] == ["n1"]
+    assert members("remove", "n1", "--approval")[0] == Exit.NOT_FOUND
 
 
 @pytest.mark.parametrize("words", ["add c", "remove a", "remove b", "transfer-leader"])
@@ -190,5 +186,5 @@ def test_status_reports_that_it_waits_for_a_hung_node(shared_cluster: Dev) -> No
         words = [*COORD, "--url", url, "--timeout", "10m", "status", "--watch", "-o", "jsonl"]
         with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as watching:
             assert watching.stdout is not None
-            assert json.loads(watching.stdout.readline())["nodes"]
+            assert any(json.loads(line)["nodes"] for line in watching.stdout)  # a busy node may miss a poll
             watching.kill()

@@ -5,12 +5,12 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 import coord_core
 from coord_core.cli.exits import Exit
+from tests.support import tiers
 from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, coord, is_running
 from tests.support.waiting import until
 
@@ -75,6 +75,7 @@ def test_processed_message_is_committed_and_a_failed_one_is_redelivered(cluster:
     assert topic.committed("g") == 3
 
 
+@pytest.mark.more
 def test_command_that_cannot_start_ends_the_subscription_at_once(cluster: Dev, client: coord_core.Client) -> None:
     """A retry would be useless."""
     client.topic("/start").publish(b"x")
@@ -109,17 +110,16 @@ def test_signal_ends_the_wait_for_a_message(cluster: Dev, client: coord_core.Cli
     assert client.topic("/quiet").claim("g") is not None
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("end", ["killed", "cluster gone"])
+@pytest.mark.parametrize(("end", "ttl"), [tiers.more("killed", "1h"), tiers.slow("cluster gone", "15s")])
 def test_subscribers_command_is_killed_before_its_message_can_be_redelivered_to_another_consumer(
-    start_dev, tmp_path: Path, end: str
+    start_dev, end: str, ttl: str
 ) -> None:
     """This holds if the subscribing process is killed, and if it loses its connection to the cluster."""
     cluster = start_dev("--nodes", "1")
     with coord_core.connect(cluster.url) as client:
         client.topic("/work").publish(b"x")
     stubborn = "trap '' TERM; echo $$; while :; do sleep 0.05; done"
-    with subscribing(f"{cluster.url}?ttl=3s", "/work", "--group", "g", "--", "sh", "-c", stubborn) as process:
+    with subscribing(f"{cluster.url}?ttl={ttl}", "/work", "--group", "g", "--", "sh", "-c", stubborn) as process:
         pid = int(first_line(process))
         if end == "killed":
             process.kill()

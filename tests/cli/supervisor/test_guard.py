@@ -18,18 +18,11 @@ from coord_core.cli.supervisor.guard import POLL_INTERVAL_S, Act, CommandGuard, 
 from tests.support.dev_cluster import is_running
 from tests.support.waiting import until
 
-SLEEP = [sys.executable, "-c", "import time; time.sleep(60)"]
-#: A program that records that it is up and that it got SIGTERM, and keeps running.  It sleeps in short steps, because Python
-#: handles a signal that arrives just before a sleep only after that sleep.  It writes unbuffered, because a signal handler cannot
-#: write to a buffer that is just being flushed.
-IGNORES_SIGTERM = """
-import signal, sys, time
-said = open(sys.argv[1], "ab", buffering=0)
-signal.signal(signal.SIGTERM, lambda *_: said.write(b"asked\\n"))
-said.write(b"up\\n")
-while True:
-    time.sleep(0.05)
-"""
+SLEEP = ["sleep", "600"]
+#: A time that no test waits for.
+HOUR_S = 3600
+#: A script that records that it is up and that it got SIGTERM, and keeps running.
+IGNORES_SIGTERM = "trap 'echo asked >> $0' TERM; echo up >> $0; while :; do sleep 0.05; done"
 
 
 def now() -> float:
@@ -81,7 +74,7 @@ def test_processes_left_in_the_commands_group_are_killed_with_it() -> None:
     """The lock is released after `end`, so no process of the command may keep running."""
     read, write = os.pipe()
     os.set_inheritable(write, True)
-    with guarded(["sh", "-c", "sleep 60 & exit 0"]) as (child, _guard):
+    with guarded(["sh", "-c", "sleep 600 & exit 0"]) as (child, _guard):
         child.start({"A": "b"})
         os.close(write)
         assert child.reap() == 0
@@ -92,14 +85,14 @@ def test_processes_left_in_the_commands_group_are_killed_with_it() -> None:
 
 def test_guard_sends_sigterm_before_the_deadline_and_sigkill_at_it(tmp_path: Path) -> None:
     said = tmp_path / "said"
-    with guarded([sys.executable, "-c", IGNORES_SIGTERM, str(said)]) as (child, guard):
+    with guarded(["sh", "-c", IGNORES_SIGTERM, str(said)]) as (child, guard):
         child.start({"A": "b"})
         until(lambda: said.exists() and said.read_text(), what="the command up")
-        guard.hold_until(now() + 60, grace=60)
+        guard.hold_until(now() + HOUR_S, grace=HOUR_S)
         until(lambda: "asked" in said.read_text(), what="the guard's request")
         assert not child.poll()
         deadline = now() + 0.3
-        guard.hold_until(deadline, grace=60)
+        guard.hold_until(deadline, grace=HOUR_S)
         until(child.poll)
         assert now() >= deadline
         assert exit_code_of(child.reap()) == 128 + signal.SIGKILL
@@ -107,36 +100,43 @@ def test_guard_sends_sigterm_before_the_deadline_and_sigkill_at_it(tmp_path: Pat
 
 
 def test_guard_lets_the_command_run_while_the_deadline_is_extended() -> None:
-    with guarded(SLEEP) as (child, guard):
-        child.start({"A": "b"})
-        first = now() + 2
-        guard.hold_until(first, grace=0.1)
-        guard.hold_until(first + 60, grace=0.1)
-        until(lambda: now() > first + 2 * POLL_INTERVAL_S)
-        assert guard.act == Act.NOTHING
-        assert not child.poll()
+    def is_extended_in_time() -> bool:
+        """Check the guard, unless this process has stalled until the first deadline."""
+        with guarded(SLEEP) as (child, guard):
+            child.start({"A": "b"})
+            first = now() + 0.5
+            guard.hold_until(first, grace=0.1)
+            guard.hold_until(first + HOUR_S, grace=0.1)
+            if now() >= first - 0.2:
+                return False
+            until(lambda: now() > first + 2 * POLL_INTERVAL_S)
+            assert guard.act == Act.NOTHING
+            assert not child.poll()
+            return True
+
+    until(is_extended_in_time)
 
 
 def test_guard_acts_at_once_when_the_lease_is_lost_early() -> None:
     """A deadline that moves towards now wakes the guard: it does not sleep until the old one."""
     with guarded(SLEEP) as (child, guard):
-        guard.hold_until(now() + 60, grace=1)
+        guard.hold_until(now() + HOUR_S, grace=1)
         child.start({"A": "b"})
         guard.hold_until(0.0, grace=1)
-        until(child.poll, timeout_s=30)
+        until(child.poll, timeout_s=45)
         assert exit_code_of(child.reap()) == 128 + signal.SIGKILL
 
 
 def test_command_is_killed_if_only_the_wall_clock_shows_lease_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The deadline was written a minute ago by the wall clock, and just now by the other clock."""
+    """The deadline was written an hour ago by the wall clock, and just now by the other clock."""
     with guarded(SLEEP) as (child, guard):
         child.start({"A": "b"})
-        guard.hold_until(now() + 60, grace=1)
+        guard.hold_until(now() + HOUR_S, grace=1)
         time_ns = time.time_ns
         with monkeypatch.context() as patch:
-            patch.setattr(time, "time_ns", lambda: time_ns() - 61 * 10**9)
-            guard.hold_until(now() + 60, grace=1)
-        until(child.poll, timeout_s=30)
+            patch.setattr(time, "time_ns", lambda: time_ns() - (HOUR_S + 1) * 10**9)
+            guard.hold_until(now() + HOUR_S, grace=1)
+        until(child.poll, timeout_s=45)
         assert guard.act == Act.KILLED
 
 
@@ -179,16 +179,16 @@ def test_guard_starts_quickly_even_if_the_open_file_limit_is_a_billion(monkeypat
         with open(read, "rb") as pipe:
             assert pipe.read() == b""  # the watchdog process closes its copy of the pipe, too
         guard.hold_until(now(), grace=0.1)
-        until(child.poll, timeout_s=30)
+        until(child.poll, timeout_s=45)
 
 
 def test_stopped_command_is_killed_too() -> None:
     with guarded(SLEEP) as (child, guard):
-        guard.hold_until(now() + 60, grace=1)
+        guard.hold_until(now() + HOUR_S, grace=1)
         child.start({"A": "b"})
         child.send(signal.SIGSTOP)
         guard.hold_until(now() + 0.1, grace=0.05)
-        until(child.poll, timeout_s=30)
+        until(child.poll, timeout_s=45)
 
 
 #: A program that holds the lease until the test has checked the group, renews it once more, and is killed or stopped.
@@ -196,9 +196,9 @@ LEASE_HOLDER = """
 import os, sys, time
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import CommandGuard
-child = Child(["sh", "-c", "sleep 61 & echo $$ $!; trap '' TERM; wait; sleep 62"])
+child = Child(["sh", "-c", "sleep 601 & echo $$ $!; trap '' TERM; wait; sleep 602"])
 guard = CommandGuard(child.pid)
-guard.hold_until(time.clock_gettime(time.CLOCK_BOOTTIME) + 60, grace=0.1)
+guard.hold_until(time.clock_gettime(time.CLOCK_BOOTTIME) + 3600, grace=0.1)
 child.start({"A": "b"})
 sys.stdin.readline()
 guard.hold_until(time.clock_gettime(time.CLOCK_BOOTTIME) + float(sys.argv[1]), grace=0.1)
@@ -206,7 +206,8 @@ os.kill(os.getpid(), int(sys.argv[2]))
 """
 
 
-@pytest.mark.parametrize(("end_of_holder", "lease"), [(signal.SIGKILL, 60.0), (signal.SIGSTOP, 0.5)])
+@pytest.mark.more
+@pytest.mark.parametrize(("end_of_holder", "lease"), [(signal.SIGKILL, HOUR_S), (signal.SIGSTOP, 0.5)])
 def test_process_group_is_killed_if_its_lease_holder_dies_or_freezes(end_of_holder: int, lease: float) -> None:
     """No process is left to renew the lease, so none may keep running under it, including the command's grandchildren."""
     words = [sys.executable, "-c", LEASE_HOLDER, str(lease), str(int(end_of_holder))]
@@ -218,7 +219,7 @@ def test_process_group_is_killed_if_its_lease_holder_dies_or_freezes(end_of_hold
             assert len(group) == 2
             assert all(map(is_running, group))
             print(file=holder.stdin, flush=True)
-            until(lambda: not any(map(is_running, group)), timeout_s=30)
+            until(lambda: not any(map(is_running, group)), timeout_s=45)
         finally:
             holder.kill()
 
@@ -240,7 +241,7 @@ def end_session(session):
 child = Child(["sh", "-c", sys.argv[3], sys.argv[1]])
 guard = CommandGuard(child.pid, end_session)
 guard.follow(SimpleNamespace(session_id=4711, on_state_change=lambda changed: None))
-guard.hold_until(time.clock_gettime(time.CLOCK_BOOTTIME) + 60, grace=0.1)
+guard.hold_until(time.clock_gettime(time.CLOCK_BOOTTIME) + 3600, grace=0.1)
 child.start(guard.mark)
 sys.stdin.readline()
 if sys.argv[2] == "killed":
@@ -260,7 +261,7 @@ echo $! > $0.pid; echo up; wait
 """
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("end_of_holder", "script"),
     [("killed", IGNORES_SIGTERM_SCRIPT), ("killed", SCATTERED_SCRIPT), ("stood down", IGNORES_SIGTERM_SCRIPT)],

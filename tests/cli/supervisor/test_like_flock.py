@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import coord_core
-from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, is_running
+from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, is_running, without_waiting_notes
 from tests.support.waiting import until
 
 TOOLS = {"flock": ["flock", "flock.lock"], "timeout": ["timeout", "60"], "nohup": ["nohup"]}
@@ -112,12 +112,11 @@ def inherited(shell: Shell, runner: str, options: dict[str, Any]) -> list[str]:
     return lines + sorted(each for each in environment.split("\0") if each.partition("=")[0].removeprefix("COORD_") not in ADDED)
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=3)
 @pytest.mark.parametrize(
     ("runner", "case"),
     [("lock", case) for case in INHERITED] + [(runner, case) for runner in ("subscribe", "dev") for case in list(INHERITED)[:2]],
 )
-@pytest.mark.more
 def test_command_inherits_the_same_process_state_as_when_it_runs_without_coord(shell: Shell, runner: str, case: str) -> None:
     options, differing = INHERITED[case]
     alone = inherited(shell, "alone", options)
@@ -126,6 +125,7 @@ def test_command_inherits_the_same_process_state_as_when_it_runs_without_coord(s
         assert inherited(shell, tool, options) == alone, tool
 
 
+@pytest.mark.more
 def test_sigpipe_and_sigxfsz_have_their_default_even_if_they_were_ignored(shell: Shell) -> None:
     """This differs from flock: Python ignores both at its start, and does not reveal their earlier disposition."""
     options = {"preexec_fn": ignoring(signal.SIGPIPE, signal.SIGXFSZ)}
@@ -180,12 +180,11 @@ STARTS = {
 }
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=3)
 @pytest.mark.parametrize(
     ("runner", "command"),
     [("lock", each) for each in STARTS] + [("subscribe", "./windows"), ("subscribe", "twice"), ("dev", "twice")],
 )
-@pytest.mark.more
 def test_command_is_found_and_started_as_by_execvp(shell: Shell, runner: str, command: str) -> None:
     for name, (content, mode) in FILES.items():
         shell.write(name, content, mode)
@@ -219,7 +218,7 @@ FOR_GROUP = ("HUP", "INT", "QUIT", "TERM", "WINCH", "TSTP", "CONT")
 FOR_COMMAND = ("USR1", "USR2", "ALRM", "ABRT", "VTALRM", "PROF", "XCPU", "IO", "PWR", "URG", "RTMIN", "RTMAX")
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("runner", ["lock", "subscribe"])
 def test_signals_are_forwarded_to_the_command_or_its_whole_process_group(shell: Shell, runner: str) -> None:
     """flock passes on none: it dies, and the command keeps running.  timeout passes on the first four, and ends the command at
@@ -266,7 +265,7 @@ def test_command_still_runs_if_stderr_is_a_closed_pipe(shell: Shell) -> None:
 # --- background processes --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("runner", ["lock", "flock", "elect", "group", "subscribe"])
 def test_background_output_filter_of_a_script_finishes_writing(shell: Shell, runner: str) -> None:
     script = "exec > >(while kill -0 $$ 2>&-; do sleep 0.01; done; gzip > log.gz); seq 1000"
@@ -282,7 +281,8 @@ def test_lock_is_held_until_background_processes_have_ended(shell: Shell) -> Non
         assert process.stdout.readline() == "alone\n"
         assert client.lock("/job").locked()
         shell.write("go", b"")
-        assert (*process.communicate(timeout=TIMEOUT_S), process.returncode) == ("", "", 4)
+        out, said = process.communicate(timeout=TIMEOUT_S)
+        assert (out, without_waiting_notes(said), process.returncode) == ("", "", 4)
 
 
 @pytest.mark.more
@@ -290,7 +290,7 @@ def test_lingering_process_is_killed_and_reported_despite_the_quiet_option(shell
     shell.write("stubborn", b"#!/bin/sh\ntrap 'echo asked' TERM; echo $$; : > up; while :; do sleep 0.05; done 2>&-\n")
     script = "./stubborn & until [ -e up ]; do sleep 0.01; done"
     code, out, said = shell.run(
-        "alone", *COORD, "-q", "lock", "/job", "--linger", "0", "--kill-after", "1s", "--", "sh", "-c", script
+        "alone", *COORD, "-q", "lock", "/job", "--ttl", "1m", "--linger", "0", "--kill-after", "15s", "--", "sh", "-c", script
     )
     pid, asked = out.split()
     assert (code, asked, is_running(int(pid))) == (0, "asked", False)
@@ -300,12 +300,12 @@ def test_lingering_process_is_killed_and_reported_despite_the_quiet_option(shell
 @pytest.mark.more
 @pytest.mark.parametrize("runner", ["lock", "flock"])
 def test_daemon_started_by_the_command_is_not_killed(shell: Shell, runner: str) -> None:
-    code, out, said = shell.run(runner, "sh", "-c", "setsid sleep 60 >&- 2>&- & echo $!")
+    code, out, said = shell.run(runner, "sh", "-c", "setsid sleep 600 >&- 2>&- & echo $!")
     assert (code, said, is_running(int(out))) == (0, "", True)
     os.kill(int(out), signal.SIGKILL)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.quick(0, more=3)
 @pytest.mark.parametrize("way", ["script ends", "terminated", "killed", "lock broken"])
 def test_process_started_with_the_timeout_program_does_not_outlive_the_lock(shell: Shell, way: str) -> None:
     """timeout(1) makes a process group of its own."""

@@ -94,7 +94,7 @@ def outcome(process: "subprocess.Popen[str]", ending: str | None = None) -> tupl
     return process.communicate(ending, TIMEOUT_S)[0], process.returncode
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_three_machines_write_one_report_each_night(cron: Cron, tmp_path: Path) -> None:
     with production_node(tmp_path, cron.environment) as url:
         for night, ending in enumerate(NIGHTS):

@@ -5,7 +5,11 @@ import pty
 import select
 import time
 
+import pytest
+
 from tests.support.dev_cluster import COORD, Dev
+
+pytestmark = pytest.mark.more
 
 SHELL = ["/bin/bash", "--norc", "--noprofile", "--noediting", "-i"]
 
@@ -51,7 +55,7 @@ def test_command_that_reads_gets_the_terminal(cluster: Dev) -> None:
 
 
 def test_control_c_reaches_a_command_that_never_touched_the_terminal(cluster: Dev) -> None:
-    terminal = Terminal(lock_words(cluster, "/interrupt", "sh", "-c", "echo ready; exec sleep 60"))
+    terminal = Terminal(lock_words(cluster, "/interrupt", "sh", "-c", "echo ready; exec sleep 600"))
     terminal.expect("ready")
     terminal.type("\x03")
     assert terminal.exit_code() == 130

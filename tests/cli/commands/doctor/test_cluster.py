@@ -98,9 +98,8 @@ async def test_clocks_that_differ_are_a_warning(nodes: Nodes, monkeypatch: pytes
         assert f"(n1) is 1 h 0 m {said} this machine's.  Locks do not depend on it" in found
 
 
-async def test_nodes_that_are_down_count_against_the_quorum(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    servers = await nodes.cluster("n1", "n2", "n3")
-    url = "coord://" + ",".join(server.client_address for server in servers)
+async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes, url = three_nodes, three_nodes.url()
     assert passed_texts(await examined(url), "quorum") == ["3 of 3 nodes are up; 1 more may fail"]
 
     await nodes.stop("n3")
@@ -143,8 +142,8 @@ async def test_problems_that_nodes_report_are_shown(nodes: Nodes, authority: Aut
     assert "n1: its certificate expires on" in findings(facts, "nodes")[0]
 
 
-async def test_an_unfinished_upgrade_is_a_warning(nodes: Nodes) -> None:
-    servers = await nodes.cluster("n1", "n2", "n3")
+async def test_an_unfinished_upgrade_is_a_warning(three_nodes: Nodes) -> None:
+    servers = [*three_nodes.running.values()]
     assert not findings(await examined(f"coord://{servers[0].client_address}"), "versions")
     servers[1]._member_node._version = "0.1.0"  # type: ignore[union-attr]
     (found,) = findings(await examined(f"coord://{servers[0].client_address}"), "versions")

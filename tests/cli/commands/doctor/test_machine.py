@@ -22,6 +22,7 @@ from coord_core.storage.directory import DataDirectory
 from coord_core.storage.suspect_file import mark_suspect
 from tests.cli.commands.doctor.run_checks import examined, findings, passed_texts
 from tests.support.databases.servers import PostgreSQL, new_schema
+from tests.support.dev_cluster import closed_address
 from tests.support.servers import Nodes
 from tests.support.waiting import until_async
 
@@ -96,11 +97,11 @@ def test_low_limit_of_open_files_is_found() -> None:
 @pytest.mark.more
 def test_a_directory_is_examined_and_left_as_it_is(tmp_path: Path) -> None:
     path = tmp_path / "data"
-    assert not examine(path, 30.0).exists
+    assert not examine(path, 60.0).exists
     held = DataDirectory(path)
     mark_suspect(path, "it was removed")
     before = {file.name: file.stat().st_mtime_ns for file in (path, *path.iterdir())}
-    found = examine(path, 30.0)
+    found = examine(path, 60.0)
     assert {file.name for file in path.iterdir()} == before.keys() - {"data"}
     assert {name: (path / name).stat().st_mtime_ns for name in before.keys() - {"data"}} == {
         name: at for name, at in before.items() if name != "data"
@@ -113,9 +114,10 @@ def test_a_directory_is_examined_and_left_as_it_is(tmp_path: Path) -> None:
     assert found.file_system == file_system_of(tmp_path) != ""
     assert "it was removed" in found.suspect
     held.release()
-    assert examine(path, 30.0).pid == 0
+    assert examine(path, 60.0).pid == 0
 
 
+@pytest.mark.more
 def test_disk_check_ignores_a_module_in_the_working_directory_that_shadows_the_stdlib(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,18 +134,20 @@ def test_hung_disk_does_not_block_the_command(tmp_path: Path, monkeypatch: pytes
     assert examine(tmp_path, 0.1) == DataDir(str(tmp_path), hangs=True)
 
 
+@pytest.mark.more
 async def test_configuration_errors_are_found(tmp_path: Path) -> None:
     file = tmp_path / "coord.toml"
-    file.write_text(f'name = "n1"\ndata_dir = "{tmp_path}/data"\nlissten = "127.0.0.1:1"\ntoken = "secret"\n')
+    file.write_text(f'name = "n1"\ndata_dir = "{tmp_path}/data"\nlissten = "{closed_address()}"\ntoken = "secret"\n')
     file.chmod(0o644)
-    facts = await examined("coord://127.0.0.1:1", own_node(file), timeout=0.1)
+    facts = await examined(f"coord://{closed_address()}", own_node(file))
     (found,) = findings(facts, "settings")
     assert "lissten: unknown setting; did you mean listen?" in found
     file.write_text(file.read_text().replace("lissten", "listen"))
-    warned = findings(await examined("coord://127.0.0.1:1", own_node(file), timeout=0.1), "settings")
+    warned = findings(await examined(f"coord://{closed_address()}", own_node(file)), "settings")
     assert "other users can read" in "".join(warned)
 
 
+@pytest.mark.more
 async def test_the_cluster_is_found_by_the_nodes_configuration(nodes: Nodes, tmp_path: Path) -> None:
     """This happens on the machine of a node, without --url.  The access token and the authority come from there, too."""
     (node,) = await nodes.cluster("n1", token="a long and random s3cret")
@@ -170,6 +174,7 @@ def test_node_settings_are_taken_from_the_environment_in_a_container(tmp_path: P
     assert (found.config.name, found.faults) == ("n1", [])
 
 
+@pytest.mark.more
 def test_data_directory_inspection_subprocess_prints_only_json(tmp_path: Path) -> None:
     run = subprocess.run([sys.executable, "-m", data_dir.__name__, str(tmp_path)], capture_output=True, text=True, check=True)
     assert run.stderr == ""
@@ -192,6 +197,7 @@ async def test_only_the_directory_of_an_embedded_node_is_examined(tmp_path: Path
     assert f"embedded node is at {tmp_path}/app" in passed_texts(facts, "settings")[0]
 
 
+@pytest.mark.more
 async def test_peer_ports_are_examined_only_if_doctor_runs_on_the_machine_of_a_node(nodes: Nodes) -> None:
     """Clients need not reach them, so a firewall may be in their way."""
     (node,) = await nodes.cluster("n1", peer_listen="127.0.0.1:0")

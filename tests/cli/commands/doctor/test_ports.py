@@ -12,7 +12,8 @@ import pytest
 from coord_core.cli.commands.doctor import survey
 from coord_core.cli.commands.doctor.checks import CHECKS
 from coord_core.cli.commands.doctor.command import AbandonableThreads
-from tests.cli.commands.doctor.run_checks import examined, failed_checks, findings, passed_texts
+from coord_core.server.ports import reserve
+from tests.cli.commands.doctor.run_checks import examined, examined_quickly, failed_checks, findings, passed_texts
 from tests.support.authority import Authority
 from tests.support.servers import Nodes
 
@@ -66,9 +67,8 @@ def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
     return known
 
 
-async def test_healthy_cluster_has_no_findings(nodes: Nodes) -> None:
-    servers = await nodes.cluster("n1", "n2", "n3")
-    facts = await examined(f"coord://{servers[0].client_address}")
+async def test_healthy_cluster_has_no_findings(three_nodes: Nodes) -> None:
+    facts = await examined(f"coord://{three_nodes.running['n1'].client_address}")
     assert failed_checks(facts) == set()
     assert len(facts.endpoints) == 3, "a node names the others"
     assert "(n1)" in passed_texts(facts, "ports")[0]
@@ -76,7 +76,8 @@ async def test_healthy_cluster_has_no_findings(nodes: Nodes) -> None:
 
 async def test_refused_and_timed_out_connections_get_different_advice(closed_port: int, silent_port: int) -> None:
     (refused,) = findings(await examined(f"coord://127.0.0.1:{closed_port}"), "ports")
-    (silent,) = findings(await examined(f"coord://127.0.0.1:{silent_port}", timeout=0.1), "ports")
+    facts = await examined_quickly(f"coord://127.0.0.1:{silent_port}", lambda facts: facts.endpoints[0].connections)
+    (silent,) = findings(facts, "ports")
     assert f"127.0.0.1:{closed_port} refuses connections: the machine is up" in refused
     assert "Start the node there" in refused
     assert f"127.0.0.1:{silent_port} does not answer at all: the machine is down, or a firewall" in silent
@@ -117,7 +118,8 @@ async def test_host_name_that_resolves_to_loopback_is_reported(hosts: dict[str, 
     assert not findings(alone, "names")
     assert passed_texts(alone, "names") == ["localhost is 127.0.0.1"]
     hosts["h2"] = []
-    facts = await examined(f"coord://h1:{closed_port},h2:{closed_port}")
+    with reserve("127.0.1.1", closed_port):
+        facts = await examined(f"coord://h1:{closed_port},h2:{closed_port}")
     assert findings(facts, "names")[0].startswith("h1 is 127.0.1.1 here, to which no other machine can connect")
 
 
@@ -134,7 +136,7 @@ async def test_host_with_one_working_and_one_dead_ip_address_gets_a_warning(node
             waiting.setblocking(False)
             waiting.connect_ex(full.getsockname())
         hosts["h1"] = ["127.0.0.1", "127.0.0.2"]
-        facts = await examined(f"coord://h1:{port}", timeout=3.0)  # the node must respond within this timeout
+        facts = await examined_quickly(f"coord://h1:{port}", lambda facts: facts.cluster.answered)
     assert "h1 also has the address 127.0.0.2, which does not answer" in findings(facts, "ports")[0]
 
 
@@ -159,7 +161,8 @@ async def test_another_program_on_the_port_is_distinguished_from_a_hung_node(mon
         (other,) = findings(await examined(f"coord://{ssh}"), "ports")
     async with server(hang) as hung:
         monkeypatch.setattr(survey, "ANSWER_S", 0.1)
-        (silent,) = findings(await examined(f"coord://{hung}", timeout=1.0), "ports")
+        facts = await examined_quickly(f"coord://{hung}", lambda facts: facts.endpoints[0].is_open)
+        (silent,) = findings(facts, "ports")
     assert f"{ssh} is not a node of coord: another program listens there" in other
     assert f"{hung} accepts connections, but does not answer" in silent
 
