@@ -150,7 +150,9 @@ async def test_operator_can_remove_a_node(nodes: Nodes, open_console):
     await nodes.cluster("n1", "n2", "n3")
     browser, url = open_console(), "/nodes/remove?name=n3"
     assert "The cluster then has 2 nodes (n1, n2), and works only while a majority" in (await browser.get(url)).text
-    assert (await browser.post(url, {"reason": "h3 is retired"})).status == 303
     async with asyncio.timeout(TIMEOUT_S):
+        # Retry, because the removal is refused while a node that has stalled seems to be down.
+        while (answer := await browser.post(url, {"reason": "h3 is retired"})).status != 303:
+            assert "no working majority" in answer.text
         while "The cluster has no member n3" not in (await open_console().get(url)).text:  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.05)

@@ -12,7 +12,6 @@ import coord_core
 from tests.coord_celery.monitoring.stage import Stage, delivery
 from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev
 
-pytestmark = pytest.mark.more
 api = pytest.importorskip("playwright.sync_api", reason="`make test-more` installs playwright")
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), "")
 if not CHROMIUM:
@@ -60,6 +59,7 @@ def page(url: str):
     assert errors == []
 
 
+@pytest.mark.more
 def test_open_page_updates_when_an_operator_breaks_the_lock(cluster: Dev, url: str, page):
     with coord_core.connect(cluster.url, label="backup") as holder, coord_core.connect(cluster.url, label="report") as waiter:
         holder.lock("/jobs/nightly").acquire()
@@ -79,6 +79,7 @@ def test_open_page_updates_when_an_operator_breaks_the_lock(cluster: Dev, url: s
         assert page.input_value("header input") == "typed"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(find_spec("axe_playwright_python") is None, reason="`make test-more` installs axe-playwright-python")
 def test_pages_are_accessible(cluster: Dev, url: str, page):
     """Checks what axe-core can detect: contrasts, labels and landmarks."""
@@ -126,6 +127,7 @@ def celery_pages(client) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_pages_fit_a_phone(cluster: Dev, url: str, page):
     with coord_core.connect(cluster.url) as client:
         for path in (*celery_pages(client), *PAGES):
@@ -133,6 +135,7 @@ def test_pages_fit_a_phone(cluster: Dev, url: str, page):
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
 
 
+@pytest.mark.slow
 def test_phone_layout_keeps_the_menu_and_important_details_visible(cluster: Dev, url: str, page):
     with coord_core.connect(cluster.url) as client, client.semaphore("/pool", 1):
         client.topic("/mails").publish(b"4711")

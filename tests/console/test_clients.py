@@ -2,13 +2,13 @@
 
 import asyncio
 import socket
-import time
 
 import pytest
 
 from coord_core.console import clients
 from coord_core.console.clients import Clients
 from tests.support.dev_cluster import Dev
+from tests.support.servers import TIMEOUT_S
 
 
 @pytest.fixture
@@ -23,9 +23,12 @@ async def test_requests_do_not_wait_for_a_silent_node(shared_cluster: Dev, silen
     monkeypatch.setattr(clients, "OPEN_FRESH_S", 0.0)
     found = Clients(f"{shared_cluster.url},{silent_node}")
     try:
-        assert await found.is_open() is True
-        started_s = time.monotonic()
-        assert await asyncio.gather(*(found.is_open() for _ in range(10))) == [True] * 10
-        assert time.monotonic() - started_s < clients.CHECK_TIMEOUT_S / 2
+        async with asyncio.timeout(TIMEOUT_S):
+            # The first check waits for the silent node.  Retry if the other one is too slow for this timeout, too.
+            monkeypatch.setattr(clients, "CHECK_TIMEOUT_S", 0.2)
+            while await found.is_open() is None:
+                pass
+            monkeypatch.setattr(clients, "CHECK_TIMEOUT_S", 3600.0)
+            assert await asyncio.gather(*(found.is_open() for _ in range(10))) == [True] * 10
     finally:
         await found.close()

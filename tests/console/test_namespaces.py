@@ -104,13 +104,14 @@ async def audit_records(client) -> list[tuple[str, dict]]:
     return [(path, json.loads(each.payload)) for path in paths for each in await client.topic(path).read()]
 
 
-QUICK_CASES = {("anna", ""), ("both", "/shop")}
+#: The visitors that every CI run tries.  The others run nightly.
+MARKS = {("anna", ""): ()} | dict.fromkeys([("both", "/shop"), ("root", ""), ("eva", "/shop"), ("reader", "")], pytest.mark.more)
 
 
 @pytest.mark.parametrize(
     ("token", "namespace"),
     [
-        pytest.param(token, namespace, marks=() if (token, namespace) in QUICK_CASES else pytest.mark.more)
+        pytest.param(token, namespace, marks=MARKS.get((token, namespace), pytest.mark.slow))
         for token in ("root", "oncall", "anna", "both", "eva", "owner", "user", "reader")
         for namespace in ("", "/shop")
     ],
@@ -222,9 +223,10 @@ async def test_page_of_a_broken_lock_shows_the_operator_who_broke_it(start, conn
         assert "token anna in the console" in (await browser.get(f"/locks/show?name=/{name}")).text
 
 
+@pytest.mark.more
 async def test_events_page_shows_the_owners_of_expired_sessions(start, nodes: Nodes, connect, visitor):
     [node] = await start("n1")
-    holder, idle = await connect("shopper", "/shop?ttl=2s"), await connect("blogger", "/blog?ttl=2s")
+    holder, idle = await connect("shopper", "/shop"), await connect("blogger", "/blog")
     await holder.lock("/job").acquire()
     await holder.lock("/eu/job").acquire()
     await idle.wait_connected()

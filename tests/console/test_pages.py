@@ -12,13 +12,21 @@ import coord_core
 from coord_core import AsyncClient
 from coord_core.config.model import StorageConfig
 from coord_core.console import search as finding
-from tests.console.browser import Browser
+from tests.console.browser import Browser, Response
 from tests.support.servers import TIMEOUT_S, Nodes
 from tests.support.waiting import until_async
 
 MIB = 1024 * 1024
 ALL_PAGES = ("/", "/locks", "/elections", "/groups", "/topics", "/work", "/sessions", "/events")
 XSS_NAME = "/jobs/<script>alert(1)</script>\N{RIGHT-TO-LEFT OVERRIDE}"
+
+
+async def page_with(browser: Browser, path: str, text: str) -> Response:
+    """Reload a page until it has the text.  The console caches the responses of the cluster."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while text not in (page := await browser.get(path)).text:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    return page
 
 
 @pytest.fixture
@@ -33,11 +41,11 @@ async def client(browser: Browser, nodes: Nodes) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-@pytest.mark.parametrize("path", ALL_PAGES)
-async def test_every_page_renders_for_an_empty_cluster(browser: Browser, path: str):
-    answer = await browser.get(path)
-    assert answer.status == 200
-    assert "Healthy" in answer.text or "only one node" in answer.text
+async def test_every_page_renders_for_an_empty_cluster(browser: Browser):
+    for path in ALL_PAGES:
+        answer = await browser.get(path)
+        assert answer.status == 200, path
+        assert "Healthy" in answer.text or "only one node" in answer.text, path
 
 
 async def test_lock_page_shows_holder_waiters_and_how_to_free_the_lock(browser: Browser, client: AsyncClient, nodes: Nodes):
@@ -75,7 +83,7 @@ async def test_lock_delay_of_a_celery_task_is_shown_as_its_cooldown(browser: Bro
     for name, is_task in (("/celery/singleton/shop.report/7/lock", True), ("/jobs/import", False)):
         lock = client.lock(name)
         await lock.acquire()
-        await lock.release(quarantine=60)
+        await lock.release(quarantine=600)
         page = await browser.get(f"/locks/show?name={name}")
         assert "is closed until" in page.text
         assert ("This is the cooldown of the task" in page.text) == is_task
@@ -129,17 +137,13 @@ async def test_invalid_urls_get_an_error_page(browser: Browser):
 
 
 @pytest.mark.more
+@pytest.mark.usefixtures("real_timeouts")
 async def test_page_shows_stale_data_without_a_leader(browser: Browser, client: AsyncClient, nodes: Nodes):
-    async with client.lock("/jobs/nightly"):
-        assert "/jobs/nightly" in (await browser.get("/locks")).text
-        nodes.kill("n1")
-        async with asyncio.timeout(TIMEOUT_S):
-            page = await browser.get("/locks")
-            while "This is what was known" not in page.text:
-                await asyncio.sleep(0.1)
-                page = await browser.get("/locks")
-        assert "/jobs/nightly" in page.text
-        assert "The cluster does not answer" in (await browser.get("/groups")).text
+    await client.lock("/jobs/nightly").acquire()
+    await page_with(browser, "/locks", "/jobs/nightly")
+    nodes.kill("n1")
+    assert "/jobs/nightly" in (await page_with(browser, "/locks", "This is what was known")).text
+    assert "The cluster does not answer" in (await browser.get("/groups")).text
 
 
 @pytest.mark.parametrize("kind", ["semaphore", "read-write lock"])
@@ -252,25 +256,24 @@ async def test_topics_page_shows_a_lagging_consumer_group_among_many_topics(brow
     assert "No topic starts with “/mail”" in (await browser.get("/topics?prefix=/mail")).text
 
 
+@pytest.mark.usefixtures("real_timeouts")
 async def test_unreachable_cluster_is_not_shown_as_healthy(browser: Browser, nodes: Nodes):
-    assert "The cluster works" in (await browser.get("/")).text
+    await page_with(browser, "/", "The cluster works")
     await nodes.stop("n1")
-    async with asyncio.timeout(TIMEOUT_S):
-        while "cluster is not known" not in (page := await browser.get("/")).text:  # noqa: ASYNC110 - answers are kept
-            await asyncio.sleep(0.1)
+    page = await page_with(browser, "/", "cluster is not known")
     assert "The cluster works" not in page.text
     assert "Healthy" not in page.text
 
 
+@pytest.mark.more
+@pytest.mark.usefixtures("real_timeouts")
 async def test_stale_health_problems_are_not_shown_when_no_node_answers(nodes: Nodes, open_console):
     await nodes.cluster("n1", "n2", "n3")
     browser, new = open_console(), open_console()
     for stopped, expected in ((("n3",), "stops if one more"), (("n1", "n2"), "cluster is not known")):
         for name in stopped:
             await nodes.stop(name)
-        async with asyncio.timeout(TIMEOUT_S):
-            while expected not in (page := await browser.get("/")).text:  # noqa: ASYNC110 - answers are kept
-                await asyncio.sleep(0.1)
+        page = await page_with(browser, "/", expected)
     assert 'class="findings"' not in page.html
     assert not re.search(r"(127.0.0.1:\d+): \1", (await new.get("/")).text)
 

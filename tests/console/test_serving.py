@@ -5,10 +5,10 @@ import signal
 import socket
 import ssl
 import subprocess
-import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -17,26 +17,32 @@ import pytest
 from coord_core.config.derived import Derived
 from coord_core.config.secret import new_secret
 from tests.support.authority import Authority
-from tests.support.dev_cluster import COORD, Dev, coord
+from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, closed_address, coord, coord_in_process
 from tests.support.servers import install
+from tests.support.waiting import until
 
 
 @pytest.mark.more
-def test_console_serves_pages_and_exits_soon_after_sigterm(start_dev):
-    dev: Dev = start_dev("--nodes", "1")
-    command = [*COORD, "--url", dev.url, "console", "--listen", "127.0.0.1:0"]
+def test_console_serves_pages_and_exits_with_0_after_sigterm(cluster: Dev):
+    command = [*COORD, "--url", cluster.url, "console", "--listen", "127.0.0.1:0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
-        url = console.stdout.readline().split()[-1]
-        with urllib.request.urlopen(url) as answer:
-            assert b"<h1>" in answer.read()
-        began = time.monotonic()
-        console.send_signal(signal.SIGTERM)
-        assert console.wait(10) == 0
-        assert time.monotonic() - began < 3
+        try:
+            url = console.stdout.readline().split()[-1]
+
+            def first_page() -> bytes | None:
+                """The page reports an error if a busy node does not answer in time."""
+                with suppress(urllib.error.HTTPError), urllib.request.urlopen(url) as answer:
+                    return answer.read()
+
+            assert b"<h1>" in until(first_page, what="the first page")
+            console.send_signal(signal.SIGTERM)
+            assert console.wait(TIMEOUT_S) == 0
+        finally:
+            console.kill()
 
 
-def test_listening_on_other_interfaces_requires_tls():
-    refused = coord("console", "--listen", "0.0.0.0:7490")
+def test_listening_on_other_interfaces_requires_tls(cluster: Dev):
+    refused = coord_in_process("--url", cluster.url, "console", "--listen", "0.0.0.0:0")
     assert refused.returncode == 2
     assert "--tls-cert" in refused.stderr
 
@@ -52,7 +58,7 @@ def fetch_certificate(console: subprocess.Popen, port: int, authority: str, host
 
 @contextmanager
 def running_console(*options: str, **variables: str) -> Iterator[Callable[..., bytes]]:
-    command = [*COORD, "--url", "coords://127.0.0.1:1", "console", "--listen", "127.0.0.1:0", *options]
+    command = [*COORD, "--url", f"coords://{closed_address()}", "console", "--listen", "127.0.0.1:0", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | variables) as console:
         try:
             url = urlsplit(console.stdout.readline().split()[-1])

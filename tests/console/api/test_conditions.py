@@ -25,6 +25,7 @@ def path() -> str:
     return f"values/conditions/{next(_name_counter)}"
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("method", ["PUT", "DELETE", "GET"])
 @pytest.mark.parametrize("exists", [True, False])
 def test_request_is_applied_only_if_its_conditions_are_true(consoles: Consoles, path: str, method: str, exists: bool):

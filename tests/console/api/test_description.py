@@ -15,7 +15,7 @@ from tests.docs.sources import ROOT
 DESCRIPTION = json.loads(_encode_openapi_document("/api/v1"))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_schemathesis_finds_no_deviation_from_the_description(consoles: tuple[Console, Console], tmp_path: Path):
     """Schemathesis sends valid and invalid requests, and compares the responses with the description."""
     program = TOOLS / "schemathesis"

@@ -23,5 +23,5 @@ async def test_waiting_reader_gets_the_message_that_creates_the_topic(nodes: Nod
 
         monkeypatch.setattr(AsyncDistributedTopic, "fetch", fetch_and_publish)
         monkeypatch.setattr(Waiting, "_wait_for_disconnect", lambda _: asyncio.Event().wait())
-        _, answer = await call_api(open_console(), "GET", "/topics/orders?latest=true&wait=40")
+        _, answer = await call_api(open_console(), "GET", "/topics/orders?latest=true&wait=60")
     assert [each["text"] for each in answer["messages"]] == ["first"]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.console.api.consoles import Console
+from tests.console.api.consoles import ConsoleProcess
 from tests.docs.sources import ROOT
 from tests.support.cluster.die_with_parent import tied_to_parent
 from tests.support.cluster.nodes import Nodes
@@ -33,7 +33,7 @@ class Faults:
     def __init__(self, nodes: Nodes, seed: int) -> None:
         self.nodes = nodes
         self.rng = random.Random(seed)
-        self.consoles = [Console(nodes.url()) for _ in range(2)]
+        self.consoles = [ConsoleProcess(nodes.url()) for _ in range(2)]
         self.done: list[str] = []
 
     def inject_one(self) -> None:
@@ -46,7 +46,7 @@ class Faults:
         listen = self.consoles[at].url.partition("://")[2]
         self.consoles[at].kill()
         time.sleep(self.rng.uniform(0, 1))
-        self.consoles[at] = Console(self.nodes.url(), listen)
+        self.consoles[at] = ConsoleProcess(self.nodes.url(), listen)
 
     def stop_console(self) -> None:
         """Pause a console for up to two TTLs.  It then resumes with stale keep-alives, responses and requests."""
@@ -63,8 +63,8 @@ class Faults:
         self.nodes.wait_leader()
 
 
+@pytest.mark.search
 @pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
-@pytest.mark.more
 @pytest.mark.parametrize("seed", [1])
 def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
     seconds = 60
@@ -99,8 +99,8 @@ def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
     assert turns > seconds / 10, f"the programs have had the lock {len(holders)} times, and {turns} times after the other one"
 
 
+@pytest.mark.more
 @pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
-@pytest.mark.quick(1)
 @pytest.mark.parametrize("seconds", [0.3, 1.94])
 def test_program_is_notified_in_time_if_renewals_get_no_response(seconds: float):
     command = [NODE, str(HERE / "late.mjs"), str(MODULE), str(seconds)]

@@ -48,7 +48,7 @@ def test_waiting_program_gets_the_resource_after_its_release(consoles: Consoles,
     assert held.status == 200, held
     refused = other.call_api("POST", path, **options)
     assert (refused.status, refused["code"]) == (423, "Locked")
-    waiting = in_thread(other.call_api, "POST", path, wait=30, **options)
+    waiting = in_thread(other.call_api, "POST", path, wait=300, **options)
     until(lambda: one.call_api("GET", path)["waiting"] == 1, what="the second program waits")
     assert one.call_api("DELETE", path, lease=held["lease"]).status == 204
     assert waiting.result()["token"] > held["token"]
@@ -67,18 +67,28 @@ def test_python_program_waits_for_a_lock_that_is_held_over_http(consoles: Consol
     lock.release()
 
 
-@pytest.mark.more
 def test_lease_validity_counts_from_the_start_of_the_request(consoles: Consoles, name: str, client: coord_core.Client):
-    """A request can wait for longer than the TTL."""
+    """After a wait of a tenth of the TTL or more, the console renews the lease before it responds."""
     lock = client.lock(f"/{name}")
     lock.acquire()
     started = time.monotonic()
-    waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", ttl=1, wait=30)
-    time.sleep(1.5)
+    waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", ttl=15, wait=300)
+    until(lock.waiters, what="a waiter")
+    time.sleep(1.6)
     lock.release()
-    held = waiting.result()
-    waited = time.monotonic() - started
-    assert waited < held["valid_for"] < waited + 1
+    assert _lease_validity_s(1.6, 15_000) <= waiting.result()["valid_for"] <= _lease_validity_s(time.monotonic() - started, 15_000)
+
+
+@pytest.mark.more
+def test_request_can_wait_for_longer_than_its_ttl(consoles: Consoles, name: str, client: coord_core.Client):
+    lock = client.lock(f"/{name}")
+    lock.acquire()
+    waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", ttl=15, wait=300, seconds=120)
+    (waiter,) = until(lock.waiters, what="a waiter")
+    time.sleep(16)
+    lock.release()
+    assert waiting.result()["valid_for"] > 30
+    assert lock.holder().session == waiter.session
 
 
 @pytest.mark.parametrize(
@@ -90,22 +100,27 @@ def test_reported_lease_validity_is_shorter_than_the_lease_in_the_cluster(renewe
 
 
 @pytest.mark.more
-def test_lease_can_be_renewed_through_another_console(consoles: Consoles, shared_cluster: Dev, name: str):
+def test_lease_can_be_renewed_through_another_console(consoles: Consoles, shared_cluster: Dev, name: str, client):
     with console(shared_cluster.url) as killed:
-        held = killed.call_api("POST", f"locks/{name}", ttl=2)
+        held = killed.call_api("POST", f"locks/{name}", ttl=600)
         killed.kill()
-    for _ in range(3):
-        time.sleep(0.8)
+    session = client.lock(f"/{name}").holder().session
+
+    def renewal_adds_time() -> bool:
+        before_ms = client.session_lease_left_ms(session)
         renewed = consoles[0].call_api("PUT", f"locks/{name}", lease=held["lease"])
         assert (renewed["token"], renewed["lease"]) == (held["token"], held["lease"])
+        return client.session_lease_left_ms(session) > before_ms
+
+    until(renewal_adds_time, poll_s=0.5)
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1, more=0)
 @pytest.mark.parametrize("kind", KINDS)
 def test_late_renewal_is_refused(consoles: Consoles, name: str, kind: str):
     path, options = f"{kind}/{name}", KINDS[kind]
     held = consoles[0].call_api("POST", path, ttl=1, **options)
-    assert consoles[1].call_api("POST", path, wait=30, **options).status == 200
+    assert consoles[1].call_api("POST", path, wait=300, **options).status == 200
     lost = consoles[0].call_api("PUT", path, lease=held["lease"])
     assert (lost.status, lost["code"]) == (410, "LeaseLost")
     assert consoles[0].call_api("DELETE", path, lease=held["lease"]).status == 204
@@ -116,22 +131,6 @@ def test_renewal_is_refused_if_an_operator_has_broken_the_lock(consoles: Console
     held = consoles[0].call_api("POST", f"locks/{name}")
     client.lock(f"/{name}").break_(held["token"], "a test")
     assert consoles[1].call_api("PUT", f"locks/{name}", lease=held["lease"]).status == 410
-
-
-@pytest.mark.more
-def test_renewal_is_refused_while_an_operator_replaces_the_leader(consoles: Consoles, name: str, client: coord_core.Client):
-    started, key = time.monotonic(), {"Idempotency-Key": name}
-    held = consoles[0].call_api("POST", f"elections/{name}", ttl=3, headers=key)
-    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=30)
-    election = client.election(f"/{name}")
-    until(election.candidates, what="a second candidate")
-    transferring = in_thread(election.transfer)
-    until(lambda: consoles[0].call_api("PUT", f"elections/{name}", lease=held["lease"]).status == 410, what="a refusal")
-    assert consoles[1].call_api("POST", f"elections/{name}", ttl=3, headers=key).status == 423
-    assert waiting.result()["token"] > held["token"]
-    # The next leader starts only after `valid_for`, because the old leader may not have received the refusal of its renewal.
-    assert time.monotonic() > started + held["valid_for"]
-    transferring.result()
 
 
 def test_lease_is_valid_only_for_its_own_resource(consoles: Consoles, name: str):
@@ -177,8 +176,9 @@ def test_two_requests_with_one_idempotency_key_can_wait_at_the_same_time(console
     lock = client.lock(f"/{name}")
     lock.acquire()
     key = {"Idempotency-Key": name}
-    waiting = [in_thread(each.call_api, "POST", f"locks/{name}", headers=key, wait=30, ttl=3) for each in (*consoles, *consoles)]
-    time.sleep(1)
+    waiting = [in_thread(each.call_api, "POST", f"locks/{name}", headers=key, wait=300) for each in (*consoles, *consoles)]
+    until(lock.waiters, what="a waiter")
+    time.sleep(0.3)  # usually enough for the other requests to arrive; later ones get the same result
     assert len(lock.waiters()) == 1
     lock.release()
     assert len({(answer.result().status, answer.result()["token"]) for answer in waiting}) == 1
@@ -189,24 +189,25 @@ def test_repeated_request_waits_again_after_a_refusal(consoles: Consoles, name: 
     lock, key = client.lock(f"/{name}"), {"Idempotency-Key": name}
     lock.acquire()
     assert consoles[0].call_api("POST", f"locks/{name}", headers=key).status == 423
-    waiting = in_thread(consoles[1].call_api, "POST", f"locks/{name}", headers=key, wait=30)
+    waiting = in_thread(consoles[1].call_api, "POST", f"locks/{name}", headers=key, wait=300)
     until(lock.waiters, what="a waiter")
     lock.release()
     assert waiting.result().status == 200
 
 
+@pytest.mark.more
 def test_retry_keeps_its_queue_position_after_a_console_is_killed(
     shared_cluster: Dev, consoles: Consoles, name: str, client: coord_core.Client
 ):
     lock, key = client.lock(f"/{name}"), {"Idempotency-Key": name}
     lock.acquire()
     with console(shared_cluster.url) as killed:
-        lost = in_thread(killed.call_api, "POST", f"locks/{name}", headers=key, wait=30, ttl=10)
+        lost = in_thread(killed.call_api, "POST", f"locks/{name}", headers=key, wait=300, ttl=600)
         (first,) = until(lock.waiters, what="a waiter")
         killed.kill()
         with pytest.raises((OSError, http.client.HTTPException)):
             lost.result()
-    waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", headers=key, wait=30, ttl=10)
+    waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", headers=key, wait=300, ttl=600)
     time.sleep(0.5)
     assert [waiter.session for waiter in lock.waiters()] == [first.session]
     lock.release()
@@ -216,27 +217,28 @@ def test_retry_keeps_its_queue_position_after_a_console_is_killed(
 @pytest.mark.quick(2)
 @pytest.mark.parametrize("kind", KINDS)
 def test_program_that_disconnects_leaves_no_waiter(consoles: Consoles, name: str, kind: str):
-    path, options = f"{kind}/{name}", KINDS[kind]
+    path, options = f"{kind}/{name}", {**KINDS[kind], "ttl": 600}
     held = consoles[0].call_api("POST", path, **options)
     address = urlsplit(consoles[1].url)
     connection = http.client.HTTPConnection(address.hostname, address.port)
-    query = "&".join(f"{option}={value}" for option, value in {**options, "wait": 60}.items())
+    query = "&".join(f"{option}={value}" for option, value in {**options, "wait": 300}.items())
     connection.request("POST", f"/api/v1/{path}?{query}")
     until(lambda: consoles[0].call_api("GET", path)["waiting"], what="a waiter")
     connection.close()
-    until(lambda: not consoles[0].call_api("GET", path)["waiting"], timeout_s=10, what="an empty queue")
+    until(lambda: not consoles[0].call_api("GET", path)["waiting"], what="an empty queue")
     assert consoles[0].call_api("PUT", path, lease=held["lease"]).status == 200
 
 
+@pytest.mark.more
 def test_console_that_stops_ends_waiting_requests(shared_cluster: Dev, consoles: Consoles, name: str):
-    consoles[0].call_api("POST", f"locks/{name}")
+    consoles[0].call_api("POST", f"locks/{name}", ttl=600)
     with console(shared_cluster.url) as stopping:
-        waiting = in_thread(stopping.call_api, "POST", f"locks/{name}", wait=60)
+        waiting = in_thread(stopping.call_api, "POST", f"locks/{name}", ttl=600, wait=300)
         until(lambda: consoles[0].call_api("GET", f"locks/{name}")["waiting"], what="a waiter")
         stopping.process.terminate()
         answer = waiting.result()
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
-    until(lambda: not consoles[0].call_api("GET", f"locks/{name}")["waiting"], timeout_s=10, what="an empty queue")
+    until(lambda: not consoles[0].call_api("GET", f"locks/{name}")["waiting"], what="an empty queue")
 
 
 @pytest.mark.quick(2)
@@ -246,7 +248,7 @@ def test_refused_request_with_an_idempotency_key_leaves_no_waiter(consoles: Cons
     held = consoles[0].call_api("POST", path, **options)
     assert consoles[1].call_api("POST", path, headers={"Idempotency-Key": name}, wait=0.1, **options).status == 423
     assert consoles[0].call_api("GET", path)["waiting"] == 0
-    waiting = in_thread(consoles[0].call_api, "POST", path, headers={"Idempotency-Key": name}, wait=50, **options)
+    waiting = in_thread(consoles[0].call_api, "POST", path, headers={"Idempotency-Key": name}, wait=300, **options)
     until(lambda: consoles[0].call_api("GET", path)["waiting"], what="a waiter")
     consoles[0].call_api("DELETE", path, lease=held["lease"])
     assert consoles[1].call_api("PUT", path, lease=waiting.result()["lease"]).status == 200

@@ -11,6 +11,7 @@ import pytest
 from coord_core.console.api.leases import Leases
 from tests.console.api.calls import KINDS, call_api
 from tests.console.api.consoles import Console
+from tests.support import tiers
 from tests.support.servers import TIMEOUT_S, Nodes
 
 Consoles = tuple[Console, Console]
@@ -46,6 +47,8 @@ class Queue:
 
     def __init__(self, consoles: Consoles, kind: str, seed: int = 0) -> None:
         self.random = random.Random(seed)
+        # The number of polls depends on the machine, so they must not draw from the generator of the scenario.
+        self._routing = random.Random(seed)
         self._consoles, self._options = consoles, {**KINDS[kind], "ttl": 600}
         self._path = f"{kind}/repeats/{next(_name_counter)}"
         self._requests = []
@@ -59,7 +62,7 @@ class Queue:
             request.hang_up()
 
     async def _send(self, method: str, key: str = "", **options) -> Request:
-        self._requests.append(await Request().send(self.random.choice(self._consoles), method, self._path, key, **options))
+        self._requests.append(await Request().send(self._routing.choice(self._consoles), method, self._path, key, **options))
         return self._requests[-1]
 
     async def take(self, key: str, wait: float) -> Request:
@@ -276,7 +279,6 @@ async def outlive_the_first_wait(consoles: Consoles, kind: str, seed: int) -> No
         assert await queue.state() == (["holder"], keys), (kind, seed)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("scenario", [follow_the_model, outlive_the_first_wait])
+@pytest.mark.parametrize("scenario", [tiers.more(follow_the_model), tiers.slow(outlive_the_first_wait)])
 async def test_random_repeats_and_disconnects_keep_the_queue_order(consoles: Consoles, scenario):
     await asyncio.gather(*(scenario(consoles, kind, seed) for kind in KINDS for seed in range(3)))

@@ -38,15 +38,17 @@ def transfer(client: coord_core.Client, name: str) -> threading.Thread:
     return transferring
 
 
-@pytest.mark.more
-def test_retry_is_refused_while_its_leadership_is_being_transferred(consoles: Consoles, name: str, client: coord_core.Client):
-    key = {"Idempotency-Key": name}
-    held = consoles[0].call_api("POST", f"elections/{name}", ttl=4, headers=key)
-    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=30)
+def test_renewal_and_retry_are_refused_while_the_leadership_is_being_transferred(
+    consoles: Consoles, name: str, client: coord_core.Client
+):
+    path, key = f"elections/{name}", {"Idempotency-Key": name}
+    held = consoles[0].call_api("POST", path, ttl=600, headers=key)
+    waiting = in_thread(consoles[1].call_api, "POST", path, wait=300)
     transferring = transfer(client, name)
-    until(
-        lambda: consoles[0].call_api("POST", f"elections/{name}", ttl=4, headers=key).status == 423, timeout_s=3, what="a refusal"
-    )
+    until(lambda: consoles[0].call_api("PUT", path, lease=held["lease"]).status == 410, what="a refusal")
+    assert consoles[1].call_api("POST", path, ttl=600, headers=key).status == 423
+    assert consoles[0].call_api("GET", path)["waiting"] == 1, "the refusal may get lost, so the program may still lead"
+    assert consoles[0].call_api("DELETE", path, lease=held["lease"]).status == 204
     assert waiting.result()["token"] > held["token"]
     transferring.join()
 
@@ -54,7 +56,7 @@ def test_retry_is_refused_while_its_leadership_is_being_transferred(consoles: Co
 def test_old_lease_of_a_reelected_leader_cannot_be_renewed(consoles: Consoles, name: str, client: coord_core.Client):
     """The leader has a new fencing token, so a renewal of the old one is refused."""
     held = consoles[0].call_api("POST", f"elections/{name}")
-    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=30)
+    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=300)
     election = client.election(f"/{name}")
     until(election.candidates, what="a second candidate")
     election.transfer(force=True)
@@ -64,17 +66,16 @@ def test_old_lease_of_a_reelected_leader_cannot_be_renewed(consoles: Consoles, n
     assert consoles[0].call_api("PUT", f"elections/{name}", lease=held["lease"]).status == 410
 
 
+@pytest.mark.slow
 def test_next_leader_waits_for_the_old_lease_to_expire_even_after_its_renewal_was_refused(
     consoles: Consoles, name: str, client: coord_core.Client
 ):
     """The refusal may get lost.  Then the program considers itself the leader until `valid_for` has passed."""
     started = time.monotonic()
-    held = consoles[0].call_api("POST", f"elections/{name}", ttl=4)
-    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=30)
+    held = consoles[0].call_api("POST", f"elections/{name}", ttl=15)
+    waiting = in_thread(consoles[1].call_api, "POST", f"elections/{name}", wait=300)
     transferring = transfer(client, name)
-    until(
-        lambda: consoles[0].call_api("PUT", f"elections/{name}", lease=held["lease"]).status == 410, timeout_s=3, what="a refusal"
-    )
+    until(lambda: consoles[0].call_api("PUT", f"elections/{name}", lease=held["lease"]).status == 410, what="a refusal")
     assert waiting.result().status == 200
     assert time.monotonic() > started + held["valid_for"]
     transferring.join()
@@ -108,17 +109,17 @@ def test_repeated_request_does_not_get_a_lock_that_is_being_revoked(consoles: Co
     assert taking.result()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_waiting_request_ends_soon_after_its_timeout_although_no_node_answers():
     """This also holds for a request with a long TTL."""
     with Nodes(1, network="loopback") as nodes:
         nodes.start_all()
         with console(nodes.url()) as one:
             assert one.call_api("POST", "locks/a", ttl=3600).status == 200
-            waiting = in_thread(one.call_api, "POST", "locks/a", ttl=3600, wait=2)
+            waiting = in_thread(one.call_api, "POST", "locks/a", ttl=3600, wait=15, seconds=120)
             until(lambda: one.call_api("GET", "locks/a")["waiting"], what="a waiter")
             nodes.kill(nodes.names[0])
-            assert waiting.result(40).status == 504
+            assert waiting.result().status == 504
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Values, counters, rate limiters and topics over HTTP, and the validation of all requests."""
 
+import math
 from itertools import count
 from urllib.parse import quote
 
@@ -55,12 +56,15 @@ def test_repeated_counter_add_is_applied_once(consoles: Consoles, name: str, cli
 
 
 def test_rate_limiter_refusal_has_retry_after(consoles: Consoles, name: str):
-    path, rate = f"rate-limiters/{name}", {"rate": 2, "burst": 1}
+    path, rate = f"rate-limiters/{name}", {"rate": 0.001, "burst": 1}
     assert consoles[0].call_api("POST", path, **rate).status == 204
     refused = consoles[1].call_api("POST", path, **rate)
-    assert (refused.status, refused.headers["Retry-After"]) == (429, "1")
-    assert 0 < refused["retry_after"] <= 0.5
-    assert consoles[1].call_api("POST", path, wait=10, **rate).status == 204
+    assert (refused.status, refused.headers["Retry-After"]) == (429, str(math.ceil(refused["retry_after"])))
+    assert 900 < refused["retry_after"] <= 1000
+
+
+def test_request_can_wait_for_a_rate_limiter(consoles: Consoles, name: str):
+    assert [each.call_api("POST", f"rate-limiters/{name}", rate=5, burst=1, wait=60).status for each in consoles] == [204, 204]
 
 
 def test_message_is_published_once_and_read_by_a_group(consoles: Consoles, name: str, client: coord_core.Client):
@@ -89,6 +93,7 @@ def test_message_is_refused_if_its_lock_is_lost(consoles: Consoles, name: str):
     assert consoles[0].call_api("POST", f"topics/{name}", b"x", fence=fence)["code"] == "StaleToken"
 
 
+@pytest.mark.quick(4)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("end", ["tenant:42", ":", "a:1/b:2", "ü +&#%?", "a\nb\n", "x" * 480], ids=range(6))
 def test_fence_option_accepts_any_resource_name(consoles: Consoles, name: str, kind: str, end: str):

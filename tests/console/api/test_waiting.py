@@ -9,6 +9,7 @@ from coord_core import AsyncClient
 from coord_core.console.api import endpoints
 from coord_core.console.api.endpoints import Waiting
 from coord_core.console.api.problems import TooManyWaiting
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture
@@ -42,4 +43,4 @@ async def test_wait_ends_when_the_program_disconnects_or_the_console_stops(reque
             request_.deliver({"type": "http.disconnect"})
         else:
             request_.state.stopping.set()
-        await asyncio.wait_for(hang_up, 5)
+        await asyncio.wait_for(hang_up, TIMEOUT_S)
