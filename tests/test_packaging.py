@@ -24,6 +24,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return next(out.glob("*.whl"))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "name",
     [
@@ -39,11 +40,13 @@ def test_wheel_contains_the_required_file(wheel: Path, name: str):
     assert name in zipfile.ZipFile(wheel).namelist()
 
 
+@pytest.mark.more
 def test_wheel_contains_no_foreign_files(wheel: Path):
     tops = {name.split("/")[0] for name in zipfile.ZipFile(wheel).namelist()}
     assert {top for top in tops if not top.endswith(".dist-info")} == {"coord_core", "coord_celery", "coord_airflow", "coord_tooz"}
 
 
+@pytest.mark.more
 def test_wheel_ships_sources_only(wheel: Path):
     assert [name for name in zipfile.ZipFile(wheel).namelist() if "__pycache__" in name] == []
 

@@ -1,6 +1,7 @@
 """Renders the Helm chart with Helm itself, which `make test-more` installs."""
 
 import contextlib
+import functools
 import io
 import subprocess
 from pathlib import Path
@@ -65,7 +66,12 @@ def tool(name: str, *arguments: object, text: str = "") -> "subprocess.Completed
 
 def template(release: str = RELEASE, /, **values: Any) -> "subprocess.CompletedProcess[str]":
     """Run `helm template`, which needs no Kubernetes cluster."""
-    return tool("helm", "template", release, CHART, "--namespace", NAMESPACE, "--values", "-", text=yaml.safe_dump(values))
+    return _cached_template(release, yaml.safe_dump(values))
+
+
+@functools.cache
+def _cached_template(release: str, values: str) -> "subprocess.CompletedProcess[str]":
+    return tool("helm", "template", release, CHART, "--namespace", NAMESPACE, "--values", "-", text=values)
 
 
 def render(release: str = RELEASE, /, **values: Any) -> dict[str, dict[str, Any]]:

@@ -10,7 +10,7 @@ from tests.support.databases.processes import directory_of_servers
 from tests.support.databases.servers import postgresql
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
 
 ACCESS_FILE = '"/etc/coord/tokens.toml"'
 
@@ -64,7 +64,6 @@ class WithTheSameFile(Administrator):
         return dict(re.findall(r"^\| `(\w+)` \| `(.+?)` \|", section, re.MULTILINE))
 
 
-@pytest.mark.slow
 def test_all_machines_can_use_the_same_configuration_file(tmp_path: Path) -> None:
     with WithTheSameFile(tmp_path) as admin:
         turn_access_control_on(admin)

@@ -35,11 +35,11 @@ def node_settings(objects: dict[str, dict[str, Any]]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
-@pytest.mark.parametrize("values", [{**INSECURE, "replicas": 1}, SECRET, {**SECURE, "replicas": 5}, FULL, *ENGINES])
-def test_rendered_chart_has_only_fields_that_kubernetes_knows(values: dict[str, Any], version: str) -> None:
-    made = template(**values)
-    assert made.returncode == 0, made.stderr
-    checked = tool("kubernetes-validate", "--strict", "--no-warn", "--kubernetes-version", version, "-", text=made.stdout)
+def test_rendered_chart_has_only_fields_that_kubernetes_knows(version: str) -> None:
+    """Each distinct object is checked once."""
+    charts = ({**INSECURE, "replicas": 1}, SECRET, {**SECURE, "replicas": 5}, FULL, *ENGINES)
+    objects = "---\n".join(sorted({yaml.safe_dump(each) for values in charts for each in render(**values).values()}))
+    checked = tool("kubernetes-validate", "--strict", "--no-warn", "--kubernetes-version", version, "-", text=objects)
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 

@@ -15,7 +15,7 @@ from tests.support.databases.processes import directory_of_servers
 from tests.support.databases.servers import postgresql
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
 
 
 class NewUser:
@@ -82,6 +82,7 @@ def user(tmp_path: Path) -> Iterator[NewUser]:
         yield NewUser(machines)
 
 
+@pytest.mark.more
 def test_single_node_installs_with_three_commands_and_can_grow_to_three_nodes(user: NewUser) -> None:
     assert user.follow("README.md", "Production") == "one at a time\n"
     assert user.typed.total() == 3
@@ -94,6 +95,7 @@ def test_single_node_installs_with_three_commands_and_can_grow_to_three_nodes(us
     assert holder.interrupt() == Exit.INTERRUPTED
 
 
+@pytest.mark.slow
 def test_three_nodes_install_with_two_commands_each_and_can_rotate_their_secret(user: NewUser) -> None:
     user.follow("docs/running.md", "Three machines")
     assert max(user.typed.values()) == 2
@@ -115,6 +117,7 @@ def test_three_nodes_install_with_two_commands_each_and_can_rotate_their_secret(
     user.check_held("new", new)
 
 
+@pytest.mark.slow
 def test_nodes_that_use_postgresql_install_with_one_command_each(user: NewUser) -> None:
     """The database is on the machine that runs the tests, so they reach it by its socket."""
     with directory_of_servers("sockets") as sockets:

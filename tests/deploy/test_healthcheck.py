@@ -15,6 +15,8 @@ from tests.deploy.charts import ROOT
 from tests.support.authority import Authority
 from tests.support.servers import Nodes
 
+pytestmark = pytest.mark.more
+
 
 @pytest.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
@@ -39,7 +41,6 @@ async def check(path: str, **settings: object) -> tuple[int | None, str]:
     return process.returncode, output.decode().strip()
 
 
-@pytest.mark.quick(1)
 @pytest.mark.parametrize("secure", ["no", "files", "secret"])
 async def test_node_is_healthy_while_it_waits_for_others(nodes: Nodes, tmp_path: Path, port: int, secure: str) -> None:
     """The node listens on all interfaces, so the check connects on loopback.  The certificate names another address."""

@@ -14,7 +14,7 @@ from tests.deploy.relay import Relay
 from tests.support.databases.servers import postgresql
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
 
 
 class Program:
@@ -94,7 +94,6 @@ def test_program_keeps_its_lock_while_pods_change_addresses_and_certificates(tmp
         program.end()
 
 
-@pytest.mark.slow
 def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -> None:
     with Pods(tmp_path, 5) as pods:
         url = write_cluster_secret(pods)
@@ -113,7 +112,6 @@ def test_cluster_grows_from_one_node_to_five_and_shrinks_again(tmp_path: Path) -
         program.end()
 
 
-@pytest.mark.slow
 def test_program_keeps_its_lock_during_a_rollout_of_database_backed_pods(tmp_path: Path) -> None:
     with postgresql() as database, Pods(tmp_path, 6) as pods, Relay(pods.network, database.port) as relay:
         engine = {"url": f"postgresql://coord@{relay.address}/postgres"}
@@ -178,7 +176,6 @@ def test_lost_volumes_are_replaced(tmp_path: Path) -> None:
         assert "/kept" in pods.execute("topic", "ls")
 
 
-@pytest.mark.slow
 def test_cluster_switches_from_its_own_ca_to_a_cluster_secret_and_rotates_the_secret(tmp_path: Path) -> None:
     objects, authority = render(**SECURE), tmp_path / "authority"
     old, new = init("coord.locks.svc"), init("coord.locks.svc")
@@ -204,7 +201,6 @@ def test_cluster_switches_from_its_own_ca_to_a_cluster_secret_and_rotates_the_se
         program.end()
 
 
-@pytest.mark.slow
 def test_cluster_moves_from_its_volumes_into_a_database(tmp_path: Path) -> None:
     with postgresql() as database, Pods(tmp_path, 2) as pods, Relay(pods.network, database.port) as relay:
         pods.apply(render(insecure=True, replicas=1))

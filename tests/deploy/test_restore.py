@@ -7,7 +7,7 @@ import pytest
 from tests.deploy.administrator import Administrator
 from tests.deploy.holders import Programs
 
-pytestmark = [pytest.mark.more, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
 
 
 def test_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:

@@ -158,6 +158,7 @@ def _unknown_arguments(call: ast.Call) -> Iterator[str]:
 
 #: Matches a command at the start of a line, after another command, or in a systemd unit.
 _COMMAND = re.compile(r"(?:^|[|;&=] *|sudo (?:-u \w+ )?)(?:[\w./]*/)?(celery -A \w+ coord|coord|make|python -m) +(.*)")
+_MAKEFILE = (ROOT / "Makefile").read_text()
 
 
 def _command_lines(code: Code) -> Iterator[tuple[str, str]]:
@@ -172,16 +173,15 @@ def _command_lines(code: Code) -> Iterator[tuple[str, str]]:
 
 def commands(code: Code) -> Iterator[str]:
     """`coord lock --wait`, `coord locks ls|show`, `celery -A shop coord beat ls`, `make sim SEED=1`, `python -m bench`."""
-    makefile = (ROOT / "Makefile").read_text()
     for program, rest in _command_lines(code):
         try:
             words = shlex.split(rest, comments=True)
         except ValueError:
             words = rest.split()
         if program == "make":
-            wrong = [word for word in words[:1] if not re.search(rf"^{re.escape(word)}:", makefile, re.MULTILINE)]
+            wrong = [word for word in words[:1] if not re.search(rf"^{re.escape(word)}:", _MAKEFILE, re.MULTILINE)]
             variables = [word.partition("=")[0] for word in words[1:] if "=" in word]
-            yield from (f"make {word}" for word in [*wrong, *(name for name in variables if f"$({name}" not in makefile)])
+            yield from (f"make {word}" for word in [*wrong, *(name for name in variables if f"$({name}" not in _MAKEFILE)])
         elif program == "python -m":
             yield from (
                 f"python -m {name}" for name in words[:1] if name.partition(".")[0] in PACKAGES and _first_missing_part(name)
@@ -229,22 +229,25 @@ def _all_options() -> frozenset[str]:
 # --- settings, variables, metrics ------------------------------------------------------------------------------------------------
 
 
+_SECTIONS = sorted({key.partition(".")[0] for key in OPTIONS if "." in key})
+_SETTING = re.compile(rf"({'|'.join(_SECTIONS)})\.[a-z_]+")
+_SERVER_VARIABLES = {ENVIRONMENT_PREFIX + key.upper().replace(".", "__") for key in OPTIONS}
+
+
 def settings(code: Code) -> Iterator[str]:
     """`storage.low_bytes` and whole files: what `coord server --config` reads, or an access file."""
-    sections = {key.partition(".")[0] for key in OPTIONS if "." in key}
     if code.language == "toml":
         for key, value in tomllib.loads(code.text).items():
             keys = {f"{key}.{inner}" for inner in value} if isinstance(value, dict) else {key}
             known = {f"{key}.{inner}" for inner in ACCESS_KEYS} if f"{key}.role" in keys else {*OPTIONS}
             yield from keys - known
-    elif code.language is None and re.fullmatch(rf"({'|'.join(sections)})\.[a-z_]+", code.text):
+    elif code.language is None and _SETTING.fullmatch(code.text):
         yield from {code.text} - {*OPTIONS}
 
 
 def variables(code: Code) -> Iterator[str]:
     """`COORD_URL`."""
-    of_server = {ENVIRONMENT_PREFIX + key.upper().replace(".", "__") for key in OPTIONS}
-    yield from {*re.findall(r"(?<!\w)COORD_[A-Z_]+", code.text)} - of_server - sources.strings()
+    yield from {*re.findall(r"(?<!\w)COORD_[A-Z_]+", code.text)} - _SERVER_VARIABLES - sources.strings()
 
 
 def prefixed(code: Code) -> Iterator[str]:
@@ -266,4 +269,4 @@ KINDS: tuple[Callable[[Code], Iterator[str]], ...] = (files, python, commands, s
 
 def wrong_names(page: str, folder: Path) -> list[str]:
     """Return every name in a page's code that does not exist, once."""
-    return sorted({name for code in codes_of(page, folder) for kind in KINDS for name in kind(code)} - ELSEWHERE)
+    return sorted({name for code in {*codes_of(page, folder)} for kind in KINDS for name in kind(code)} - ELSEWHERE)

@@ -26,14 +26,13 @@ from unittest import mock
 
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
+from tests.support.dev_cluster import without_waiting_notes
 from tests.support.waiting import until
 
 _BLOCK = re.compile(r'^```(python|console)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 _PRINTS_COMMENT_PATTERN = re.compile(r"# prints (.+)$", re.MULTILINE)
 _EXIT_CODE = re.compile(r"# exit code (\d+)$")
 _EXPORT = re.compile(r"^ *export (\w+)=(.+)$", re.MULTILINE)
-#: The message of `coord lock` if it does not get the lock within a second.  No page shows it.
-_WAITING_MESSAGE = re.compile(r"^coord: waiting for .*\n", re.MULTILINE)
 _UNTIL_CTRL_C = "# until Ctrl-C"
 _CTRL_C = "^C"
 #: The cluster URL that all examples use.
@@ -170,7 +169,7 @@ class Reader:
                 return None if code == Exit.UNAVAILABLE else (code, printed)
 
             code, printed = until(run_once, f"an answer to `{line}`", timeout_s=_TIMEOUT_S)
-            printed = _WAITING_MESSAGE.sub("", printed)
+            printed = without_waiting_notes(printed)
             assert code == (int(expected[1]) if expected else 0), (line, code, printed)
             assert not shown or is_shown(shown, printed), f"{self._page}: {line} says:\n{printed}"
 

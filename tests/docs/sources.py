@@ -101,7 +101,8 @@ def identifiers() -> frozenset[str]:
     files = [file for file in others if file.suffix in (".py", ".tla", ".yml") and file.name != "test_names.py"]
     texts = [*_source_texts(), *_source_texts().values(), *(file.stem for file in files), *map(Path.read_text, files)]
     texts += [block for page in PAGES for block in BLOCK.findall(page.read_text())]
-    return frozenset(word for text in texts for word in re.findall(r"\w+", text))
+    distinct = {*" ".join(texts).split()}  # this leaves the slower regular expression a small part of the text
+    return frozenset(re.findall(r"\w+", " ".join(distinct)))
 
 
 def arguments_of(definition: ast.stmt | None) -> frozenset[str] | None:

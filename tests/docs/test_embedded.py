@@ -9,7 +9,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "embedded.md"
 
 def test_examples_run_in_order(tmp_path: Path):
     """The examples share one Python namespace."""
-    elsewhere = {"/var/lib/app/coord": str(tmp_path / "coord")}
+    elsewhere = {"/var/lib/app/coord": str(tmp_path / "coord"), "ttl=5s": "ttl=1m"}
     assert all(place in PAGE.read_text() for place in elsewhere)
     with reader(PAGE, "", tmp_path, elsewhere) as reading:
         reading.read()

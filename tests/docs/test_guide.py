@@ -17,8 +17,6 @@ from tests.support.dev_cluster import Dev
 GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guide"
 PAGES = sorted(page for page in GUIDE.glob("*.md") if blocks_of(page.read_text()))
 
-pytestmark = pytest.mark.xdist_group("guide")
-
 
 @pytest.mark.quick(2)
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

@@ -29,11 +29,12 @@ def test_page_shows_or_links_every_example_file():
     assert [file.name for file in FILES.iterdir() if f'title="{file.name}"' not in text and f"/{file.name})" not in text] == []
 
 
+@pytest.mark.smoke
 def test_examples_run_in_order(cluster: Dev, tmp_path: Path):
     with reserve("127.0.0.1") as port:
         here = f"127.0.0.1:{port.getsockname()[1]}"
-    with reader(PAGE, cluster.url, tmp_path, {ADDRESS: here}) as reading:
-        reading.read()
+        with reader(PAGE, cluster.url, tmp_path, {ADDRESS: here}) as reading:
+            reading.read()
 
 
 @pytest.mark.more

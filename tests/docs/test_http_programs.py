@@ -31,12 +31,11 @@ from coord_core.config.derived import Derived
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.server.ports import reserve
 from tests.docs.http_proxy import Proxy, Request, Rule, first, lose_response, proxy, replying
+from tests.support import tiers
 from tests.support.authority import Authority
 from tests.support.cluster.die_with_parent import tied_to_parent
 from tests.support.dev_cluster import COORD, TIMEOUT_S, coord
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.more
 
 LANGUAGES = ("node", "go", "php", "sh")
 FILES = Path(__file__).resolve().parents[2] / "examples" / "http"
@@ -451,6 +450,14 @@ CASES: dict[str, Callable[[Run], None]] = {
 }
 
 
+#: The cases of every CI run.  The others run nightly.
+ORDINARY_CASES = {
+    *("renewals hang", "broken lock", "lost response", "423 at once", "waits for the holder", "SIGKILL", "failed work"),
+    *("other authority", "wrong token", "name: ascii"),
+}
+assert CASES.keys() >= ORDINARY_CASES
+
+
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
@@ -507,6 +514,6 @@ def results(request: pytest.FixtureRequest, secured: Cluster, go_worker: Path, t
 
 
 @pytest.mark.parametrize("language", LANGUAGES)
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", [tiers.more(case) if case in ORDINARY_CASES else tiers.slow(case) for case in CASES])
 def test_http_program_passes_the_case_in_each_language(case: str, language: str, results: dict[tuple[str, str], Future]):
     results[case, language].result()

@@ -1,5 +1,6 @@
 """Links in pages, docstrings and messages point to files and headings that exist."""
 
+import functools
 import re
 from pathlib import Path
 
@@ -20,6 +21,7 @@ def text_of(page: Path) -> str:
     return BLOCK.sub("", page.read_text())
 
 
+@functools.cache
 def anchors_of(page: Path) -> set[str]:
     titles = re.findall(r"^#+ (.+)$", text_of(page), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
@@ -50,7 +52,8 @@ def test_page_has_no_dead_links(page: Path):
 def test_doc_links_in_source_files_are_not_dead():
     """In docstrings, `--help` and messages: `docs/running.md#monitoring`."""
     files = [ROOT / "Makefile", *ROOT.glob("*.toml"), *(file for folder in SOURCES for file in (ROOT / folder).rglob("*.py"))]
-    named = {link for file in files for link in re.findall(r"(?<![\w/<.])(?:\w+/)+[\w.-]+\.md(?:#[\w-]+)?", file.read_text())}
+    lines = "\n".join(line for file in files for line in file.read_text().splitlines() if ".md" in line)
+    named = {*re.findall(r"(?<![\w/<.])(?:\w+/)+[\w.-]+\.md(?:#[\w-]+)?", lines)}
     # Links to generated pages may be dead until `make docs` has run.
     assert {link for link in named if is_dead(link, ROOT / "README.md")} <= GENERATED
 

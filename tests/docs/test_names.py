@@ -10,6 +10,9 @@ import pytest
 from tests.docs.names import ELSEWHERE, wrong_names
 from tests.docs.sources import PAGES, ROOT
 
+# One process runs all, because it takes seconds to index the sources.
+pytestmark = pytest.mark.xdist_group("names in the docs")
+
 INVENTED = """
 # Page
 

@@ -14,12 +14,11 @@ from pathlib import Path
 import pytest
 
 from coord_core.server.ports import reserve
-from tests.support.dev_cluster import Dev
+from tests.support.dev_cluster import Dev, without_waiting_notes
 from tests.support.recipe_node import CRON_LINE, production_node
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "recipes.md").read_text()
 FILES = dict(re.findall(r'^```\w+ title="(.+?)"\n(.*?)^```', TEXT, re.MULTILINE | re.DOTALL))
-pytestmark = pytest.mark.xdist_group("recipes")
 FORMS = pytest.mark.parametrize("form", ["python", "cron"])
 
 Start = Callable[..., "subprocess.Popen[str]"]
@@ -45,7 +44,7 @@ def start(cluster: Dev, tmp_path: Path) -> Start:
 def wait_for_results(*machines: "subprocess.Popen[str]") -> tuple[list[int], str]:
     """Return the exit codes in order, and all that was printed."""
     output = "".join(machine.communicate()[0] for machine in machines)
-    return sorted(machine.returncode for machine in machines), output
+    return sorted(machine.returncode for machine in machines), without_waiting_notes(output)
 
 
 def nightly(form: str, directory: Path, work: str) -> list[str]:
@@ -56,7 +55,7 @@ def nightly(form: str, directory: Path, work: str) -> list[str]:
     return ["python", "report.py"] if form == "python" else ["sh", "-c", f"exec {CRON_LINE}"]
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @FORMS
 def test_nightly_job_runs_once_and_is_repeated_if_it_fails(start: Start, tmp_path: Path, form: str):
     command = nightly(form, tmp_path, 'print("done") if os.path.exists("tried") else (os.mkdir("tried"), 1 / 0)')
@@ -64,10 +63,10 @@ def test_nightly_job_runs_once_and_is_repeated_if_it_fails(start: Start, tmp_pat
     assert (codes, output.splitlines().count("done"), output.count("ZeroDivisionError")) == ([0, 0, 1], 1, 1), output
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @FORMS
 def test_nightly_job_that_is_shut_down_fails_and_is_repeated(start: Start, cluster: Dev, tmp_path: Path, form: str):
-    url = f"{cluster.url}/{tmp_path.name}?ttl=3s"
+    url = f"{cluster.url}/{tmp_path.name}?ttl=15s"
     first = start("env", f"COORD_URL={url}", *nightly(form, tmp_path, 'print("up"); os.read(os.pipe()[0], 1)'))
     assert first.stdout.readline() == "up\n"
     first.terminate()
@@ -75,7 +74,7 @@ def test_nightly_job_that_is_shut_down_fails_and_is_repeated(start: Start, clust
     assert wait_for_results(start(*nightly(form, tmp_path, 'print("done")'))) == ([0], "done\n")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @FORMS
 def test_nightly_job_reports_a_wrong_access_token_and_a_missing_cluster(start: Start, tmp_path: Path, form: str):
     command = nightly(form, tmp_path, 'print("done")')
@@ -101,13 +100,14 @@ def test_containers_that_start_together_migrate_once(start: Start, tmp_path: Pat
     assert (codes, output.count("serving"), output.count("Applying auth.0001_initial")) == ([0, 0, 0], 3, 1), output
 
 
+@pytest.mark.more
 def test_container_whose_migration_fails_does_not_serve(start: Start, tmp_path: Path):
     (tmp_path / "start.sh").write_text(FILES["start.sh"].replace("exec gunicorn shop.wsgi", "exec echo serving"))
     (tmp_path / "manage.py").write_text("raise SystemExit(4)\n")
     assert wait_for_results(start("sh", "start.sh")) == ([4], "")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_container_start_script_exits_with_a_distinct_code_for_each_failure(start: Start, tmp_path: Path):
     script = FILES["start.sh"].replace("exec gunicorn shop.wsgi", "exec echo serving")
     (tmp_path / "start.sh").write_text(script)

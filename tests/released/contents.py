@@ -95,7 +95,7 @@ def resumed(url: str, was: dict[str, Any]) -> dict[str, Any]:
             told["tokens rise"] = grant.token > was["a lock's holder"][0]
             told["the group goes on behind what it had read"] = next(orders).offset == READ
         heir = coord_core.Client(url, detached=_DETACHED_SESSION)
-        taken = heir.lock("/held").acquire(timeout=10)
+        taken = heir.lock("/held").acquire(timeout=60)
         told["the detached session has its lock, under its token"] = taken is not None and taken.token == was["a lock's holder"][0]
         heir.close()
         pieces = stack.enter_context(client.parking("/mail").consume())

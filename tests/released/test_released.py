@@ -1,5 +1,6 @@
 """What a release stored opens in today's nodes, and what it offered is still there."""
 
+import functools
 import json
 import tarfile
 from collections.abc import Callable
@@ -14,10 +15,16 @@ from tests.released.interface import command_complaints, commands, complaints, i
 from tests.released.modules import public_modules
 from tests.released.plugins import plugins
 from tests.released.routes import routes
+from tests.support import tiers
 from tests.support.dev_cluster import Dev, coord
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
 StartDev = Callable[..., Dev]
+
+
+@functools.cache
+def current_names() -> list[str]:
+    return interface(public_modules())
 
 
 def unpack(release: Path, directory: Path) -> Path:
@@ -27,8 +34,11 @@ def unpack(release: Path, directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.quick(1)
-@each_release
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param(releases.RELEASES[0], marks=pytest.mark.smoke), *map(tiers.more, releases.RELEASES[1:])],
+    ids=lambda release: release.name,
+)
 def test_released_data_directories_open_in_current_nodes(release: Path, tmp_path: Path, start_dev: StartDev) -> None:
     """The nodes run on free ports, so their addresses differ from the recorded ones."""
     was = json.loads((release / releases.FOUND).read_text())
@@ -49,7 +59,7 @@ def test_released_backup_is_recovered_into_a_new_cluster(release: Path, tmp_path
 
 @each_release
 def test_released_python_names_still_exist(release: Path) -> None:
-    assert complaints(releases.lines(release, releases.NAMES), interface(public_modules())) == []
+    assert complaints(releases.lines(release, releases.NAMES), current_names()) == []
 
 
 @each_release
