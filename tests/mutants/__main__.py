@@ -15,7 +15,7 @@ from operator import attrgetter
 
 import click
 
-from tests.mutants.catchers import Outcome, RunStatus, current_tests, resolve_catcher, run_catchers, seeds_of
+from tests.mutants.catchers import Outcome, RunStatus, current_tests, resolve_catcher, run_catcher, run_catchers, seeds_of
 from tests.mutants.edits import Mismatch
 from tests.mutants.table import Bug, load
 
@@ -77,7 +77,7 @@ def run_with_bug(bug: Bug, *, every_catcher: bool) -> list[Outcome]:
         return [Outcome("bugs.txt", RunStatus.BROKEN, str(mismatch))]
     outcomes = []
     for catcher in catchers:
-        outcomes.append(run_catchers(catcher, changed=changed))
+        outcomes.append(run_catcher(catcher, changed))
         if outcomes[-1].status is not RunStatus.PASSED and not every_catcher:
             break
     return outcomes

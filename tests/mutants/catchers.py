@@ -70,10 +70,11 @@ def resolve_catcher(catcher: str, tests: Mapping[str, frozenset[str]]) -> str:
     """Return what to run for a catcher: its test, wherever it is now, or else its whole file.  Raises `Mismatch`."""
     if seeds_of(catcher) is not None:
         return catcher
-    path, _, name = catcher.partition("::")
+    path, _, test = catcher.partition("::")
+    name = test.partition("[")[0]
     if name in tests.get(path, ()):
         return catcher
-    moved_tests = [f"{each}::{name}" for each, names in tests.items() if name in names]
+    moved_tests = [f"{each}::{test}" for each, names in tests.items() if name in names]
     if len(moved_tests) == 1:
         return moved_tests[0]
     files = [path] if path in tests else [each for each in tests if PurePath(each).name == PurePath(path).name]
@@ -81,6 +82,14 @@ def resolve_catcher(catcher: str, tests: Mapping[str, frozenset[str]]) -> str:
     if len(files) != 1:
         raise Mismatch(f"{catcher} is gone: {len(moved_tests)} tests and {len(files)} files have its name")
     return files[0]
+
+
+def run_catcher(catcher: str, changed: Sources) -> Outcome:
+    """Run one catcher with a bug.  If it names a variant of a test that is gone, run all variants."""
+    outcome = run_catchers(catcher, changed=changed)
+    if "[" in catcher and outcome.status is RunStatus.BROKEN and "ERROR: not found: " in outcome.output:
+        return run_catchers(catcher.partition("[")[0], changed=changed)
+    return outcome
 
 
 def run_catchers(*catchers: str, changed: Sources | None = None) -> Outcome:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.catchers import RunStatus, classify_run, resolve_catcher, run_catchers, seeds_of
+from tests.mutants.catchers import RunStatus, classify_run, resolve_catcher, run_catcher, seeds_of
 from tests.mutants.edits import Edit, Mismatch, changed_sources
 from tests.mutants.table import read
 
@@ -132,7 +132,7 @@ def test_edit_has_the_newest_commit_of_its_own_lines() -> None:
     ("catcher", "resolved"),
     [
         ("tests/a/test_log.py::test_both", "tests/a/test_log.py::test_both"),
-        ("tests/b/test_disk.py::test_cut", "tests/a/test_log.py::test_cut"),
+        ("tests/b/test_disk.py::test_cut[1]", "tests/a/test_log.py::test_cut[1]"),
         ("tests/a/test_log.py::test_gone", "tests/a/test_log.py"),
         ("tests/test_disk.py::test_gone", "tests/b/test_disk.py"),
         ("tests/c/test_log.py::test_gone", "tests/c/d/test_log.py"),
@@ -157,5 +157,13 @@ def test_catcher_that_is_gone_or_ambiguous_is_an_error(catcher: str) -> None:
 def test_catcher_runs_with_the_changed_module(tmp_path: Path, source: str, status: RunStatus) -> None:
     test = tmp_path / "test_value.py"
     test.write_text("def test_value():\n    import coord_core.types\n    assert coord_core.types.VALUE == 1\n")
-    outcome = run_catchers(str(test), changed={"coord_core": "", "coord_core.types": source})
+    outcome = run_catcher(str(test), {"coord_core": "", "coord_core.types": source})
     assert outcome.status is status, outcome.output
+
+
+@pytest.mark.more
+def test_all_variants_run_if_the_named_one_is_gone(tmp_path: Path) -> None:
+    test = tmp_path / "test_value.py"
+    test.write_text("import pytest\n@pytest.mark.parametrize('value', [1, 2])\ndef test_value(value):\n    assert value == 1\n")
+    outcome = run_catcher(f"{test}::test_value[3]", {})
+    assert (outcome.status, outcome.reason) == (RunStatus.FAILED, "assert 2 == 1"), outcome.output
