@@ -48,7 +48,7 @@ SHORT_TIMEOUTS = (
     "workflows.holding._ENTER_TIMEOUT_S",
     "workflows.lease._WAIT_S",
 )
-#: The timeouts of `busy_shop`'s worker.  A test that relies on one of an hour fails, so the tests need not measure time.
+#: The timeouts of `busy_shop`'s worker.  A test fails if the worker waits out an hour, so no test measures time.
 WORKER_TIMEOUTS = {
     "pool.arrival_order.ARRIVAL_S": 45,
     "pool.arrival_order.RESPONSE_TIMEOUT_S": 45,

@@ -281,8 +281,10 @@ def test_waiting_task_is_not_redelivered_after_its_worker_is_killed(shop, cluste
 
 
 @pytest.mark.more
-def test_lock_is_released_although_the_soft_time_limit_expires_during_the_release(shop, cluster):
+def test_lock_is_released_although_the_soft_time_limit_expires_during_the_release(make_shop, cluster):
     """The limit applies until the task has completely ended.  Its exception must not leave the lock with a living process."""
+    # The release must time out long before the lease ends, which would also free the lock.
+    shop = make_shop(url=f"{cluster.url}?timeout=20s", ttl="120")
     worker = shop.start_worker("-c", "1")
     gate = shop.gate()
     result = shop.task("in_turn_acknowledged_late").delay("k", gate)
@@ -297,6 +299,7 @@ def test_lock_is_released_although_the_soft_time_limit_expires_during_the_releas
         cluster.signal_nodes(signal.SIGCONT)
     until(lambda: shop.lock("in_turn_acknowledged_late", 'name="k"').holder() is None, "the lock is given back")
     assert is_running(run.pid, process_started(run.pid))
+    assert "was lost" not in worker.log.read_text()
 
 
 @pytest.mark.more

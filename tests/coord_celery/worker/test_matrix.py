@@ -104,7 +104,7 @@ def enter_stage(request, tmp_path_factory, redis_socket, three_nodes):
             leave()
             url, disconnect = _broker_access(broker, request)
             settings = {
-                "ttl": "30",
+                "ttl": "15",
                 "margin": "1",
                 "SHOP_START_METHOD": "spawn" if pool == "spawn" else "fork",
                 "SHOP_VISIBILITY": "20",
