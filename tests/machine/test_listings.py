@@ -37,7 +37,7 @@ def parts(log: Log, prefix: str = "", rows_max: int = 500) -> list[LockRows]:
         cursor = answer.next
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("rows_max", [-5, 1, 7, 500])
 def test_every_lock_and_semaphore_is_listed_once_with_any_page_size(rows_max: int) -> None:
     """Values and rate limiters are not listed: they have no holders."""
@@ -85,6 +85,7 @@ def test_values_are_listed_only_on_request() -> None:
     assert answer == LockRows((ListedLock("/v", "value", VALUE_BYTES_MAX, 5, None, 0),), None)
 
 
+@pytest.mark.more
 def test_one_page_scans_a_bounded_number_of_names(monkeypatch: pytest.MonkeyPatch) -> None:
     """A prefix that matches nothing must not make the node scan two million names in one turn."""
     monkeypatch.setattr(listings, "NAMES_LISTED_MAX", 10)

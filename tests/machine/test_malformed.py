@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
 )
 
 
+@pytest.mark.more
 @given(st.lists(st.tuples(integers, commands), max_size=20))
 def test_no_command_makes_the_machine_raise(entries: list[tuple[int, Command]]) -> None:
     """Nor does it break an invariant, or create a state without a digest.  A second machine applies each command identically."""

@@ -68,6 +68,7 @@ def test_follower_with_a_hung_disk_does_not_block_an_election():
     assert leader.own_term_committed
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("is_in_latest_term", [True, False])
 def test_replies_that_wait_for_the_disk_are_bounded(is_in_latest_term: bool):
     """Every heartbeat asks for an answer, and a disk may hang for days."""

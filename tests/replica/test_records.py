@@ -91,6 +91,7 @@ def test_fetch_is_empty_at_the_end_and_reports_a_missing_topic() -> None:
     assert nodes.fetch(0, path="/none").topic == 0
 
 
+@pytest.mark.quick(2)
 @pytest.mark.usefixtures("evict_at_once")
 @pytest.mark.parametrize("moment_ms", [0, 50, 300, 2_000])
 def test_all_records_are_there_once_after_all_nodes_lost_power(moment_ms: int) -> None:

@@ -46,6 +46,7 @@ def test_burst_is_granted_at_once_and_then_the_rate_applies(log: Log) -> None:
     assert [process.spend(), process.spend()] == [GO, RateRefused("busy", 100)]
 
 
+@pytest.mark.more
 def test_fractions_of_a_permit_are_not_lost(log: Log) -> None:
     """7 permits in 10 ms, requested at odd moments: never more than that, and in the end exactly that."""
     process, rate, draw = log.open(), (7, 10, 5), random.Random(1)

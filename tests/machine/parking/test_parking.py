@@ -368,6 +368,7 @@ def test_parking_is_refused_when_the_keys_queue_has_waiting_max_messages(log: Lo
     assert isinstance(park(worker, "two", "other key", "/other", waiting_max=1), Parked)
 
 
+@pytest.mark.more
 def test_ten_thousand_messages_can_be_parked_under_one_key() -> None:
     """They stay in order, and their messages are stored outside the machine."""
     machine, log = Machine(), Log()

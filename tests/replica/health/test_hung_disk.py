@@ -128,6 +128,7 @@ def test_leader_with_a_hung_disk_hands_over_sooner_if_unstored_entries_fill_its_
     assert most < 40 * MIB
 
 
+@pytest.mark.more
 def test_unstored_entries_are_bounded_if_no_node_takes_over():
     """New commands are refused with an error that names the disk, and releases succeed.  Work resumes when the disk responds."""
     cluster = Cluster()

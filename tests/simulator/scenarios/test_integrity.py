@@ -147,7 +147,7 @@ class FlippedBits:
             chunks[:] = [replace(chunk, data=b"wrong") for chunk in chunks]
 
 
-@pytest.mark.quick(0, more=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mix", "seeds"),
     [
