@@ -87,7 +87,7 @@ def test_request_can_wait_for_longer_than_its_ttl(consoles: Consoles, name: str,
     (waiter,) = until(lock.waiters, what="a waiter")
     time.sleep(16)
     lock.release()
-    assert waiting.result()["valid_for"] > 30
+    assert waiting.result()["valid_for"] >= _lease_validity_s(16 - 1.5, 15_000)  # the last renewal is at most 1.5 s old
     assert lock.holder().session == waiter.session
 
 
