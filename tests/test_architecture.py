@@ -93,6 +93,7 @@ def test_core_has_no_string_that_names_a_plugin_module():
     assert found == []
 
 
+@pytest.mark.more
 def test_importing_for_plugins_does_not_load_the_blocking_client():
     """The console uses only the async client."""
     code = "import coord_core.client.for_plugins, sys; print('coord_core.client.blocking' in sys.modules)"
@@ -122,6 +123,7 @@ def test_every_public_name_can_be_imported(package: ModuleType):
     assert set(package.__all__) <= set(dir(package))  # shells complete these
 
 
+@pytest.mark.more
 def test_lazy_import_keeps_a_mocked_public_name():
     """A test may set the mock before its first use of another name loads them all."""
     code = "import coord_core; coord_core.connect = 'mock'; coord_core.Client; print(coord_core.connect)"
@@ -129,6 +131,7 @@ def test_lazy_import_keeps_a_mocked_public_name():
     assert run.stdout.strip() == "mock"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("line", ["import coord_core", "from coord_core import CoordError, errors", "from coord_core import types"])
 def test_importing_errors_does_not_load_the_client(line: str):
     """Airflow reads a DAG file every few seconds, and a node imports this package, too."""
@@ -137,6 +140,7 @@ def test_importing_errors_does_not_load_the_client(line: str):
     assert run.stdout.strip() == "False"
 
 
+@pytest.mark.more
 def test_importing_fencing_does_not_load_asyncio():
     """Importing asyncio would double the time, and only the ASGI middleware needs it."""
     code = "import coord_core.fencing, sys; print('asyncio' in sys.modules)"
@@ -144,6 +148,7 @@ def test_importing_fencing_does_not_load_asyncio():
     assert run.stdout.strip() == "False"
 
 
+@pytest.mark.more
 def test_importing_coord_core_loads_no_server_libraries():
     """Web processes import it, and must start quickly."""
     code = "import coord_core, sys; print([m for m in ('sqlalchemy', 'alembic', 'celery', 'click', 'rich') if m in sys.modules])"
