@@ -22,6 +22,7 @@ import pytest
 import redis
 from celery import Celery
 from celery.backends import cache
+from celery.result import AsyncResult
 from coord_celery import init_app, singleton_task
 from coord_celery.pool.shared_state import process_started
 from coord_celery.waiting.parking import parking_path
@@ -89,6 +90,8 @@ def redis_socket(tmp_path_factory):
         until(lambda: responds_to_ping(client), "redis-server answers")
         yield socket
     finally:
+        # A result that is collected later would try to unsubscribe from the stopped Redis, and retry for 20 s.
+        AsyncResult.__del__ = lambda _: None
         client.close()
         process.terminate()
         process.wait()
