@@ -95,16 +95,6 @@ class Dev:
         found = coord("--url", self.url, "-o", "json", "--timeout", "10s", "status")
         return json.loads(found.stdout) if found.stdout else {"leader": None, "nodes": []}
 
-    def settled_status(self) -> dict[str, Any]:
-        """Return the status once all nodes follow one leader.  They elect another one when a leader pauses for half a second."""
-
-        def settled() -> dict[str, Any] | None:
-            found = self.status()
-            return found if found["leader"] and len({node["term"] for node in found["nodes"]}) == 1 else None
-
-        found: dict[str, Any] = until(settled, what="a leader that all nodes follow")
-        return found
-
     def leader(self) -> int:
         """Return the pid of the node that leads."""
         name: str = until(lambda: self.status()["leader"], what="a leader")
