@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coord_core import UsedAfterFork
-from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 
 ROOT = Path(__file__).parents[2]
 
@@ -25,7 +25,7 @@ async def in_child(work: Callable[[], Any]) -> Any:
         _run_child(work, writing)
     os.close(writing)
     # Use SIGKILL: a hung child may not run the handler of any other signal.
-    end = asyncio.get_running_loop().call_later(20, os.kill, pid, signal.SIGKILL)
+    end = asyncio.get_running_loop().call_later(TIMEOUT_S, os.kill, pid, signal.SIGKILL)
     data = await asyncio.to_thread(_read_all, reading)
     _, status = await asyncio.to_thread(os.waitpid, pid, 0)
     end.cancel()
@@ -56,7 +56,8 @@ def _read_all(descriptor: int) -> bytes:
 
 def run_main(script: str, fake: FakeCluster) -> "subprocess.Popen[str]":
     """Run a script in a process of its own, because signals go to main threads.  The script can use the variable `url`."""
-    begin = f"import coord_core, os, signal, sys, threading, time\nurl = {'coord://' + ','.join(fake.addresses)!r}\n"
+    url = f"coord://{','.join(fake.addresses)}?ttl=1h&timeout=1h"
+    begin = f"import coord_core, os, signal, sys, threading, time\nurl = {url!r}\n"
     pipe = subprocess.PIPE
     return subprocess.Popen([sys.executable, "-c", begin + script], cwd=ROOT, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 

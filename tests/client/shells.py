@@ -8,6 +8,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -59,6 +60,13 @@ class Shell(ABC):
                     await self.go(method, *args)
                 if re.search(text, str(caught.value)):
                     return caught.value
+
+    async def retry(self, method: Callable[..., Any], *args: Any) -> Any:
+        """Call until it succeeds.  For a client with a short lease or timeout, which a stalled machine can exceed."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while True:
+                with suppress(coord_core.LostError, coord_core.OutcomeUnknown, coord_core.Unavailable):
+                    return await self.go(method, *args)
 
     async def close_all(self) -> None:
         for client in self.clients:

@@ -19,6 +19,7 @@ from coord_core.testing.real_cluster import RealCluster
 from coord_core.types import NodeId
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
+from tests.support.fake_cluster import TIMEOUT_S
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[Any, Any, None]]
 
@@ -50,11 +51,8 @@ async def test_silent_node_is_skipped_without_using_up_the_timeout() -> None:
 
     (first, silent), (second, alive) = await listening(say_nothing), await listening(answer)
     async with first, second:
-        began = asyncio.get_running_loop().time()
-        await administer([silent, alive], (), None, RemoveMember(NodeId(1)), 30.0)
-        took_s = asyncio.get_running_loop().time() - began
+        await asyncio.wait_for(administer([silent, alive], (), None, RemoveMember(NodeId(1)), 3600.0), TIMEOUT_S)
         await silenced.wait()
-    assert took_s < 10.0
 
 
 HANG_UP, NOT_REACHED = "hangs up", "is not reached"
@@ -92,7 +90,7 @@ async def test_error_reports_the_request_as_unapplied_only_if_that_is_certain(fi
 
     server, address = await listening(serve)
     async with server:
-        for timeout_s in (0.25, 2, 16):  # retry with longer timeouts if this machine is too busy for the first response
+        for timeout_s in (0.25, 2, 16, TIMEOUT_S):  # retry with longer timeouts if this machine is too busy for the first response
             behaviours[:] = [first]
             # the error must be a `RetryableError`, because programs written for older releases catch that class
             with pytest.raises(RetryableError) as caught:
@@ -111,9 +109,9 @@ async def test_end_session_raises_outcome_unknown_if_the_final_close_fails() -> 
         await end_session(leader, 7, force=False)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_leadership_transfer_without_a_target_happens_only_once() -> None:
-    with RealCluster(3) as cluster:
+    with RealCluster(3, options="ttl=5m&timeout=1m") as cluster:
         before = cluster.leader()
-        cluster.client.administer(TransferLeadership(NodeId(0)), timeout=20)
+        cluster.client.administer(TransferLeadership(NodeId(0)), timeout=TIMEOUT_S)
         assert cluster.leader() != before

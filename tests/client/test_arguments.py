@@ -30,7 +30,7 @@ from coord_core.types import NodeId
 from scripts import reference
 from tests.client.class_pairs import INTERNAL_MEMBERS
 
-TIMEOUT_S = 20
+TIMEOUT_S = 60
 
 
 class Index:
@@ -325,7 +325,7 @@ def classes() -> Iterator[type]:
 @pytest.fixture(scope="module")
 def node() -> Iterator[CoordNode]:
     directory = tempfile.mkdtemp(prefix="coord-test-")
-    node = CoordNode(f"coord+embedded://{directory}?ttl=30s")
+    node = CoordNode(f"coord+embedded://{directory}?ttl=5m&timeout=1m")
     yield node
     node.close()
     shutil.rmtree(directory, ignore_errors=True)
@@ -414,7 +414,7 @@ def check_argument(scenario: Scenario, call: Call, argument: str, run: Callable[
             yield f"{place}{arguments.short_repr(value)}) is not refused by name: {found!r:.200}"
 
 
-@pytest.mark.quick(8)
+@pytest.mark.quick(4)
 @pytest.mark.xdist_group("arguments")
 @pytest.mark.parametrize("kind", [*classes()], ids=lambda kind: kind.__name__)
 def test_unusual_arguments_are_accepted_or_refused_with_an_error_that_names_them(scenario: Scenario, kind: type) -> None:

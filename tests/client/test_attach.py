@@ -16,4 +16,4 @@ def test_attach_refuses_a_cluster_with_another_id_than_the_given_one(shared_clus
             child.wait_connected()
             assert child.session.session_id == session.session_id
         with coord_core.attach(*arguments, cluster_id="0" * 32) as child, pytest.raises(WrongCluster):
-            child.wait_connected(30)
+            child.wait_connected()

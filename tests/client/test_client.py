@@ -29,8 +29,9 @@ from coord_core.client.blocking.subscription import Subscription
 from coord_core.client.blocking.watch import Watch
 from coord_core.machine.base.versions import VERSION_MAX
 from coord_core.protocol.semaphores import SemaphoreRelease
+from tests.client.memory_node import in_memory
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell
-from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster, refusing_address
 from tests.support.servers import Nodes
 from tests.support.waiting import until_async
 
@@ -203,7 +204,7 @@ async def test_namespaces_do_not_share_names(shell: Shell, addresses: Addresses)
 @pytest.mark.parametrize("path", ["", "a", "/", "/jobs//lock", "/jobs/nightly/", "/" + "x" * 600])
 async def test_bad_path_is_refused_before_anything_is_sent(path: str, shell: Shell) -> None:
     """So the error is raised where the mistake was made."""
-    client = shell.connect(["127.0.0.1:1"])
+    client = shell.connect([refusing_address()])
     with pytest.raises(InvalidRequest):
         client.lock(path)
 
@@ -236,7 +237,7 @@ async def test_value_is_written_read_compared_and_deleted(shell: Shell, addresse
 @pytest.mark.parametrize("version", range(1, VERSION_MAX + 1))
 async def test_only_one_of_several_deletes_returns_true(shell: Shell, nodes: Nodes, version: int) -> None:
     """So a value can represent a job that one client does.  This also works in the middle of an upgrade."""
-    (server,) = await nodes.cluster("n1", hold_version=version)
+    (server,) = await nodes.cluster("n1", hold_version=version, open_storage=in_memory)
     values = [shell.connect([server.client_address]).value("/ticket") for _ in range(4)]
     await shell.go(values[0].set, b"job 17")
     deleted = await asyncio.gather(*(shell.start(value.delete) for value in values))
@@ -269,7 +270,7 @@ async def test_lock_and_value_cannot_share_a_path(shell: Shell, addresses: Addre
 
 async def test_value_over_the_size_limit_is_refused(shell: Shell) -> None:
     """Before anything is sent."""
-    value = shell.connect(["127.0.0.1:1"]).value("/v")
+    value = shell.connect([refusing_address()]).value("/v")
     with pytest.raises(LimitExceeded):
         await shell.go(value.set, b"x" * (256 * 1024 + 1))
     with pytest.raises(InvalidRequest):
@@ -351,7 +352,7 @@ async def test_waiting_acquire_raises_session_closed_when_the_client_closes(shel
 
 async def test_status_and_members_need_no_session(shell: Shell, addresses: Addresses) -> None:
     """Any node answers, whether it leads or not; nodes that do not are reported."""
-    client = shell.connect([*addresses, "127.0.0.1:1"])
+    client = shell.connect([*addresses, refusing_address()])
     report = await shell.go(client.status, TIMEOUT_S)
     assert report.leader is not None
     assert [node.error is None for node in report.nodes] == [True, False]
@@ -448,9 +449,10 @@ async def test_idle_attached_client_notices_that_the_sessions_owner_has_closed(s
     await until_async(lambda: child.session.state is SessionState.LOST)
 
 
+@pytest.mark.usefixtures("frequent_keep_alives")
 async def test_session_that_an_operator_ends_keeps_its_lock_until_the_holder_releases_it(shell: Shell, node: Addresses) -> None:
     """The holder learns with its next keep-alive that it has to stop."""
-    holder, operator = shell.connect(node, "/ns?ttl=3s"), shell.connect(node, "/ns")
+    holder, operator = shell.connect(node, "/ns?ttl=1h"), shell.connect(node, "/ns")
     lock, same = holder.lock("/a"), operator.lock("/a")
     grant = await shell.go(lock.acquire)
     ending = asyncio.ensure_future(shell.go(partial(operator.end_session, grant.session_id)))
@@ -501,9 +503,9 @@ def test_waiting_iteration_ends_when_the_client_closes(kind: Any) -> None:
     client = coord_core.Client("coord://127.0.0.1:1")
     with ThreadPoolExecutor(1) as threads:
         pending = threads.submit(list, kind(client, Inner()))
-        assert waits.wait(10)
+        assert waits.wait(TIMEOUT_S)
         client.close()
-        assert pending.result(10) == []
+        assert pending.result(TIMEOUT_S) == []
 
 
 async def test_handles_have_their_arguments_as_attributes(shell: Shell, node: Addresses) -> None:

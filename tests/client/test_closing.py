@@ -211,8 +211,9 @@ async def test_close_that_is_cancelled_does_not_wait_for_a_dead_cluster(shell: S
     closing = shell.start(client.close, None)
     await asyncio.sleep(0)
     closing.cancel()
-    done, _ = await asyncio.wait([closing], timeout=1)
-    assert done
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert closing.done()
 
 
 async def test_client_whose_event_loop_ends_as_it_closes_ends_its_session(fake: FakeCluster) -> None:

@@ -1,7 +1,6 @@
 """Both clients on three real nodes: leader failure, TLS, and pipelines under failover."""
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -30,10 +29,8 @@ async def test_holder_and_waiter_survive_the_death_of_the_leader(shell: Shell, n
         while not await shell.go(lock.waiters):
             pass
     leader = await nodes.leader()
-    began = time.monotonic()
     nodes.kill(leader.config.name)
-    await shell.go(lock.check)
-    assert time.monotonic() - began < TIMEOUT_S, "it waited for the end of a session"
+    await asyncio.wait_for(shell.go(lock.check), TIMEOUT_S)
     assert grant.is_held_locally()
     assert holder.session.session_id == grant.session_id
     await shell.go(lock.release)
@@ -69,7 +66,7 @@ async def test_every_write_through_a_failover_is_applied_once(shell: Shell, node
             assert version is not None, "somebody else wrote, or this write was applied twice"
 
     counting = [asyncio.ensure_future(count(f"/v{number}", 60)) for number in range(8)]
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT_S):
         while await shell.go(client.value("/v0").get) is None:
             pass
     leader = await nodes.leader()
@@ -84,7 +81,9 @@ async def test_client_finds_the_leader_from_any_one_seed(shell: Shell, nodes: No
     for address in addresses(nodes):
         client = shell.connect([address])
         await shell.go(client.wait_connected, TIMEOUT_S)
-        report = await shell.go(client.status, TIMEOUT_S)
+        async with asyncio.timeout(TIMEOUT_S):
+            while (report := await shell.go(client.status, TIMEOUT_S)).leader is None:
+                pass  # a stall has caused an election
         assert {node.status.node for node in report.nodes} == {"n1", "n2", "n3"}
         assert report.leader.node in {"n1", "n2", "n3"}
 
@@ -93,7 +92,7 @@ async def test_session_is_lost_when_all_nodes_stop(shell: Shell, nodes: Nodes) -
     """LOST comes at the deadline, from the client itself."""
     await nodes.cluster("n1")
     client = shell.connect(addresses(nodes), "/ns?ttl=2s&timeout=200ms")
-    grant = await shell.go(client.lock("/a").acquire)
+    grant = await shell.retry(client.lock("/a").acquire)
     nodes.kill("n1")
     await until_async(lambda: client.session.state is SessionState.LOST)
     assert not grant.is_held_locally()
@@ -101,7 +100,9 @@ async def test_session_is_lost_when_all_nodes_stop(shell: Shell, nodes: Nodes) -
         await shell.go(client.lock("/a").holder)
 
 
-async def test_client_works_over_tls_and_trusts_only_its_authority(shell: Shell, nodes: Nodes, tmp_path: Path) -> None:
+async def test_client_works_over_tls_and_trusts_only_its_authority(
+    shell: Shell, nodes: Nodes, tmp_path: Path, session_settings: dict[str, int]
+) -> None:
     """The connection is encrypted, the node's certificate is checked against `ca`, and a wrong access token is reported."""
     ours, foreign = Authority(tmp_path / "ours"), Authority(tmp_path / "foreign")
     server = await nodes.start("n1", init=True, tls=ours.issue("n1"), token="s3cret")
@@ -114,6 +115,7 @@ async def test_client_works_over_tls_and_trusts_only_its_authority(shell: Shell,
     assert await shell.go(client.lock("/a").try_lock) is not None
     assert (await shell.go(client.status, TIMEOUT_S)).leader is not None
     await shell.go(client.close)
+    session_settings["acquire_grace_ms"] = 500
     stranger = shell.make(url("s3cret", foreign) + "&timeout=500ms")
     for asking in (stranger.lock("/a").try_lock, lambda: stranger.wait_connected(0.5)):
         refused = await shell.error_of(Unavailable, r"the node's certificate is not valid: .*\?ca=FILE", asking)
@@ -127,9 +129,12 @@ async def test_client_works_over_tls_and_trusts_only_its_authority(shell: Shell,
 
 
 @pytest.mark.more
-async def test_error_of_a_client_without_tls_suggests_tls(shell: Shell, nodes: Nodes, tmp_path: Path) -> None:
+async def test_error_of_a_client_without_tls_suggests_tls(
+    shell: Shell, nodes: Nodes, tmp_path: Path, session_settings: dict[str, int]
+) -> None:
     """The node understands nothing and closes the connection.  Without the hint, users would suspect the node."""
     server = await nodes.start("n1", init=True, tls=Authority(tmp_path / "ours").issue("n1"), token="s3cret")
+    session_settings["acquire_grace_ms"] = 500
     client = shell.make(f"coord://s3cret@{server.client_address}/ns?timeout=500ms")
     for asking in (client.lock("/a").try_lock, lambda: client.wait_connected(0.5)):
         await shell.error_of(Unavailable, "if it uses TLS, write coords://", asking)

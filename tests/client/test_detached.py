@@ -7,7 +7,7 @@ import pytest
 
 from coord_core import Detached, InvalidRequest, LeadershipLost, LockLost, SessionState, Superseded
 from tests.client.shells import ASYNC_ONLY, Shell
-from tests.support.fake_cluster import TIMEOUT_S
+from tests.support.fake_cluster import TIMEOUT_S, refusing_address
 from tests.support.servers import Nodes
 from tests.support.waiting import until_async
 
@@ -26,7 +26,7 @@ async def test_lock_keeps_its_fencing_token_when_the_session_is_handed_to_anothe
     grant = await shell.go(lock.acquire)
     assert grant.token == token
     await shell.go(grant.check)
-    await shell.go(second.hand_off, 5)
+    await shell.go(second.hand_off, 600)
     last = worker(shell, node)
     lock = last.lock("/l")
     assert (await shell.go(lock.acquire)).token == token
@@ -104,6 +104,7 @@ async def test_retried_job_gets_the_lock_once_its_previous_attempt_has_stopped(s
     assert (await waiting).token
 
 
+@pytest.mark.slow
 async def test_retried_job_gets_the_lock_when_its_previous_attempts_lease_ends(shell: Shell, node: list[str]) -> None:
     """The lease is not renewed, although the earlier process is alive and tries to."""
     first = worker(shell, node, rest="/test?ttl=2s")
@@ -165,7 +166,7 @@ async def test_handed_off_session_ends_if_no_process_resumes_it(shell: Shell, no
 )
 def test_invalid_detached_session_is_refused_before_anything_is_sent(shell: Shell, options: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        shell.connect(["127.0.0.1:1"], **options)
+        shell.connect([refusing_address()], **options)
     assert caught.value.details["field"] == field
 
 
@@ -220,7 +221,7 @@ EXCLUSIVE = {
 }
 
 
-@pytest.mark.quick(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", EXCLUSIVE)
 async def test_session_that_an_operator_ends_keeps_its_locks_until_its_process_has_stopped(kind, shell, node):
     holder, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)
@@ -239,7 +240,7 @@ async def test_operator_ends_a_handed_off_session_at_once(shell, node):
     assert await shell.go(operator.lock("/x").acquire, 0)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_operator_ends_a_session_although_another_process_takes_it_over(shell, node):
     first, operator = worker(shell, node, rest="/test?ttl=3s"), shell.connect(node)
     grant = await shell.go(first.lock("/x").acquire)

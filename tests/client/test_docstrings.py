@@ -61,7 +61,7 @@ EXAMPLES = {
 def node() -> Iterator[CoordNode]:
     """A node with the bus consumers and group members that the examples expect."""
     directory = tempfile.mkdtemp(prefix="coord-test-")
-    node = CoordNode(f"coord+embedded://{directory}?ttl=5s")
+    node = CoordNode(f"coord+embedded://{directory}?ttl=1m&timeout=1m")
     group = node.client.group("/workers")
     group.callback("rebuild")(lambda table: f"{table} rebuilt")
     group.join()

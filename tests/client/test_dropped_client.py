@@ -16,7 +16,7 @@ from coord_core import Detached, SessionState
 from coord_core.client.blocking import bridge
 from tests.client.child_processes import finish, run_main
 from tests.client.shells import Shell, SyncShell
-from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.waiting import until_async
 
 #: Each function returns a call with which a program starts to hold something, or to serve others.
@@ -92,10 +92,10 @@ async def test_dropped_async_clients_keep_their_locks(node: list[str]) -> None:
                 await call_of(client)()
                 clients.append(weakref.ref(client))
             del client
-            await other.status()
+            await other.status(TIMEOUT_S)
             tasks = len(asyncio.all_tasks())
             gc.collect()
-            await other.status()
+            await other.status(TIMEOUT_S)
             assert len(asyncio.all_tasks()) == tasks
             assert len((await other.list_sessions()).rows) == len(HOLDING) + 1
             for client in clients:
@@ -136,6 +136,7 @@ async def test_client_that_is_dropped_with_its_exit_stack_closes(fake: FakeClust
     await until_async(lambda: session.state is SessionState.CLOSED)
 
 
+@pytest.mark.more
 async def test_unreferenced_client_keeps_its_lock_until_the_last_atexit_function_has_run(fake: FakeCluster) -> None:
     """Also one that was registered before coord was imported, as `multiprocessing` does to wait for its children."""
     script = f"""
@@ -144,7 +145,7 @@ atexit.register(lambda: print(session.state.name))
 import coord_core
 def is_only_copy():
     global session
-    client = coord_core.connect("coord://{fake.addresses[0]}")
+    client = coord_core.connect("coord://{fake.addresses[0]}?ttl=1h&timeout=1h")
     session = client.session
     return client.lock("/x").try_lock() is not None
 print(is_only_copy())
@@ -164,7 +165,19 @@ async def test_member_notices_the_end_of_its_lease_at_once(fake: FakeCluster, mo
         assert not member.is_member_locally()
 
 
-@pytest.mark.quick(1)
+@pytest.mark.usefixtures("frequent_keep_alives")
+async def test_error_and_log_report_that_the_process_stalled(
+    fake: FakeCluster, shell: Shell, pause: Callable[[], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    client = shell.connect(fake.addresses)
+    grant = await shell.go(client.lock("/x").acquire)
+    pause()
+    await until_async(lambda: "the client did not run for at least" in caplog.text)
+    with pytest.raises(coord_core.LockLost, match=r"the client did not run for at least.*GIL"):
+        await shell.go(grant.check)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [
@@ -176,13 +189,13 @@ async def test_member_notices_the_end_of_its_lease_at_once(fake: FakeCluster, mo
         "async with client.election('/x').lead(): time.sleep(2.2); await asyncio.sleep(60)",
     ],
 )
-async def test_error_and_log_report_that_the_process_stalled(program: str, fake: FakeCluster) -> None:
+async def test_error_and_log_report_that_a_call_kept_the_gil(program: str, fake: FakeCluster) -> None:
     script = f"""
 import asyncio, ctypes, logging
 logging.basicConfig(stream=sys.stdout)
 stall = lambda: ctypes.PyDLL(None).usleep(2_200_000)  # keeps the GIL
 async def main():
-    client = coord_core.{"AsyncClient" if program.startswith("async") else "Client"}(url + "?ttl=2s")
+    client = coord_core.{"AsyncClient" if program.startswith("async") else "Client"}(url.replace("ttl=1h", "ttl=2s"))
     try:
         {program}
     except coord_core.LostError as error:

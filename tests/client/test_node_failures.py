@@ -2,7 +2,6 @@
 
 import asyncio
 import ssl
-import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -21,12 +20,13 @@ from coord_core import (
 from coord_core.client.runtime.connection_errors import reason_of
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.locks import LockAcquire, LockRelease
+from coord_core.protocol.messages import Told
 from coord_core.protocol.operations import Cancel
 from coord_core.protocol.unions import Call
 from coord_core.system import clocks
 from coord_core.system.clocks import clock_ms
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
-from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster, refusing_address
 from tests.support.waiting import until_async
 
 pytestmark = pytest.mark.usefixtures("closing")
@@ -38,21 +38,6 @@ async def closing(fake: FakeCluster, shell: Shell) -> AsyncIterator[None]:
     yield
     fake.holds = False
     await shell.close_all()
-
-
-@pytest.fixture
-def pause(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Let a minute pass that only the wall clock counts, as when a host pauses its virtual machines."""
-    paused_ns = 0
-
-    def pause() -> None:
-        nonlocal paused_ns
-        paused_ns += 60 * 10**9
-
-    other = clocks.Clock(clocks.clock_ns, lambda: time.time_ns() + paused_ns)
-    for part in clocks.Clock.__slots__:
-        monkeypatch.setattr(clocks.OWN, part, getattr(other, part))
-    return pause
 
 
 def operations(fake: FakeCluster) -> list[type]:
@@ -103,19 +88,19 @@ async def test_session_and_grant_outlive_a_lost_connection(fake: FakeCluster, sh
 
 async def test_client_connects_even_if_the_first_node_in_its_url_is_down(fake: FakeCluster, shell: Shell) -> None:
     """One that answers is enough."""
-    client = shell.connect(["127.0.0.1:1", fake.addresses[2]])
+    client = shell.connect([refusing_address(), fake.addresses[2]])
     await shell.go(client.wait_connected, TIMEOUT_S)
 
 
 async def test_wait_connected_reports_why_it_failed(shell: Shell) -> None:
     """It also keeps its timeout."""
-    client = shell.connect(["127.0.0.1:1"])
-    await shell.error_of(Unavailable, "127.0.0.1:1: Connection refused", client.wait_connected, 0.1)
+    client = shell.connect([refusing_address()])
+    await shell.error_of(Unavailable, f"{refusing_address()}: Connection refused", client.wait_connected, 0.1)
 
 
 async def test_call_without_a_cluster_times_out_and_reports_the_reason(shell: Shell) -> None:
     """`?timeout=` is for calls that have none of their own."""
-    value = shell.connect(["127.0.0.1:1"], "/ns?timeout=100ms").value("/v")
+    value = shell.connect([refusing_address()], "/ns?timeout=100ms").value("/v")
     for method, arguments in ((value.set, [b"x"]), (value.get, [])):
         await shell.error_of(Unavailable, "refused", method, *arguments)
 
@@ -145,7 +130,7 @@ async def test_unanswered_check_times_out_and_does_not_report_the_lock_as_lost(f
 
 async def test_unanswered_is_leader_query_times_out(fake: FakeCluster, shell: Shell) -> None:
     client = shell.connect(fake.addresses, "/ns?timeout=200ms&ttl=60s")
-    candidacy = await shell.go(client.election("/x").enter)
+    candidacy = await shell.retry(client.election("/x").enter)
     epoch = await shell.go(candidacy.wait_elected)
     fake.holds = True
     async with asyncio.timeout(TIMEOUT_S):
@@ -246,7 +231,7 @@ async def test_error_in_the_lease_callback_does_not_extend_the_lease(
     """An error in the callback must not keep the lease valid for ever."""
     session_owner = shell.connect(fake.addresses)
     await session_owner.wait_connected()
-    until_s, works = clock_ms() / 1000 + 2, True
+    until_s, works = clock_ms() / 1000 + 60, True
 
     def lease() -> float:
         if not works:
@@ -258,7 +243,10 @@ async def test_error_in_the_lease_callback_does_not_extend_the_lease(
     await client.wait_connected(TIMEOUT_S)
     grant = await client.lock("/a").acquire()
     assert grant is not None
+    until_s = clock_ms() / 1000 + 0.5
+    client.driver().refresh_lease()
     works = False
+    client.driver().refresh_lease()
     await until_async(lambda: client.session.state is SessionState.LOST)
     assert not grant.is_held_locally()
     assert caplog.text.count("the board is gone") == 1
@@ -313,12 +301,14 @@ async def test_wait_connected_opens_a_new_session_if_the_old_one_is_lost_during_
     await asyncio.wait_for(connecting, TIMEOUT_S)
 
 
-async def test_lease_ends_locally_while_the_cluster_is_silent(fake: FakeCluster, shell: Shell) -> None:
+@pytest.mark.usefixtures("frequent_keep_alives")
+async def test_lease_ends_locally_while_the_cluster_is_silent(fake: FakeCluster, shell: Shell, pause: Callable[[], None]) -> None:
     """This needs no message.  The first request afterwards closes the old session."""
-    client = shell.connect(fake.addresses, "/ns?ttl=2s")
+    client = shell.connect(fake.addresses)
     lock = client.lock("/a")
     grant = await shell.go(lock.acquire)
     fake.holds = True
+    pause()
     await until_async(lambda: client.session.state is SessionState.LOST)
     assert not grant.is_held_locally()
     with pytest.raises(LockLost):
@@ -327,14 +317,19 @@ async def test_lease_ends_locally_while_the_cluster_is_silent(fake: FakeCluster,
     await until_async(lambda: CloseSession(grant.session_id) in fake.log)
 
 
-async def test_unanswered_grant_check_raises_lock_lost_when_the_lease_expires(fake: FakeCluster, shell: Shell) -> None:
+async def test_unanswered_grant_check_raises_lock_lost_when_the_lease_expires(
+    fake: FakeCluster, shell: Shell, pause: Callable[[], None]
+) -> None:
     """A caller that checks whether to continue must learn of the loss when it happens, not when the query times out."""
-    client = shell.connect(fake.addresses, "/ns?ttl=2s&timeout=60s")
+    client = shell.connect(fake.addresses)
     grant = await shell.go(client.lock("/a").acquire)
-    fake.holds = True
+    fake.delay()
+    checking = shell.start(grant.check)
+    await until_async(lambda: any(isinstance(answer, Told) for _, answer in fake.delayed or ()))
+    pause()
     with pytest.raises(LockLost):
-        await shell.go(grant.check)
-    fake.holds = False
+        await asyncio.wait_for(checking, TIMEOUT_S)
+    fake.deliver()
 
 
 async def test_with_block_whose_lock_was_lost_raises_lock_lost_on_exit(fake: FakeCluster, shell: Shell) -> None:
@@ -359,7 +354,7 @@ async def test_with_block_that_ends_while_no_node_answers_does_not_raise_lock_lo
     fake: FakeCluster, shell: Shell, caplog: pytest.LogCaptureFixture, pause: Callable[[], None]
 ) -> None:
     """Its lease ran until its end: a job that is done must not fail because the cluster is down."""
-    client = shell.connect(fake.addresses, "/ns?timeout=60s")
+    client = shell.connect(fake.addresses)
 
     def silence(_grant: Any) -> None:
         fake.holds = True
@@ -371,9 +366,11 @@ async def test_with_block_that_ends_while_no_node_answers_does_not_raise_lock_lo
     assert "no node has confirmed the release of /a" in caplog.text
 
 
-async def test_release_unconfirmed_within_the_lease_raises_outcome_unknown(fake: FakeCluster, shell: Shell) -> None:
+async def test_release_unconfirmed_within_the_lease_raises_outcome_unknown(
+    fake: FakeCluster, shell: Shell, pause: Callable[[], None]
+) -> None:
     """Also if it could not be sent."""
-    client = shell.connect(fake.addresses, "/ns?ttl=2s&timeout=60s")
+    client = shell.connect(fake.addresses)
     locks = [client.lock(path) for path in ("/a", "/b")]
     for lock in locks:
         await shell.go(lock.acquire)
@@ -383,6 +380,10 @@ async def test_release_unconfirmed_within_the_lease_raises_outcome_unknown(fake:
     for node in fake.nodes:
         await node.kill()
     released.append(shell.start(locks[1].release))
+    # Wait until the client has taken the second release, within the lease.
+    driver = getattr(client, "_inner", client)._driver
+    await until_async(lambda: len(driver._futures) == 2 and driver._turn is None)
+    pause()
     for release in released:
         with pytest.raises(OutcomeUnknown):
             await release

@@ -8,6 +8,7 @@ import pytest
 import coord_core
 from coord_core.health.verdict import FindingKind, judge
 from tests.server.conftest import nodes
+from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.servers import Nodes
 
 __all__ = ["nodes"]
@@ -15,7 +16,9 @@ __all__ = ["nodes"]
 
 async def addresses_of_members(client: coord_core.AsyncClient) -> set[str]:
     """Return the addresses that any node knows."""
-    return {member.client_address for node in (await client.status()).nodes if node.status for member in node.status.members}
+    return {
+        member.client_address for node in (await client.status(TIMEOUT_S)).nodes if node.status for member in node.status.members
+    }
 
 
 async def test_a_node_that_is_down_is_listed_once(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,7 +39,7 @@ async def test_a_node_that_is_down_is_listed_once(nodes: Nodes, tmp_path: Path, 
         while await addresses_of_members(client) != {*nodes_of(servers), f"n3.example:{port}"}:
             pass  # Poll again, because a lagging follower may still report the former address.
         await nodes.stop("n3")
-        report = await client.status()
+        report = await client.status(TIMEOUT_S)
     assert sorted(node.address for node in report.nodes) == sorted([*nodes_of(servers), f"n3.example:{port}"])
     assert [finding.node for finding in judge(report).of_kind(FindingKind.DOWN)] == ["n3"]
 

@@ -11,6 +11,11 @@ from coord_core.client.url import ClientUrl, parse_duration_ms, parse_url, split
 from coord_core.errors import InvalidUrl
 
 
+@pytest.fixture
+def long_timeouts() -> None:
+    """Keep the real defaults, which conftest.py replaces."""
+
+
 def test_url_with_all_parts_is_parsed() -> None:
     """The form that the documentation shows."""
     assert parse_url("coord://secret@h1:7401,h2:7402/ns?ttl=30s&timeout=2s") == ClientUrl(

@@ -6,7 +6,10 @@ respond), `delay` (respond later), `busy` (refuse the next commands), `kill` and
 """
 
 import asyncio
+import socket
 import weakref
+from contextlib import ExitStack
+from functools import cache
 from typing import cast
 
 from coord_core.machine.machine import Machine
@@ -38,9 +41,19 @@ from coord_core.types import AttachmentId, LogIndex, NodeId, RequestNumber, Sess
 from coord_core.wire.codec import decode_client, decode_command, encode_messages
 from coord_core.wire.frames import FrameParser
 
-#: The timeout for operations that take milliseconds, with a margin for a busy machine.  It is shorter than the default TTL of 15 s,
-#: because some bugs of a client only cause a delay until a session ends.
-TIMEOUT_S = 13.0
+#: The timeout for operations that take milliseconds: only a hang reaches it.  It is shorter than the TTL in the client's tests,
+#: because some bugs only cause a delay until a session ends.
+TIMEOUT_S = 45.0
+
+_reserved = ExitStack()
+
+
+@cache
+def refusing_address() -> str:
+    """Return an address that refuses connections: this process has bound the port, and does not listen."""
+    kept = _reserved.enter_context(socket.socket())
+    kept.bind(("127.0.0.1", 0))
+    return f"127.0.0.1:{kept.getsockname()[1]}"
 
 
 class FakeCluster:

@@ -21,6 +21,7 @@ LIBRARIES = ("gevent", "eventlet")
 
 async def run_patched_program(library: str, mode: str, case: str, url: str) -> None:
     """Run one of the programs of `patched`."""
+    url += f"{'&' if '?' in url else '?'}ttl=5m&timeout=5m"
     environment = {**os.environ, "PYTHONWARNINGS": "ignore"}  # silence eventlet's deprecation warning
     program = await asyncio.create_subprocess_exec(
         *(sys.executable, "-X", "faulthandler", "-m", "tests.client.patched", library, mode, case, url),
@@ -54,7 +55,7 @@ async def test_waiting_lets_other_greenlets_run(library: str, fake: FakeCluster)
     assert isinstance(fake.log[-1], CloseSession), "the end of the program closes its session"
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("mode", ["late", "nothread"])
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_order_of_import_and_patch_does_not_matter(library: str, mode: str, fake: FakeCluster) -> None:
@@ -63,18 +64,20 @@ async def test_order_of_import_and_patch_does_not_matter(library: str, mode: str
     await run_patched_program(library, mode, "waiting", f"coord://localhost:{port}/test")
 
 
-@pytest.mark.parametrize(("library", "mode"), [("gevent", "all"), pytest.param("eventlet", "nothread", marks=pytest.mark.more)])
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize(("library", "mode"), [("gevent", "all"), ("eventlet", "nothread")])
 async def test_each_greenlet_is_a_holder_of_its_own(library: str, mode: str, fake: FakeCluster) -> None:
     """Also if Python reuses the id of a greenlet that has ended."""
     await run_patched_program(library, mode, "successors", f"coord://{fake.addresses[0]}/test")
 
 
+@pytest.mark.more
 async def test_listeners_run_as_greenlets(node: list[str]) -> None:
     """On a thread of their own they could start no greenlet that ever runs."""
     await run_patched_program("gevent", "all", "listening", f"coord://{node[0]}/test")
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=7)
 @pytest.mark.parametrize(
     ("library", "case"),
     [
@@ -91,7 +94,7 @@ async def test_other_client_features_work_in_a_patched_process(library: str, cas
     await run_patched_program(library, "all", case, f"coord://{node[0]}/test")
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_client_uses_tls_in_a_patched_process(library: str, nodes: Nodes, tmp_path: Path) -> None:
     """Sockets and TLS contexts are patched, too."""
@@ -103,7 +106,7 @@ async def test_client_uses_tls_in_a_patched_process(library: str, nodes: Nodes, 
     await run_patched_program(library, "all", "listening", f"coords://s3cret@{server.client_address}/test?{options}")
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("options", [(), ("--preload",)], ids=["", "preload"])
 async def test_gunicorn_answers_requests_that_wait_for_the_same_lock(options: tuple[str, ...], fake: FakeCluster) -> None:
     """With one worker, so all of them are greenlets of one thread."""
@@ -111,7 +114,7 @@ async def test_gunicorn_answers_requests_that_wait_for_the_same_lock(options: tu
         *(sys.executable, "-m", "gunicorn", "-k", "gevent", "-b", "127.0.0.1:0", *options, "tests.client.patched_web:app"),
         stderr=asyncio.subprocess.PIPE,
         cwd=ROOT,
-        env={**os.environ, "COORD_URL": f"coord://{fake.addresses[0]}/web"},
+        env={**os.environ, "COORD_URL": f"coord://{fake.addresses[0]}/web?ttl=5m&timeout=5m"},
     )
     try:
         async with asyncio.timeout(90):

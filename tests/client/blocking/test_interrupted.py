@@ -9,7 +9,6 @@ import itertools
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
@@ -54,19 +53,18 @@ async def test_interrupted_body_ends_at_once_although_no_node_answers(kind: str,
     """Ctrl-C ends a script, and the client goes on sending the release until then."""
     client = shell.connect(fake.addresses)
 
-    def interrupted() -> float:
+    def interrupted() -> None:
         with suppress(KeyboardInterrupt), HELD[kind](client):
             fake.holds = True
-            began = time.monotonic()
             raise KeyboardInterrupt
-        return time.monotonic() - began
 
-    assert await shell.go(interrupted) < 5, "the URL's timeout is 10 s"
+    await asyncio.wait_for(shell.go(interrupted), TIMEOUT_S)
     fake.holds = False
     fake.change_leader()
     await check_free(kind, shell, shell.connect(fake.addresses))
 
 
+@pytest.mark.quick(2)
 @pytest.mark.parametrize("kind", HELD)
 async def test_generator_collected_on_the_clients_thread_releases_its_lock(
     kind: str, node: list[str], shell: SyncShell, caplog: pytest.LogCaptureFixture
@@ -231,20 +229,18 @@ async def test_interrupted_with_block_exits_at_once_even_if_the_disk_is_stalled(
     client = shell.connect(node)
     make, open_ = OPEN[kind]
 
-    def interrupted() -> float:
+    def interrupted() -> None:
         with suppress(KeyboardInterrupt), make(client) as opened:
             if kind != "subscription":  # skip this for a subscription, which would block until its first message
                 open_(opened)
             disk.clear()
-            began = time.monotonic()
             raise KeyboardInterrupt
-        return time.monotonic() - began
 
-    assert await shell.go(interrupted) < 5, "the URL's timeout is 10 s"
+    await asyncio.wait_for(shell.go(interrupted), TIMEOUT_S)
     disk.set()
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1, more=3)
 @pytest.mark.parametrize("kind", OPEN)
 async def test_exception_from_a_signal_handler_at_any_moment_leaves_nothing_open(
     kind: str, nodes: Nodes, node: list[str], shell: SyncShell
@@ -339,7 +335,7 @@ def enter_grant(handle: Any) -> None:
         assert grant.is_held_locally()
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "reader", "writer"])
 async def test_with_grant_releases_the_lock_unless_interrupted_before_enter_starts(
     kind: str, node: list[str], shell: SyncShell
@@ -371,6 +367,7 @@ CLAIMS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.quick(1)
 @pytest.mark.parametrize("kind", CLAIMS)
 async def test_interrupted_second_claim_call_leaves_the_client_as_the_consumer(
     kind: str, node: list[str], shell: SyncShell
@@ -399,6 +396,7 @@ async def test_client_closed_on_its_own_loop_thread_releases_its_locks(node: lis
     await check_free("lock", shell, shell.connect(node))
 
 
+@pytest.mark.more
 async def test_interrupted_close_frees_everything(node: list[str], shell: SyncShell) -> None:
     """As after a second Ctrl-C: the session must not be kept alive, nor last for its whole TTL."""
     other = shell.connect(node)

@@ -1,5 +1,6 @@
 """Each async class has a blocking counterpart with the same names and the same arguments."""
 
+import functools
 import inspect
 import re
 from typing import Any
@@ -34,12 +35,18 @@ def test_connect_takes_the_same_arguments_as_connect_async():
     assert arguments(coord_core.connect) == arguments(coord_core.connect_async)
 
 
+@functools.cache
+def source_of(kind: type) -> str:
+    """Return the source of a class.  `inspect` parses the whole module for it, and many classes share their bases."""
+    return inspect.getsource(kind)
+
+
 def public(kind: type) -> dict[str, Any]:
     """Return the public members of a class by name: methods, properties and instance attributes."""
     found = {name: getattr(kind, name) for name in (*NAMES, *NAMES.values()) if hasattr(kind, name)}
     for base in reversed([base for base in kind.__mro__ if base.__module__.startswith("coord_core")]):
         found |= {name: value for name, value in vars(base).items() if not name.startswith("_")}
-        found |= dict.fromkeys(re.findall(r"self\.([a-z]\w*)\b[^=\n(]*= ", inspect.getsource(base)))
+        found |= dict.fromkeys(re.findall(r"self\.([a-z]\w*)\b[^=\n(]*= ", source_of(base)))
     return {name: value for name, value in found.items() if name not in INTERNAL_MEMBERS.get(kind.__name__, ())}
 
 

@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,7 +18,7 @@ from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import Cancel
 from tests.client.child_processes import ROOT, finish, in_child, run_main
 from tests.client.shells import SyncShell
-from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
+from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until_async
 
 
@@ -116,6 +115,7 @@ async def test_inherited_client_raises_even_if_the_parent_never_used_it(fake: Fa
         await in_child(lambda: client.lock("/a"))
 
 
+@pytest.mark.more
 async def test_fork_while_other_threads_use_the_client_does_not_hang_the_child(fake: FakeCluster, shell: SyncShell) -> None:
     """Whatever lock another thread held at that moment is held for ever in the child."""
     client = shell.connect(fake.addresses)
@@ -139,6 +139,7 @@ async def test_fork_while_other_threads_use_the_client_does_not_hang_the_child(f
     await shell.close_all()
 
 
+@pytest.mark.more
 async def test_child_forked_without_fork_hooks_must_create_its_own_client(fake: FakeCluster) -> None:
     """As uWSGI forks.  Python survives that only in a process without busy threads, so this is not done in the tests' process."""
     process = run_main(
@@ -176,6 +177,7 @@ print(client.session.state.name)
 LONG_EXIT_TIMEOUT = "from coord_core.client.blocking import bridge; bridge._EXIT_TIMEOUT_S = 60\n"
 
 
+@pytest.mark.more
 async def test_interrupted_acquire_leaves_the_queue(fake: FakeCluster, shell: SyncShell) -> None:
     """Ctrl-C on a script that waits must not leave a waiter that is granted the lock."""
     holder = shell.connect(fake.addresses, "").lock("/a")
@@ -192,13 +194,14 @@ except KeyboardInterrupt:
 """,
         fake,
     )
-    await until_async(lambda: len(fake.calls) >= 2, timeout_s=60)
+    await until_async(lambda: len(fake.calls) >= 2)
     process.send_signal(signal.SIGINT)
     assert await finish(process) == "interrupted\n"
     assert [type(call.operation) for call in fake.calls][-1] is Cancel
     await shell.close_all()
 
 
+@pytest.mark.more
 async def test_release_completes_although_its_caller_was_interrupted(fake: FakeCluster) -> None:
     """A soft time limit that fires in `__exit__` must not leave the lock held by a live session."""
     process = run_main(
@@ -206,14 +209,18 @@ async def test_release_completes_although_its_caller_was_interrupted(fake: FakeC
 client = coord_core.connect(url)
 lock = client.lock("/a")
 lock.acquire()
+struck = threading.Event()
 def strike(number, frame):
-    raise TimeoutError
+    if not struck.is_set():
+        struck.set()
+        raise TimeoutError
 signal.signal(signal.SIGUSR1, strike)
 inner = lock._inner.release
 async def slow(**options):
-    os.kill(os.getpid(), signal.SIGUSR1)
     import asyncio
-    await asyncio.sleep(0.2)
+    while not struck.is_set():  # a signal that arrives just before the main thread blocks does not wake it
+        os.kill(os.getpid(), signal.SIGUSR1)
+        await asyncio.sleep(0.05)
     await inner(**options)
 lock._inner.release = slow
 try:
@@ -232,6 +239,8 @@ except TimeoutError:
 # --- interpreter exit -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
+@pytest.mark.quick(1)
 @pytest.mark.parametrize(
     "script", ["lock = coord_core.connect(url).lock('/a'); lock.acquire()", "coord_core.connect(url).lock('/a').acquire()"]
 )
@@ -242,6 +251,7 @@ async def test_end_of_the_interpreter_closes_the_session(script: str, fake: Fake
     assert isinstance(fake.log[-1], CloseSession)
 
 
+@pytest.mark.more
 async def test_daemon_threads_end_with_the_interpreter_without_an_error(fake: FakeCluster) -> None:
     """Otherwise a program might record that their jobs have failed."""
     process = run_main(
@@ -267,15 +277,14 @@ for _ in range(10):
     assert isinstance(fake.log[-1], CloseSession)
 
 
+@pytest.mark.more
 async def test_end_of_the_interpreter_does_not_wait_for_a_dead_cluster(fake: FakeCluster) -> None:
-    """A script that has done its work must end."""
+    """A script that has done its work must end, long before its session does."""
     process = run_main('coord_core.connect(url).lock("/a").acquire()\nsys.stdin.readline()\n', fake)
-    await until_async(lambda: len(fake.calls) >= 1, timeout_s=60)
+    await until_async(lambda: len(fake.calls) >= 1)
     fake.holds = True
-    began = time.monotonic()
     await finish(process, "end now\n")
-    assert time.monotonic() - began < TIMEOUT_S, "it waited for the end of its session"
-    assert isinstance(fake.log[-1], CloseSession)
+    await until_async(lambda: isinstance(fake.log[-1], CloseSession))
 
 
 USE_AT_EXIT = """
@@ -308,7 +317,7 @@ def work():
 """
 
 
-@pytest.mark.quick(3)
+@pytest.mark.quick(0, more=4)
 @pytest.mark.parametrize(
     "script",
     [
@@ -319,15 +328,15 @@ def work():
     ],
     ids=["atexit", "atexit without threads", "asyncio", "thread"],
 )
-@pytest.mark.more
 @pytest.mark.parametrize("loaded", ["coord_core.connect", "pass"], ids=["loaded", "not loaded"])
 async def test_first_client_can_be_made_after_the_end_of_the_main_thread(script: str, loaded: str, fake: FakeCluster) -> None:
     """For example, to report that the program has ended."""
     process = run_main(f"url = url.replace('127.0.0.1', 'localhost')\n{USE_AT_EXIT}{loaded}\n{script}", fake)
     assert await finish(process) == "used\n"
-    assert isinstance(fake.log[-1], CloseSession)
+    await until_async(lambda: isinstance(fake.log[-1], CloseSession))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("before", ["pass", "client.lock('/a').acquire()"], ids=["unused", "used"])
 async def test_client_works_in_an_atexit_function_registered_before_connect(before: str, fake: FakeCluster) -> None:
     """Programs register their functions first, and connect later."""
@@ -338,9 +347,10 @@ client = coord_core.connect(url)
 """
     process = run_main(script + before, fake)
     assert await finish(process) == "True\n"
-    assert isinstance(fake.log[-1], CloseSession)
+    await until_async(lambda: isinstance(fake.log[-1], CloseSession))
 
 
+@pytest.mark.more
 async def test_single_threaded_self_deadlock_on_a_read_write_lock_raises(fake: FakeCluster) -> None:
     """Also without a `with` statement: no other thread can release it."""
     script = """
@@ -357,12 +367,14 @@ with coord_core.connect(url) as client:
     assert await finish(run_main(script, fake)) == "refused\n" * 2
 
 
+@pytest.mark.more
 async def test_client_works_if_a_standard_descriptor_is_closed(fake: FakeCluster) -> None:
     """Daemons close these descriptors. The client's own files must not reuse them, or libuv aborts."""
     process = run_main("os.close(0)\nwith coord_core.connect(url) as client: client.lock('/a').acquire()\nprint('ended')", fake)
     assert await finish(process) == "ended\n"
 
 
+@pytest.mark.more
 async def test_client_works_if_an_internal_lock_of_asyncio_is_never_released(fake: FakeCluster) -> None:
     """As in a process that was forked while another thread made the first event loop."""
     script = "import asyncio\nasyncio.events._lock.acquire()\n"
@@ -405,6 +417,7 @@ async def test_blocking_call_on_the_clients_own_thread_is_refused(fake: FakeClus
     await shell.close_all()
 
 
+@pytest.mark.more
 async def test_importing_coord_core_loads_no_heavy_modules() -> None:
     """Celery and Airflow import their plugins everywhere, so each name is loaded lazily, with its first use."""
     heavy = ["asyncio", "ssl", "msgspec", "sqlalchemy", "celery", "coord_core.server", "coord_core.client"]
@@ -415,6 +428,7 @@ async def test_importing_coord_core_loads_no_heavy_modules() -> None:
     assert run.stdout.strip() == "[]"
 
 
+@pytest.mark.more
 async def test_client_loads_nothing_of_the_server() -> None:
     """A worker should not spend memory on SQLAlchemy."""
     heavy = [

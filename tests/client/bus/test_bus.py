@@ -78,7 +78,7 @@ async def test_closing_consumer_declines_new_messages_and_finishes_running_ones(
 
     def slow(message: str) -> str:
         begun.set()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
         return message
 
     consumer = await start_consumer(shell, node, "slow", slow)
@@ -122,7 +122,7 @@ async def test_message_goes_to_the_next_consumer_if_the_first_queue_is_full(
 
     def slow(message: object) -> str:
         begun.set()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
         return "the first"
 
     await start_consumer(shell, node, "job", slow)
@@ -142,10 +142,10 @@ async def test_message_goes_to_the_next_consumer_if_the_first_queue_is_full(
 
 async def test_concurrency_sets_how_many_messages_are_handled_at_a_time(shell: Shell, node: list[str]) -> None:
     """Three threads of a plain function meet at a barrier."""
-    barrier = threading.Barrier(3, timeout=20)
+    barrier = threading.Barrier(3, timeout=TIMEOUT_S)
     await start_consumer(shell, node, "meet", lambda message: barrier.wait() >= 0, concurrency=3)
     producer = bus_of(shell, node).producer("meet")
-    assert await asyncio.wait_for(asyncio.gather(*(shell.start(producer.send, 1) for _ in range(3))), 20) == [True] * 3
+    assert await asyncio.wait_for(asyncio.gather(*(shell.start(producer.send, 1) for _ in range(3))), TIMEOUT_S) == [True] * 3
 
 
 async def test_message_that_times_out_before_its_handler_starts_is_withdrawn(shell: Shell, node: list[str]) -> None:
@@ -154,14 +154,17 @@ async def test_message_that_times_out_before_its_handler_starts_is_withdrawn(she
 
     def slow(message: str) -> None:
         taken.append(message)
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
 
-    await start_consumer(shell, node, "slow", slow)
+    bus = bus_of(shell, node)
+    await shell.go(bus.consumer, "slow", slow)
     producer = bus_of(shell, node).producer("slow")
     first = shell.start(producer.send, "first")
     await until_async(lambda: taken == ["first"])
     with pytest.raises(TimeoutError, match="no reply in time from 'slow' on /bus; a consumer may have handled the message"):
         await shell.go(producer.send, "impatient", 1)
+    callers = getattr(bus, "_inner", bus)._endpoint.callers
+    await until_async(lambda: sum(len(caller.jobs) for caller in callers) == 1, "the withdrawal")
     last = shell.start(producer.send, "last")
     go_on.set()
     await asyncio.wait_for(asyncio.gather(first, last), TIMEOUT_S)
@@ -197,7 +200,7 @@ async def test_lost_connection_raises_outcome_unknown_unless_the_message_is_idem
 
     def never(message: object) -> None:
         begun.release()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
 
     client = shell.connect(node)
     await shell.go(client.bus("/bus").consumer, "job", never, concurrency=2)
@@ -357,7 +360,7 @@ async def test_large_messages_in_all_directions_do_not_hold_each_other_up(shell:
         await bus.consumer(str(number), back)
     large = [bytes([number]) * 1_000_000 for number in range(5)]
     calls = [buses[1 - number].producer(str(number)).send(message) for number in range(2) for message in large]
-    assert await asyncio.wait_for(asyncio.gather(*calls), 20) == large * 2
+    assert await asyncio.wait_for(asyncio.gather(*calls), TIMEOUT_S) == large * 2
 
 
 @ASYNC_ONLY
@@ -378,7 +381,7 @@ async def test_closing_consumer_passes_its_queued_messages_to_another_local_cons
 
     def slow(message: str) -> str:
         begun.set()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
         return "the first"
 
     bus = bus_of(shell, node)
@@ -404,7 +407,7 @@ async def test_threads_of_handlers_end_with_the_client(shell: Shell, node: list[
     def note(message: bool) -> None:
         threads.append(threading.current_thread())
         if message:
-            go_on.wait(20)
+            go_on.wait(TIMEOUT_S)
 
     for closes in (True, False):
         client = shell.connect(node)
@@ -435,7 +438,7 @@ async def test_closing_a_bus_while_it_opens_leaves_no_registry_entry_or_listenin
             await asyncio.sleep(0)
         is_open = opening.done()
         await bus.close()
-        (done,), _ = await asyncio.wait([opening], timeout=10)
+        (done,), _ = await asyncio.wait([opening], timeout=TIMEOUT_S)
         assert done.exception() is None or isinstance(done.exception(), SessionClosed), turns
         assert await observer.bus("/bus").instances() == [], turns
         assert not is_listening(bus), turns

@@ -214,6 +214,7 @@ async def test_first_message_is_handled_if_it_arrives_together_with_the_authenti
         done.set()
         await hogging
         await asyncio.to_thread(consumers.close)
+        await asyncio.to_thread(busy.close)  # on this thread, it would block the node
 
 
 async def test_caller_does_not_wait_for_ever_for_a_process_that_has_left(

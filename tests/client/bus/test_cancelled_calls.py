@@ -30,7 +30,7 @@ async def send_to_itself(bus: coord_core.AsyncDistributedMessageBus) -> None:
         await bus.producer("greet").send(1)
 
 
-@pytest.mark.quick(2)
+@pytest.mark.quick(1)
 @ASYNC_ONLY
 @pytest.mark.parametrize("kind", CALLS)
 async def test_cancelled_bus_calls_leak_nothing(kind: str, nodes: Nodes, node: list[str]) -> None:

@@ -17,6 +17,7 @@ async def test_idle_tls_connections_count_against_the_limit_of_unauthenticated_c
 ) -> None:
     """Otherwise they could use up the open files of the process."""
     monkeypatch.setattr(endpoint_module, "UNAUTHENTICATED_MAX", 2)
+    monkeypatch.setattr("coord_core.wire.connection_limiter.PROTECTED_S", 3600)
     own = Authority(tmp_path / "ours").issue("worker")
     assert own.cert is not None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

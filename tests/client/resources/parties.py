@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
 from tests.client.shells import AsyncShell, Shell
+from tests.support.fake_cluster import TIMEOUT_S
 
 #: Handles that several tasks can hold at a time.
 SHARED_HANDLES: dict[str, Callable[[Any], Any]] = {
@@ -41,7 +42,7 @@ class Party:
             await asyncio.to_thread(self._serve_calls_in_thread, asyncio.get_running_loop())
 
     def _serve_calls_in_thread(self, loop: asyncio.AbstractEventLoop) -> None:
-        while call := asyncio.run_coroutine_threadsafe(self._calls.get(), loop).result(10):
+        while call := asyncio.run_coroutine_threadsafe(self._calls.get(), loop).result(TIMEOUT_S):
             call()
 
     async def do(self, call: Callable[[], Any]) -> Any:
@@ -86,7 +87,7 @@ class Party:
             context = contextvars.copy_context()
             thread = threading.Thread(target=lambda: seen.append(context.run(function)))
             thread.start()
-            thread.join(10)
+            thread.join(TIMEOUT_S)
             return seen[0]
 
         return await self.do(start if isinstance(self._shell, AsyncShell) else start_thread)

@@ -73,7 +73,7 @@ async def test_work_is_skipped_while_the_lock_is_held(shell: Shell, node: list[s
     assert (held, await shell.go(lock.locked)) == ([True], False)
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(2, more=4)
 @pytest.mark.parametrize("seed", range(5))
 async def test_periodic_work_succeeds_exactly_once_among_many_callers(shell: Shell, node: list[str], seed: int) -> None:
     """Some share a handle and a decorated function."""
@@ -218,8 +218,11 @@ async def test_unanswered_write_of_the_done_marker_never_raises_a_retryable_erro
         disk.clear()
         threading.Timer(0.2, setattr, (time, "ahead", 120)).start()
 
-    with pytest.raises(OutcomeUnknown, match="may run again"):
-        await shell.inside(client.lock("/a").once_per(HOUR), work)
+    while disk.is_set():  # on a stalled machine, a request can time out before the work starts
+        with pytest.raises(coord_core.CoordError) as caught:
+            await shell.inside(client.lock("/a").once_per(HOUR), work)
+    assert isinstance(caught.value, OutcomeUnknown)
+    assert "may run again" in str(caught.value)
 
 
 def test_once_per_decorator_does_not_swallow_a_nested_skipped_exception(coord: CoordNode) -> None:

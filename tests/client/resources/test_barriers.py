@@ -128,7 +128,7 @@ async def test_a_cancelled_wait_is_not_counted(shell: AsyncShell, addresses: Add
 async def test_unanswered_barrier_wait_raises_outcome_unknown(fake: FakeCluster, shell: Shell) -> None:
     """The others may have passed with this party counted.  None would mean that they have not."""
     client = shell.connect(fake.addresses, "/test?timeout=500ms")
-    await shell.go(client.wait_connected)
+    await shell.go(client.wait_connected, TIMEOUT_S)
     fake.holds = True
     call = shell.start(client.barrier("/b", 1).wait, 0.01)
     await until_async(lambda: len(fake.calls) == 1)
@@ -143,7 +143,7 @@ async def test_unanswered_barrier_wait_raises_outcome_unknown(fake: FakeCluster,
 async def test_latch_opens_after_its_count_and_stays_open(shell: Shell, node: Addresses) -> None:
     """For clients that wait before the first count, and for those that come late."""
     latch, other = (shell.connect(node).latch("/l", 2) for _ in range(2))
-    call = shell.start(latch.wait, 30)
+    call = shell.start(latch.wait, TIMEOUT_S)
     assert await shell.go(latch.wait, 0.05) is False
     assert await shell.go(other.count_down) == 1
     assert [await shell.go(other.wait, timeout) for timeout in (0, 0.2)] == [False] * 2
@@ -158,7 +158,7 @@ async def test_latch_wait_restarts_in_a_new_session_if_the_old_one_had_ended(she
     client, operator = shell.connect(node), shell.connect(node).latch("/l", 1)
     await shell.go(client.counter("/n").add)
     await shell.go(shell.clients[1].end_session, client.session.session_id, force=True)
-    call = shell.start(client.latch("/l", 1).wait, 30)
+    call = shell.start(client.latch("/l", 1).wait, TIMEOUT_S)
     await shell.go(operator.count_down)
     assert await call is True
 

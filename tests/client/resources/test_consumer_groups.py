@@ -16,6 +16,7 @@ from coord_core.client.resources.consumer_group import ConsumerGroup
 from coord_core.protocol.topics import TopicState
 from coord_core.system.clocks import clock_ms
 from tests.client.child_processes import in_child
+from tests.client.memory_node import in_memory
 from tests.client.shells import ASYNC_ONLY, Shell, SyncShell
 from tests.client.topic_calls import all_of, close, next_of, publish
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
@@ -118,6 +119,7 @@ async def test_a_consumer_that_another_task_has_closed_commits_nothing_more(
     assert await topic.committed("billing") == 0
 
 
+@pytest.mark.slow
 @REAL
 @ASYNC_ONLY
 async def test_consumer_that_never_yields_to_the_loop_keeps_its_session(shell: Shell, addresses: Addresses) -> None:
@@ -184,7 +186,7 @@ async def test_claiming_a_consumer_group_fails_if_the_session_is_lost_midway(
 @pytest.fixture(params=[0, 1], ids=["these nodes", "nodes of the first release"])
 async def mixed(request: pytest.FixtureRequest, nodes: Nodes) -> Addresses:
     """The address of a node, which may keep the cluster at the first machine version."""
-    (server,) = await nodes.cluster("n1", hold_version=request.param)
+    (server,) = await nodes.cluster("n1", hold_version=request.param, open_storage=in_memory)
     return [server.client_address]
 
 
@@ -267,12 +269,12 @@ async def test_closing_lets_a_listener_finish_its_message(shell: Shell, addresse
 
     def listener(message: Any) -> None:
         begun.set()
-        assert go_on.wait(10)
+        assert go_on.wait(TIMEOUT_S)
         finished.append(message)
 
     stop = await shell.go(client.topic("/orders").on_message, listener, "earliest", group="billing")
-    assert await asyncio.to_thread(begun.wait, 10)
-    closing = shell.start(client.close, 10) if what == "client" else shell.start(stop)
+    assert await asyncio.to_thread(begun.wait, TIMEOUT_S)
+    closing = shell.start(client.close, TIMEOUT_S) if what == "client" else shell.start(stop)
     while not (await shell.go(other.topic("/orders").info)).groups[0].owner:
         pass
     go_on.set()
@@ -349,7 +351,7 @@ async def test_message_whose_caller_was_interrupted_is_redelivered(shell: Shell,
 @pytest.mark.parametrize("kind", ["topic", "parking"])
 async def test_standby_consumers_write_nothing_to_the_log(shell: Shell, nodes: Nodes, kind: str) -> None:
     """And one of them takes over at once."""
-    (server,) = await nodes.cluster("n1")
+    (server,) = await nodes.cluster("n1", open_storage=in_memory)
     clients = [shell.connect([server.client_address]) for _ in range(4)]
     other = clients[-1]
     if kind == "topic":
@@ -369,7 +371,7 @@ async def test_standby_consumers_write_nothing_to_the_log(shell: Shell, nodes: N
         await asyncio.sleep(0.6)
         return await index() == before + 1
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(TIMEOUT_S):
         while not await quiet():
             pass
     await close(shell, consumers[0])

@@ -8,7 +8,7 @@ import pytest
 from coord_core import AtomicCounter, InvalidRequest, LimitExceeded
 from coord_core.protocol.counters import COUNTER_MAX
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
-from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_cluster import FakeCluster, refusing_address
 from tests.support.servers import Nodes
 from tests.support.waiting import until_async
 
@@ -57,7 +57,7 @@ async def test_nothing_is_lost_or_counted_twice_while_the_leader_is_killed(shell
 @pytest.mark.parametrize("number", [1.5, "1", None, COUNTER_MAX + 1])
 async def test_value_that_is_no_64_bit_integer_is_refused_before_it_is_sent(shell: Shell, number: Any) -> None:
     """The error names the argument."""
-    counter = shell.connect(["127.0.0.1:1"]).counter("/orders")
+    counter = shell.connect([refusing_address()]).counter("/orders")
     with pytest.raises(InvalidRequest, match="delta"):
         await shell.go(counter.add, number)
 

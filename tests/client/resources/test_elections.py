@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections.abc import Callable
 
 import pytest
 
@@ -303,22 +304,27 @@ async def test_election_survives_the_death_of_the_raft_leader(shell: Shell, node
     assert await shell.go(second.wait_elected, TIMEOUT_S) > epoch
 
 
-async def test_lost_session_ends_a_candidacy_but_on_election_enters_again(shell: Shell, nodes: Nodes, node: list[str]) -> None:
+@pytest.mark.usefixtures("frequent_keep_alives")
+async def test_lost_session_ends_a_candidacy_but_on_election_enters_again(
+    shell: Shell, nodes: Nodes, pause: Callable[[], None]
+) -> None:
     """`on_election` needs to be called only once; a candidacy from `enter` ends for good."""
     events: list[int] = []
-    client = shell.connect(node, "/test?ttl=2s")
+    (server,) = await nodes.cluster("n1")
+    client = shell.connect([server.client_address])
     candidacy = await shell.go(client.election("/once").enter)
     election = client.election("/e")
     await shell.go(election.on_election, events.append)
     await until_async(lambda: len(events) == 1)
     killed = nodes.kill("n1")
+    pause()
     assert isinstance(await shell.go(candidacy.wait_deposed), SessionExpired)
     assert not candidacy.is_leader_locally()
     with pytest.raises(SessionExpired):
         await shell.go(candidacy.wait_elected, 1)
     await killed.stop()
     await nodes.start("n1")
-    await until_async(lambda: len(events) == 2, timeout_s=20)
+    await until_async(lambda: len(events) == 2)
     assert events[1] > events[0]
     await shell.go(election.resign)
 

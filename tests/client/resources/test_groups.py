@@ -108,7 +108,7 @@ async def test_join_completes_when_the_listeners_elsewhere_have_returned(shell: 
 
     def listener(member: Any) -> None:
         begun.set()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
 
     await shell.go(group.on_join, listener)
     joining = shell.start(shell.connect(node).group("/g").join)
@@ -154,7 +154,7 @@ async def test_listener_that_raises_counts_as_notified(
         listener(member)
 
     await shell.go(group.on_join, on_loop if is_coroutine else listener)
-    members = [await shell.go(shell.connect(node).group("/g").join, b"", 10) for _ in range(2)]
+    members = [await shell.go(shell.connect(node).group("/g").join, b"", TIMEOUT_S) for _ in range(2)]
     assert received == [member.member for member in members]
     assert [member.unacknowledged for member in members] == [(), ()]
 
@@ -163,7 +163,7 @@ async def test_join_reports_listeners_that_have_not_returned_in_time(shell: Shel
     """The member has joined anyway."""
     slow = shell.connect(node, label="the slow one")
     go_on = threading.Event()
-    await shell.go(slow.group("/g").on_join, lambda member: go_on.wait(20))
+    await shell.go(slow.group("/g").on_join, lambda member: go_on.wait(TIMEOUT_S))
     member = await shell.go(shell.connect(node).group("/g").join, b"", 0.3)
     go_on.set()
     (missing,) = member.unacknowledged
@@ -174,13 +174,13 @@ async def test_join_reports_listeners_that_have_not_returned_in_time(shell: Shel
             await shell.go(slow.group("/g").join, b"", timeout)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_join_and_atomic_publish_wait_for_their_full_timeout(shell: Shell, node: list[str]) -> None:
     """Also if the client's default timeout is shorter."""
     go_on = threading.Event()
     slow = shell.connect(node)
-    await shell.go(slow.group("/g").on_join, lambda member: go_on.wait(20))
-    await shell.go(slow.topic("/t").on_message, lambda message: go_on.wait(20))
+    await shell.go(slow.group("/g").on_join, lambda member: go_on.wait(TIMEOUT_S))
+    await shell.go(slow.topic("/t").on_message, lambda message: go_on.wait(TIMEOUT_S))
     hasty = shell.connect(node, "/test?timeout=1s")
     atomic = hasty.topic("/t").with_consistency(Consistency.ATOMIC)
     told = [await shell.go(hasty.group("/g").join, b"", 1.5), await shell.go(atomic.publish, b"x", timeout=1.5)]
@@ -351,23 +351,21 @@ async def test_watcher_sees_every_revision_once_while_leaders_die(shell: Shell, 
 
 async def test_watch_yields_the_missed_changes_after_a_lost_session(shell: Shell, nodes: Nodes, node: list[str]) -> None:
     """No change is silently skipped: the watch derives the changes from the current state."""
-    watcher = shell.connect(node, "/test?ttl=2s")
-    long_lived = shell.connect(node, "/test?ttl=60s")
-    group = long_lived.group("/g")
-    first = await shell.go(group.join, b"first")
+    watcher, other = shell.connect(node), shell.connect(node)
+    first = await shell.go(other.group("/g").join, b"first")
     watch = watcher.group("/g").changes()
     await shell.go(watch.start)
     updated = shell.start(watch.__anext__ if hasattr(watch, "__anext__") else watch.__next__)
     while not updated.done():
         await shell.go(first.update, b"still here")
-    killed = nodes.kill("n1")
-    await until_async(lambda: watcher.session.state.value == "lost")
-    await killed.stop()
-    await nodes.start("n1")
+    assert await shell.go(other.end_session, watcher.session.session_id, force=True)
     await shell.go(first.leave)
+    nodes.disconnect_clients()
     changes = [updated.result()]
     while changes[-1].what == "updated":
-        changes.append(await asyncio.wait_for(shell.go(watch.__anext__ if hasattr(watch, "__anext__") else watch.__next__), 20))
+        changes.append(
+            await asyncio.wait_for(shell.go(watch.__anext__ if hasattr(watch, "__anext__") else watch.__next__), TIMEOUT_S)
+        )
     assert (changes[-1].what, changes[-1].member.member) == ("left", first.member)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -216,25 +217,17 @@ async def test_context_manager_that_has_lost_leadership_can_lead_again(shell: Sh
 
 
 @ASYNC_ONLY
-async def test_body_that_blocks_the_loop_beyond_the_lease_raises_leadership_lost(shell: Shell, node: list[str]) -> None:
+async def test_body_that_blocks_the_loop_beyond_the_lease_raises_leadership_lost(
+    shell: Shell, node: list[str], pause: Callable[[], None]
+) -> None:
     """A body that stops the event loop cannot be cancelled, and another process may have led before it had ended."""
 
     def outlast(leadership: Any) -> None:
-        while leadership.is_leader_locally():
-            pass
+        pause()
+        assert not leadership.is_leader_locally()
 
     with pytest.raises(LeadershipLost):
-        await shell.inside(shell.connect(node, "/test?ttl=2s").election("/e").lead(), outlast)
-
-
-@ASYNC_ONLY
-async def test_election_handle_refuses_a_second_on_election_listener(shell: Shell, node: list[str]) -> None:
-    """A second candidacy of the handle would lead on after `resign`."""
-    election = shell.connect(node).election("/e")
-    outcomes = await asyncio.gather(*(election.on_election(print) for _ in range(2)), return_exceptions=True)
-    assert [type(outcome) for outcome in outcomes] == [type(None), InvalidRequest]
-    await election.resign()
-    assert await election.leader() is None
+        await shell.inside(shell.connect(node).election("/e").lead(), outlast)
 
 
 async def test_two_tasks_cannot_lead_with_one_context_manager(shell: Shell, node: list[str]) -> None:

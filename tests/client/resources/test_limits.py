@@ -325,7 +325,7 @@ async def test_waiting_acquire_gets_a_permit_after_the_refill(shell: Shell, addr
     """By the cluster's clock."""
     limiter = shell.connect(addresses).rate_limiter("/r", 20, burst=1)
     assert await shell.go(limiter.acquire)
-    assert await shell.go(limiter.acquire, 1, 5)
+    assert await shell.go(limiter.acquire, 1, TIMEOUT_S)
 
 
 @pytest.mark.parametrize(("rate", "burst"), [(0, None), (-1, None), (float("inf"), None), (float("nan"), None), (1e-9, 1), (1, 0)])
@@ -403,11 +403,13 @@ async def test_sessions_are_listed_and_can_be_ended(shell: Shell, addresses: Add
     assert await shell.go(clients[0].lock("/2").holder) is None
 
 
-@pytest.mark.more
 @ASYNC_ONLY
-async def test_unanswered_acquire_of_any_resource_is_withdrawn_after_its_timeout(shell: AsyncShell, fake: FakeCluster) -> None:
+async def test_unanswered_acquire_of_any_resource_is_withdrawn_after_its_timeout(
+    shell: AsyncShell, fake: FakeCluster, session_settings: dict[str, int]
+) -> None:
     """The local clock ends the wait if the cluster does not answer; no permit stays held."""
-    client = shell.connect(fake.addresses, "/test?timeout=200ms")
+    session_settings["acquire_grace_ms"] = 100
+    client = shell.connect(fake.addresses)
     await client.wait_connected()
     fake.holds = True
     calls = client.semaphore("/s", 1).acquire(0.01), client.rate_limiter("/r", 1).acquire(1, 0.01)

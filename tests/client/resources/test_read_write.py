@@ -129,6 +129,7 @@ async def test_task_that_waits_forever_for_its_own_read_write_lock_gets_an_error
     assert client.reads_writes == {}
 
 
+@pytest.mark.usefixtures("frequent_keep_alives")
 async def test_pool_job_may_wait_for_a_lock_held_by_an_earlier_job_of_the_same_thread(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +137,7 @@ async def test_pool_job_may_wait_for_a_lock_held_by_an_earlier_job_of_the_same_t
     looks: list[dict[str, bool]] = []
     monkeypatch.setattr(driver.DeadlockCheck, "check", lambda _, paths, __: looks.append(paths))
     shell, loop = SyncShell(), asyncio.get_running_loop()
-    lock = shell.connect(fake.addresses, "/test?ttl=2s").read_write_lock("/rw")
+    lock = shell.connect(fake.addresses).read_write_lock("/rw")
 
     @contextmanager
     def writing() -> Iterator[None]:

@@ -10,6 +10,7 @@ import pytest
 from coord_core import InvalidRequest, LimitExceeded, NotFound, OutcomeUnknown, RemoteError
 from coord_core.client.runtime.running import CallOutcome, result_of
 from tests.client.shells import ASYNC_ONLY, Shell
+from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
 
 
@@ -104,7 +105,7 @@ async def test_callback_that_ends_abnormally_does_not_leave_the_caller_waiting(s
     }
     for name, error in told.items():
         with pytest.raises(RemoteError) as caught:
-            await shell.go(remote.execute, name, timeout=10)
+            await shell.go(remote.execute, name, timeout=TIMEOUT_S)
         assert caught.value.details["type"] == error
     assert await shell.go(remote.execute, "add", 1, 1) == 2
 
@@ -127,21 +128,25 @@ def test_result_that_cannot_be_decoded_raises_remote_error() -> None:
 async def test_scheduled_work_runs_later_and_its_result_can_be_read_once(shell: Shell, node: list[str]) -> None:
     member = await join_with_callbacks(shell, node, add=add)
     work = await shell.go(caller(shell, node, member).schedule, 0.2, "add", 20, 22)
-    assert await shell.go(work.result, 10) == 42
+    assert await shell.go(work.result, TIMEOUT_S) == 42
     with pytest.raises(NotFound):
         await shell.go(work.result)
 
 
 async def test_cancelled_scheduled_call_does_not_run(shell: Shell, node: list[str]) -> None:
-    ran: list[int] = []
+    ran: list[float] = []
     member = await join_with_callbacks(shell, node, run=ran.append)
     remote = caller(shell, node, member)
-    work = await shell.go(remote.schedule, 2, "run", 1)
-    assert await shell.go(work.cancel)
+    for delay in (0.2, 2, TIMEOUT_S):  # on a stalled machine, the call can start before it is cancelled
+        work = await shell.go(remote.schedule, delay, "run", delay)
+        if is_cancelled := await shell.go(work.cancel):
+            break
+    assert is_cancelled
     assert not await shell.go(work.cancel)
-    later = await shell.go(remote.schedule, 2, "run", 2)
-    await shell.go(later.result, 10)
-    assert ran == [2]
+    later = await shell.go(remote.schedule, delay, "run", 0)
+    await shell.go(later.result)
+    assert 0 in ran
+    assert delay not in ran
 
 
 async def test_scheduled_work_runs_although_its_client_is_closed(shell: Shell, node: list[str]) -> None:
@@ -150,7 +155,7 @@ async def test_scheduled_work_runs_although_its_client_is_closed(shell: Shell, n
     client = shell.connect(node)
     await shell.go(client.group("/g").member(member).schedule, 0.2, "run")
     await shell.go(client.close)
-    assert await asyncio.to_thread(done.wait, 10)
+    assert await asyncio.to_thread(done.wait, TIMEOUT_S)
 
 
 async def test_call_to_a_member_without_callbacks_is_refused(shell: Shell, node: list[str]) -> None:
@@ -173,14 +178,14 @@ async def test_outcome_is_unknown_if_the_member_ends_during_the_call(shell: Shel
 
     def hang() -> None:
         began.set()
-        may_end.wait(20)
+        may_end.wait(TIMEOUT_S)
 
     client = shell.connect(node)
     group = client.group("/g")
     group.callback("hang")(hang)
     member = await shell.go(group.join)
     call = shell.start(caller(shell, node, member).execute, "hang")
-    assert await asyncio.to_thread(began.wait, 10)
+    assert await asyncio.to_thread(began.wait, TIMEOUT_S)
     await shell.go(shell.connect(node).end_session, client.session.session_id, force=True)
     may_end.set()
     with pytest.raises(OutcomeUnknown):
@@ -192,7 +197,7 @@ async def test_call_with_retry_moves_to_the_next_member(shell: Shell, node: list
 
     def hang() -> str:
         began.set()
-        may_end.wait(20)
+        may_end.wait(TIMEOUT_S)
         return "first"
 
     client = shell.connect(node)
@@ -202,7 +207,7 @@ async def test_call_with_retry_moves_to_the_next_member(shell: Shell, node: list
     await join_with_callbacks(shell, node, where=lambda: "second")
     remote = caller(shell, node, member)
     call = shell.start(remote.execute, "where", retry=True)
-    assert await asyncio.to_thread(began.wait, 10)
+    assert await asyncio.to_thread(began.wait, TIMEOUT_S)
     await shell.go(shell.connect(node).end_session, client.session.session_id, force=True)
     may_end.set()
     assert await call == "second"
@@ -222,7 +227,7 @@ async def test_call_that_has_timed_out_is_never_started(shell: Shell, node: list
     client = shell.connect(node)
     remote = client.group("/g").member(member)
     calls = [asyncio.ensure_future(remote.execute("wait", number)) for number in range(16)]
-    await until_async(lambda: len(ran) == 16, timeout_s=10)
+    await until_async(lambda: len(ran) == 16)
     with pytest.raises(TimeoutError):
         await remote.execute("wait", 16, timeout=0.1)
     # This write follows the cancellation on the same connection. So once the write returns, the cluster has processed the

@@ -14,7 +14,7 @@ from coord_core.errors import LockLost, NotHolder
 from coord_core.protocol.semaphores import SemaphoreRelease
 from tests.client.resources.parties import EXCLUSIVE_HANDLES, SHARED_HANDLES, Party
 from tests.client.shells import AsyncShell, Shell, SyncShell
-from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.waiting import until_async
 
 
@@ -158,7 +158,7 @@ async def in_new_task(call: Callable[[], Any]) -> Any:
 def in_copied_context(call: Callable[[], Any]) -> Any:
     """Make a call on another thread, as `asyncio.to_thread` does."""
     with ThreadPoolExecutor(1) as threads:
-        return threads.submit(contextvars.copy_context().run, call).result(10)
+        return threads.submit(contextvars.copy_context().run, call).result(TIMEOUT_S)
 
 
 async def test_semaphore_entered_by_a_direct_aenter_call_can_be_exited_by_any_task(fake: FakeCluster) -> None:

@@ -17,7 +17,7 @@ import coord_core
 from coord_core.client.runtime import callers, driver
 from coord_core.errors import InvalidRequest, LockLost, NotHolder
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell
-from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster, refusing_address
 from tests.support.waiting import until_async
 
 #: Functions that create a handle with one holder at a time, by kind.
@@ -76,7 +76,7 @@ async def test_waiting_acquire_can_be_cancelled_from_another_thread(fake: FakeCl
 
 
 async def test_acquire_can_be_cancelled_while_no_node_answers(shell: Shell) -> None:
-    lock = shell.connect(["127.0.0.1:1"]).lock("/a")
+    lock = shell.connect([refusing_address()]).lock("/a")
     waiting = shell.start(lock.acquire)
     await until_async(lambda: (lock if isinstance(shell, AsyncShell) else lock._inner)._acquiring)
     await shell.go(lock.cancel)
@@ -149,6 +149,7 @@ EXCLUSIVE = {
 }
 
 
+@pytest.mark.usefixtures("frequent_keep_alives")
 @pytest.mark.parametrize("make", EXCLUSIVE.values(), ids=EXCLUSIVE)
 async def test_task_that_waits_for_its_own_lock_logs_a_warning(
     fake: FakeCluster, shell: Shell, make, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -157,7 +158,7 @@ async def test_task_that_waits_for_its_own_lock_logs_a_warning(
     if isinstance(shell, AsyncShell) and make is not EXCLUSIVE["lock"]:
         return  # A task that wants a read-write lock again gets an error: see `test_read_write`.
     monkeypatch.setattr(driver, "DEADLOCK_MS", 0)
-    first, second = make(shell.connect(fake.addresses, "/test?ttl=2s"))
+    first, second = make(shell.connect(fake.addresses))
     caplog.set_level(logging.WARNING)
     waiting = asyncio.create_task(shell.go_in_turn(first.acquire, second.acquire))
     await until_async(lambda: "waits for the lock /test/a, which it holds itself" in caplog.text)
@@ -167,6 +168,7 @@ async def test_task_that_waits_for_its_own_lock_logs_a_warning(
         await waiting
 
 
+@pytest.mark.usefixtures("frequent_keep_alives")
 @pytest.mark.parametrize("make", EXCLUSIVE.values(), ids=EXCLUSIVE)
 async def test_tasks_that_alternate_on_a_lock_cause_no_deadlock_warning(
     fake: FakeCluster, shell: Shell, make, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -178,7 +180,7 @@ async def test_tasks_that_alternate_on_a_lock_cause_no_deadlock_warning(
     monkeypatch.setattr(
         driver.DeadlockCheck, "check", lambda check, paths, now_ms: (looks.append(dict(paths)), look(check, paths, now_ms))
     )
-    first, second = make(shell.connect(fake.addresses, "/test?ttl=2s"))
+    first, second = make(shell.connect(fake.addresses))
     caplog.set_level(logging.WARNING)
     # Acquire on a thread that does not belong to `shell`.
     await (first.acquire() if isinstance(shell, AsyncShell) else asyncio.to_thread(first.acquire))
@@ -215,7 +217,7 @@ async def test_tasks_that_share_a_reentrant_handle_get_no_error(fake: FakeCluste
     """They hold the lock together, whichever comes first, also if they start at the same moment."""
     client = shell.connect(fake.addresses)
     shared, other = client.lock("/a", reentrant=True), client.lock("/a")
-    calls = (shared.acquire, shared.try_acquire, partial(shared.acquire, 30), shared.try_acquire, shared.acquire)
+    calls = (shared.acquire, shared.try_acquire, partial(shared.acquire, TIMEOUT_S), shared.try_acquire, shared.acquire)
     grants = await asyncio.gather(*(shell.start(call) for call in calls))
     assert len({grant.token for grant in grants}) == 1
     for _ in calls:
@@ -223,12 +225,12 @@ async def test_tasks_that_share_a_reentrant_handle_get_no_error(fake: FakeCluste
         await shell.go(shared.release)
     await shell.go(other.acquire)
     assert await asyncio.gather(*(shell.start(shared.acquire, 0.1) for _ in range(3))) == [None] * 3
-    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 60)]
+    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
     assert await waiting[0] is None
     assert await shell.go(shared.try_acquire) is None
     await shell.go(shared.cancel)
     assert await asyncio.gather(*waiting[1:]) == [None] * 2
-    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 60)]
+    waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
     assert await waiting[0] is None
     await shell.go(other.release)
     assert len({grant.token for grant in await asyncio.gather(*waiting[1:])}) == 1
@@ -253,9 +255,9 @@ async def test_threads_share_the_permits_of_one_semaphore(fake: FakeCluster) -> 
     both, tokens = threading.Barrier(2), []
 
     def body(grant: object) -> None:
-        both.wait(10)  # the barrier breaks if only one thread gets a permit
+        both.wait(TIMEOUT_S)  # the barrier breaks if only one thread gets a permit
         tokens.append(semaphore.token)
-        both.wait(10)
+        both.wait(TIMEOUT_S)
 
     await asyncio.gather(shell.inside(semaphore, body), shell.inside(semaphore, body))
     assert len(set(tokens)) == 2
@@ -281,9 +283,9 @@ async def test_threads_with_event_loops_see_their_own_permits(fake: FakeCluster)
 
     async def use() -> None:
         with semaphore as grant:
-            both.wait(10)
+            both.wait(TIMEOUT_S)
             seen.append((semaphore.token, semaphore.grant) == (grant.token, grant))
-            both.wait(10)
+            both.wait(TIMEOUT_S)
 
     await asyncio.gather(*(asyncio.to_thread(asyncio.run, use()) for _ in range(2)))
     assert seen == [True, True]
@@ -334,7 +336,7 @@ async def test_with_grant_releases_that_grant_and_not_a_later_one(fake: FakeClus
 
     def acquire() -> None:
         grants.append(semaphore.acquire())
-        both.wait(10)  # keep this thread busy, or one pool thread could run both `acquire` calls
+        both.wait(TIMEOUT_S)  # keep this thread busy, or one pool thread could run both `acquire` calls
 
     if isinstance(shell, SyncShell):
         await asyncio.gather(shell.go(acquire), shell.go(acquire))
@@ -356,7 +358,7 @@ async def test_with_block_that_released_its_lock_early_does_not_release_the_next
     def use() -> None:
         with lock:
             lock.release()
-            asyncio.run_coroutine_threadsafe(shell.go(in_new_thread, lock.acquire), loop).result(10)
+            asyncio.run_coroutine_threadsafe(shell.go(in_new_thread, lock.acquire), loop).result(TIMEOUT_S)
 
     async def acquire() -> None:
         await lock.acquire()
@@ -375,7 +377,7 @@ async def test_with_block_that_released_its_lock_early_does_not_release_the_next
 def in_new_thread(call: Callable[[], object]) -> None:
     thread = threading.Thread(target=call)
     thread.start()
-    thread.join(10)
+    thread.join(TIMEOUT_S)
 
 
 def test_running_threads_and_greenlets_are_not_considered_ended(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -385,10 +387,10 @@ def test_running_threads_and_greenlets_are_not_considered_ended(monkeypatch: pyt
     def run() -> None:
         threads.append(callers.caller())
         started.set()
-        over.wait(10)
+        over.wait(TIMEOUT_S)
 
     _thread.start_new_thread(run, ())
-    assert started.wait(10)
+    assert started.wait(TIMEOUT_S)
     assert not callers.has_ended(threads[0])
     over.set()
     monkeypatch.setattr(callers, "patched_by", lambda: callers)

@@ -61,7 +61,7 @@ async def test_atomic_publish_completes_when_all_listeners_have_returned(shell: 
 
     def listener(message: Any) -> None:
         begun.set()
-        go_on.wait(20)
+        go_on.wait(TIMEOUT_S)
 
     await shell.go(shell.connect(node).topic("/t").on_message, listener)
     topic = shell.connect(node).topic("/t")
@@ -79,7 +79,7 @@ async def test_atomic_publish_completes_when_all_listeners_have_returned(shell: 
 async def test_atomic_publish_reports_listeners_that_have_not_returned_in_time(shell: Shell, node: list[str]) -> None:
     """The message is stored anyway."""
     go_on = threading.Event()
-    await shell.go(shell.connect(node, label="the slow one").topic("/t").on_message, lambda message: go_on.wait(20))
+    await shell.go(shell.connect(node, label="the slow one").topic("/t").on_message, lambda message: go_on.wait(TIMEOUT_S))
     topic = atomic(shell.connect(node).topic("/t"))
     published = await shell.go(topic.publish, b"one", None, None, 0.3)
     go_on.set()

@@ -42,10 +42,10 @@ async def test_release_after_a_lost_lock_does_not_release_the_next_holders_grant
     client = shell.connect(fake.addresses)
     handle = EXCLUSIVE_HANDLES[kind](client)
     parties = first, second = Party(shell, handle), Party(shell, handle)
-    lost = await first.do(lambda: run(getattr(handle, method)(10)))
+    lost = await first.do(lambda: run(getattr(handle, method)(TIMEOUT_S)))
     fake.lose(client.session.session_id)
     await until_async(lambda: not lost.is_held_locally())
-    grant = await second.do(lambda: run(getattr(handle, method)(10)))
+    grant = await second.do(lambda: run(getattr(handle, method)(TIMEOUT_S)))
     assert await first.in_child(lambda: handle.token) == lost.token
     assert await second.in_child(lambda: handle.token) == grant.token
     with pytest.raises(LockLost):

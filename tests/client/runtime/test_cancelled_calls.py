@@ -160,7 +160,7 @@ async def test_cancelled_call_ends_at_once_although_no_node_answers(kind: str) -
                     await asyncio.sleep(0)
                 cluster.holds = True
                 task.cancel()
-                await asyncio.wait([task], timeout=1)
+                await asyncio.wait([task], timeout=TIMEOUT_S)
                 assert task.done()
                 cluster.holds = False
                 cluster.nodes[0].cut()  # The client resends the unanswered requests.
@@ -193,7 +193,7 @@ async def test_cancelled_body_ends_at_once_although_no_node_answers(kind: str, f
         await entered.wait()
         fake.holds = True
         task.cancel()
-        await asyncio.wait([task], timeout=1)
+        await asyncio.wait([task], timeout=TIMEOUT_S)
         assert task.cancelled()
         fake.holds = False
         fake.nodes[0].cut()
@@ -215,8 +215,8 @@ async def test_cancelled_consumer_waits_only_briefly_although_no_node_answers(fa
         await until_async(orders.is_consumer_locally)
         fake.holds = True
         task.cancel()
-        await asyncio.wait([task], timeout=5)
-        assert task.cancelled(), "the URL's timeout is 10 s"
+        await asyncio.wait([task], timeout=TIMEOUT_S)
+        assert task.cancelled()
         fake.holds = False
 
 
@@ -249,7 +249,7 @@ async def cluster() -> AsyncIterator[FakeCluster]:
     await cluster.stop()
 
 
-@pytest.mark.quick(4)
+@pytest.mark.quick(4, more=14)
 @pytest.mark.parametrize("kind", USES)
 async def test_cancelled_calls_leak_nothing(kind: str, cluster: FakeCluster) -> None:
     luck = random.Random(kind)
@@ -339,7 +339,7 @@ class RandomInterrupter:
 
 
 def run_on_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
-    return asyncio.run_coroutine_threadsafe(coroutine, loop).result(20)
+    return asyncio.run_coroutine_threadsafe(coroutine, loop).result(TIMEOUT_S)
 
 
 @contextmanager
@@ -354,7 +354,7 @@ def loop_thread() -> Iterator[asyncio.AbstractEventLoop]:
         thread.join()
 
 
-@pytest.mark.quick(4)
+@pytest.mark.search
 @pytest.mark.parametrize("kind", USES)
 def test_interrupted_calls_leak_nothing(kind: str) -> None:
     luck = random.Random(kind)

@@ -75,7 +75,7 @@ async def check_cancelled(task: "asyncio.Task[None]", entered: asyncio.Event, di
         await entered.wait()
     disk.clear()
     task.cancel()
-    await asyncio.wait([task], timeout=1)
+    await asyncio.wait([task], timeout=TIMEOUT_S)
     assert task.cancelled()
     disk.set()
 
@@ -102,7 +102,7 @@ async def test_running_handlers_finish_when_the_task_that_owns_the_bus_is_cancel
     asked = asyncio.ensure_future(other.bus("/b").producer("greet").send("you"))
     await begun.wait()
     working.cancel()
-    await asyncio.wait([working], timeout=1)
+    await asyncio.wait([working], timeout=TIMEOUT_S)
     assert working.cancelled()
     go_on.set()
     assert await asked == "hello you"

@@ -80,7 +80,7 @@ async def test_refused_certificate_does_not_delay_the_first_call(
     with patch.object(ClientSession, "repeat_connection", autospec=True, side_effect=ClientSession.repeat_connection) as repeat:
         client = shell.make(url(leader, ours.file, theirs.issue("worker")))
         shell.clients.append(client)
-        await shell.go(client.wait_connected, 20)
+        await shell.go(client.wait_connected, TIMEOUT_S)
     repeat.assert_called()
     report = await shell.go(client.status, TIMEOUT_S)
     assert all(node.error is None for node in report.nodes)

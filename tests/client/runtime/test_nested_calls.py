@@ -13,6 +13,7 @@ import coord_core
 from coord_core import Consistency, RemoteError
 from coord_core.client.resources.remote_calls import RUNNING_MAX
 from tests.client.shells import AsyncShell
+from tests.support import tiers
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
 
@@ -89,8 +90,9 @@ async def test_join_listener_can_call_the_new_member_in_a_cluster_below_machine_
     assert ([reasons(each) for each in made], answers) == ([[], []], ["hello"])
 
 
+@pytest.mark.usefixtures("frequent_keep_alives")
 def test_member_that_rejoins_from_a_state_listener_can_be_called_by_join_listeners(tmp_path):
-    url, answers, members = f"coord+embedded://{tmp_path}?ttl=3s", queue.SimpleQueue(), queue.SimpleQueue()
+    url, answers, members = f"coord+embedded://{tmp_path}", queue.SimpleQueue(), queue.SimpleQueue()
     with coord_core.connect(url) as client, coord_core.connect(url) as operator:
         group = client.group("/g")
         group.callback("greet")(lambda: "hello")
@@ -259,7 +261,7 @@ async def test_join_listener_triggered_by_a_bus_registration_can_use_that_bus(sh
 # --- all together ----------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.more) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", [0, tiers.more(1), tiers.more(2), *map(tiers.slow, range(3, 12))])
 async def test_random_chains_of_nested_calls_never_deadlock(shell, node, seed):
     """Each function makes the next call of a random route.  Several routes run at once."""
     rng, clients, arrived = random.Random(seed), [shell.connect(node) for _ in range(3)], []

@@ -63,7 +63,7 @@ async def test_error_names_the_kind_of_server_that_is_not_a_node(
 @pytest.mark.parametrize("garbage", [b"\0\0\0\1?", b"\xff\xff\xff\xff"], ids=["no message", "over the limit"])
 async def test_response_is_used_although_invalid_bytes_follow_it(garbage: bytes, shell: Shell, fake: FakeCluster) -> None:
     """The client would ask again on the next connection, and again."""
-    client = shell.connect(fake.addresses, "/test?timeout=5s")
+    client = shell.connect(fake.addresses)
     await shell.go(client.wait_connected)
     fake.garbage = garbage
     assert await shell.go(client.value("/x").get) is None

@@ -127,7 +127,7 @@ async def test_error_for_an_outdated_access_token_names_the_file_to_update(
         await shell.go(shell.make(f"coord://old@{node.client_address}").wait_connected)
     install(mine, "new")
     await shell.go(client.wait_connected, TIMEOUT_S)
-    await shell.go(grant.check)
+    await shell.retry(grant.check)
 
 
 async def test_client_tries_the_next_access_token_in_its_file(shell: Shell, nodes: Nodes, tmp_path: Path) -> None:
@@ -145,6 +145,7 @@ async def test_client_tries_the_next_access_token_in_its_file(shell: Shell, node
             await shell.go(client.wait_connected, TIMEOUT_S)
 
 
+@pytest.mark.more
 @ASYNC_ONLY
 async def test_lock_command_keeps_its_lock_while_its_access_token_is_rotated(nodes: Nodes, tmp_path: Path) -> None:
     """`coord --token-file FILE lock` reads the file again, too."""
@@ -157,7 +158,7 @@ async def test_lock_command_keeps_its_lock_while_its_access_token_is_rotated(nod
         return node.status().sessions == 1 and [client.token_hash for client in clients] == [hash_of(text)]
 
     waiting = f"until [ -e {over} ]; do sleep 0.05; done"
-    options = ("--url", f"coord://{node.client_address}", "--token-file", str(mine))
+    options = ("--url", f"coord://{node.client_address}?{LONG_TIMEOUTS[1:]}", "--token-file", str(mine))
     command = await asyncio.create_subprocess_exec(*COORD, *options, "lock", "/a", "--", "sh", "-c", waiting)
     await until_async(lambda: is_connected_with("old"), "the lock")
     install(mine, "new")
@@ -167,7 +168,7 @@ async def test_lock_command_keeps_its_lock_while_its_access_token_is_rotated(nod
     assert await command.wait() == 0
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @ASYNC_ONLY  # the test creates clients of both kinds itself
 async def test_tokens_certificates_and_authority_can_be_rotated_under_load(nodes: Nodes, tmp_path: Path) -> None:
     """On three nodes with TLS: a program's token, the cluster's token, the certificates, and at last the authority."""

@@ -13,6 +13,7 @@ import pytest
 
 from coord_core import AsyncClient, CoordError, SessionClosed, SessionState
 from coord_core.client.resources import consuming
+from coord_core.client.view import SessionView
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.waiting import until_async
@@ -225,9 +226,10 @@ async def test_member_finishes_a_call_before_its_client_closes(shell: Shell, nod
 
 @pytest.mark.parametrize("way", ["close", "resign"])
 async def test_work_that_never_ends_loses_its_leadership_after_a_ttl(
-    way: str, shell: Shell, node: list[str], caplog: pytest.LogCaptureFixture
+    way: str, shell: Shell, node: list[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    work, other = Work(shell.connect(node, "/test?ttl=1s")), shell.connect(node)
+    monkeypatch.setattr(SessionView, "ttl", 0.1)  # shorten only the wait for the work, and not the lease
+    work, other = Work(shell.connect(node)), shell.connect(node)
     election, _ = await start("plain leader", shell, work)
     await shell.go(work.client.close if way == "close" else election.resign, grace=0)
     await until_free(leads, shell, other)

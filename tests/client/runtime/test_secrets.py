@@ -15,8 +15,9 @@ import pytest
 
 import coord_core
 from coord_core.client.url import parse_url
+from tests.client.memory_node import in_memory
 from tests.client.shells import Shell
-from tests.support.fake_cluster import FakeCluster
+from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.servers import Nodes
 
 TOKEN = "an-example-token"
@@ -55,12 +56,13 @@ RESULT_CALLS: dict[str, Callable[[Any], Callable[[], Any]]] = {
 }
 
 
+@pytest.mark.quick(8)
 @pytest.mark.parametrize("kind", [*HANDLES, *RESULT_CALLS])
 async def test_nothing_of_a_client_can_be_pickled_or_copied_with_its_token(kind: str, nodes: Nodes, shell: Shell) -> None:
-    (server,) = await nodes.cluster("n1", token=TOKEN)
+    (server,) = await nodes.cluster("n1", token=TOKEN, open_storage=in_memory)
     client = shell.make(f"coord://{TOKEN}@{server.client_address}/test")
     shell.clients.append(client)
-    await shell.go(client.wait_connected, 10)
+    await shell.go(client.wait_connected, TIMEOUT_S)
     thing = HANDLES[kind](client) if kind in HANDLES else await shell.go(RESULT_CALLS[kind](client))
     for take in (pickle.dumps, copy.deepcopy):
         with pytest.raises(TypeError, match="a client of coord, and what it has made, cannot be pickled or copied"):

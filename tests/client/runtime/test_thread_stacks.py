@@ -41,6 +41,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "look",
     [
@@ -73,6 +74,7 @@ assert os.waitpid(child, 0)[1] == 0 and gc.isenabled()
 """
 
 
+@pytest.mark.more
 def test_stack_reader_blocks_neither_other_readers_nor_a_fork() -> None:
     done = subprocess.run([sys.executable, "-c", FORKING_PROGRAM], capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, done.stderr

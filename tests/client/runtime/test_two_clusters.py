@@ -75,7 +75,7 @@ async def test_url_with_two_clusters_fails_every_call_whichever_node_is_reached_
             for call in (*calls, lambda: client.administer(RemoveMember(1))):
                 with pytest.raises(WrongCluster, match=words):
                     await call()
-            report = await client.status()
+            report = await client.status(TIMEOUT_S)
             assert sorted(node.address for node in report.foreign) in (sorted(ours), sorted(theirs))
             assert len(judge(report).of_kind(FindingKind.FOREIGN)) == len(names)
     assert {server.status().sessions for some in (nodes, copies) for server in some.running.values()} == {0}

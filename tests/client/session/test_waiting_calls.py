@@ -106,7 +106,7 @@ async def test_waiting_calls_leave_window_slots_for_other_calls(fake: FakeCluste
     begin = await prepare(shell, client, fake.addresses)
     waiting = [begin() for _ in range(TASKS)]
     await asyncio.sleep(0.1)
-    async with asyncio.timeout(TIMEOUT_S / 2):
+    async with asyncio.timeout(TIMEOUT_S):
         await shell.go(client.value("/progress").set, b"1")
         assert await shell.go(client.lock("/free").try_lock)
         assert await shell.go(client.lock("/free, too").acquire)
