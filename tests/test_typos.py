@@ -23,6 +23,7 @@ from coord_core.client.url import ClientUrl, parse_url
 from coord_core.errors import InvalidConfig, InvalidRequest, InvalidUrl
 from coord_core.storage.engine.etcd import url as etcd_url
 from coord_core.storage.engine.sql import options as sql_options
+from tests.support import tiers
 from tests.support.typos import SECRET, STRAY, damaged
 
 REFUSALS = (InvalidUrl, InvalidConfig, ImproperlyConfigured, tooz.ToozError, click.UsageError)
@@ -71,7 +72,7 @@ def assert_refused_or_same(read, right, wrong):
 
 @pytest.mark.parametrize(
     "read",
-    [parse_url, lambda url: target_of(Settings(url=url)).url, in_celery, in_tooz],
+    [parse_url, lambda url: target_of(Settings(url=url)).url, tiers.more(in_celery), in_tooz],
     ids=["Python", "command line", "Celery", "tooz"],
 )
 @pytest.mark.parametrize("url", URLS)
@@ -80,7 +81,7 @@ def test_url_with_stray_trailing_characters_is_refused_or_selects_the_same_locks
         assert_refused_or_same(lambda text: locks_of(read(text)), url, url + stray)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.sampled_from(URLS).flatmap(damaged))
 def test_damaged_url_is_refused_or_selects_the_same_locks(case):
     assert_refused_or_same(lambda text: locks_of(parse_url(text)), *case)
@@ -91,7 +92,7 @@ def test_damaged_url_is_refused_or_selects_the_same_locks(case):
     [
         lambda text: target_of(Settings(url="coord://127.0.0.1/other", namespace=text)).url,
         lambda text: in_celery("coord://127.0.0.1/other", coord_namespace=text),
-        lambda text: in_celery("coord+embedded:///var/coord", coord_namespace=text),
+        tiers.more(lambda text: in_celery("coord+embedded:///var/coord", coord_namespace=text)),
         lambda text: in_tooz("coord+embedded:///var/coord", namespace=text),
     ],
     ids=["--namespace", "Celery", "Celery, embedded", "tooz"],

@@ -26,6 +26,7 @@ from coord_core import OutcomeUnknown
 from coord_core.testing.real_cluster import RealCluster
 from tests.support.databases.selected_engine import new_engine
 from tests.support.dev_cluster import Dev
+from tests.support.fake_cluster import refusing_address
 from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[2]
@@ -38,8 +39,8 @@ def start(cluster: Dev) -> Iterator[Start]:
     """Start a coordinator; it is stopped at the end."""
     started = []
 
-    def start(member_id: bytes = b"member", **options: Any) -> CoordDriver:
-        coordinator = coordination.get_coordinator(cluster.url, member_id, **options)
+    def start(member_id: bytes = b"member") -> CoordDriver:
+        coordinator = coordination.get_coordinator(cluster.url, member_id, ttl="60s", timeout="60s")
         coordinator.start()
         started.append(coordinator)
         return coordinator
@@ -58,14 +59,14 @@ def group() -> bytes:
 KILLED_PROGRAM = """
 import os, sys, time
 from tooz import coordination
-coordinator = coordination.get_coordinator(sys.argv[1] + "?ttl=3s", b"dying")
+coordinator = coordination.get_coordinator(sys.argv[1], b"dying", ttl="15s", timeout="60s")
 if os.fork():  # as services do when they have made their coordinator
     os._exit(0)
 coordinator.start()
 coordinator.join_group(sys.argv[2].encode()).get()
 assert coordinator.get_lock(sys.argv[2].encode()).acquire()
 print(os.getpid(), flush=True)
-time.sleep(60)
+time.sleep(300)
 """
 
 
@@ -82,7 +83,7 @@ def test_lock_and_membership_of_a_killed_process_end_after_its_ttl(cluster: Dev,
         pid = int(process.stdout.readline())
         coordinator.run_watchers()
         os.kill(pid, signal.SIGKILL)
-    assert coordinator.get_lock(group).acquire(timeout=30)
+    assert coordinator.get_lock(group).acquire(timeout=90)
 
     def has_both_events() -> bool:
         coordinator.run_watchers()  # the first call may have reported both events
@@ -96,18 +97,18 @@ def test_lock_and_membership_of_a_killed_process_end_after_its_ttl(cluster: Dev,
 
 
 def test_member_joins_again_after_a_lost_session(cluster: Dev, start: Start, group: bytes):
-    coordinator, other = start(ttl="5s"), start(b"other")
+    coordinator, other = start(), start(b"other")
     coordinator.create_group(group).get()
     coordinator.join_group(group, {"weight": 1}).get()
     coordinator.update_capabilities(group, {"weight": 2}).get()
     coordinator.watch_elected_as_leader(group, lambda event: None)
     coordinator.run_watchers()
-    with coord_core.connect(cluster.url) as operator:
+    with coord_core.connect(f"{cluster.url}?ttl=60s&timeout=60s") as operator:
         operator.end_session(coordinator._started_client().session.session_id, force=True)
     assert other.get_members(group).get() == set()
     assert other.get_leader(group).get() is None
 
-    until(lambda: coordinator.heartbeat() and other.get_members(group).get(), "the member", timeout_s=30)
+    until(lambda: coordinator.heartbeat() and other.get_members(group).get(), "the member")
     assert other.get_member_capabilities(group, b"member").get() == {"weight": 2}
     coordinator.run_watchers()
     assert other.get_leader(group).get() == b"member"
@@ -216,7 +217,7 @@ def test_lock_and_membership_survive_the_kill_of_the_leader_node(group: bytes):
 
 @pytest.mark.more
 def test_driver_works_under_eventlet(cluster: Dev):
-    program = [sys.executable, "-W", "ignore", "-m", "tests.coord_tooz.patched", cluster.url]
+    program = [sys.executable, "-W", "ignore", "-m", "tests.coord_tooz.patched", f"{cluster.url}?ttl=60s&timeout=60s"]
     run = subprocess.run(program, cwd=ROOT, capture_output=True, text=True, timeout=180, check=False)
     expected = ["leads eventlet", "worked 0", "worked 1", "worked 2", "stopped"]
     assert run.stdout.splitlines() == expected, run.stderr
@@ -230,7 +231,7 @@ def test_coordinator_that_is_not_started_raises_a_clear_error(cluster: Dev):
 
 
 def test_coordinator_without_a_cluster_raises_in_time():
-    coordinator = coordination.get_coordinator("coord://127.0.0.1:1/app?timeout=50ms", b"member")
+    coordinator = coordination.get_coordinator(f"coord://{refusing_address()}/app?timeout=50ms", b"member")
     with pytest.raises(coordination.ToozConnectionError, match="no leader was reached"):
         coordinator.start()
     assert not coordinator.is_started
@@ -253,7 +254,7 @@ def test_with_block_does_not_raise_if_the_release_is_unconfirmed() -> None:
 @pytest.mark.parametrize("kind", ["value", "semaphore", "election"])
 def test_lock_on_a_path_of_another_kind_fails_at_once(cluster: Dev, start: Start, group: bytes, kind: str):
     lock, path = start().get_lock(group), lock_path(group)
-    with coord_core.connect(cluster.url) as client:
+    with coord_core.connect(f"{cluster.url}?ttl=60s&timeout=60s") as client:
         uses = {"value": lambda: client.value(path).set(b""), "semaphore": client.semaphore(path, 1).acquire}
         _kept = uses.get(kind, client.election(path).enter)()
         for blocking, shared in product((False, True, 600), (False, True)):

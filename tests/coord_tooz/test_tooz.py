@@ -14,7 +14,7 @@ def _set_test_url(cluster: Dev, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def more(name: str) -> Any:
-    """Mark one of tooz's tests as slow: it starts a process, or waits for a timeout."""
+    """Mark one of tooz's tests as `more`: it starts a process, or waits for a timeout."""
     return pytest.mark.more(getattr(test_coordination.TestAPI, name))
 
 

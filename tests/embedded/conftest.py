@@ -10,4 +10,4 @@ def directory(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def url(directory: Path) -> str:
-    return f"coord+embedded://{directory}?ttl=30s"
+    return f"coord+embedded://{directory}?ttl=5m&timeout=1m"

@@ -112,6 +112,7 @@ def computer(tmp_path):
     found.file.close()
 
 
+@pytest.mark.quick(2, more=4)
 @pytest.mark.parametrize("seed", range(12))
 def test_leases_and_values_expire_on_time_and_never_earlier(computer, seed):
     """Runs of any length, kills at any turn, reboots, and jumps of the wall clock between them."""

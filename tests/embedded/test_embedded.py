@@ -131,11 +131,12 @@ def test_cli_and_status_work_on_an_embedded_node_as_on_a_cluster(client: coord_c
         found = coord("--url", url, "-o", "plain", "locks", "ls")
     assert found.returncode == 0, found.stderr
     assert "/seen/from/outside" in found.stdout
-    status = client.status()
+    status = client.status(TIMEOUT_S)
     assert status.leader is not None
     assert len(status.members) == 1
 
 
+@pytest.mark.more
 def test_interpreter_exit_shuts_the_node_down_cleanly(url: str, directory: Path):
     """Even if the client was not closed, its locks are free and the address is removed."""
     # A busy machine may need longer than the second that a program waits at its end.
@@ -147,6 +148,7 @@ def test_interpreter_exit_shuts_the_node_down_cleanly(url: str, directory: Path)
         assert client.lock("/a").try_lock() is not None
 
 
+@pytest.mark.more
 @pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it starts no thread after the end of the main one")
 def test_first_client_can_be_made_after_the_end_of_the_main_thread(url: str):
     """uvloop cannot be imported then."""
@@ -198,7 +200,7 @@ def test_damaged_data_is_reported_by_the_first_call(url: str, directory: Path):
         client.value("/v").set(b"one")
     database = directory / "node" / "coord.db"
     database.write_bytes(b"\xff" * database.stat().st_size)
-    with coord_core.connect(f"{url}&timeout=500ms") as client:
+    with coord_core.connect(url.replace("timeout=1m", "timeout=500ms")) as client:
 
         def reason() -> str:
             with pytest.raises(coord_core.Unavailable) as caught:

@@ -11,6 +11,7 @@ from tests.embedded.users import User, serving_pid, users
 from tests.support.waiting import until
 
 
+@pytest.mark.more
 def test_child_may_not_use_its_parents_client(url: str):
     """The child gets an error at once, and the parent keeps working."""
     with users() as found:
@@ -33,8 +34,8 @@ def test_child_that_connects_for_itself_reaches_its_parents_node(url: str, direc
         assert user.do("lock.check()") == "None"
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("how", ["killed", pytest.param("closed", marks=pytest.mark.more)])
+@pytest.mark.quick(0, more=1)
+@pytest.mark.parametrize("how", ["killed", "closed"])
 def test_forked_child_does_not_keep_the_directory_locked_after_its_parents_node_has_stopped(url: str, directory: Path, how: str):
     """It has a copy of every descriptor: of the lock on the directory, of the sockets that others were connected to."""
     with users() as found:

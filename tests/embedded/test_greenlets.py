@@ -14,7 +14,7 @@ from tests.support.waiting import until
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.more
+@pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 @pytest.mark.parametrize("end", ["client.close()", "pass", "os.kill(os.getpid(), 9)"], ids=["close", "exit", "kill"])
 def test_node_ends_with_the_program_and_keeps_its_data(library: str, end: str, tmp_path: Path) -> None:
@@ -41,7 +41,7 @@ with client.lock("/a"):
         assert found.value == b"1"
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_forked_child_does_not_keep_the_node_running(tmp_path: Path) -> None:
     """The child outlives the program, until its standard input ends."""
     url = f"coord+embedded://{tmp_path / 'node'}?ttl=5m&timeout=1m"

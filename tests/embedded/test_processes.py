@@ -10,13 +10,8 @@ from tests.embedded.users import User, serving_pid, users
 from tests.support.dev_cluster import coord
 from tests.support.waiting import until
 
-#: The session TTL of a process that the test kills.  The others have a long one, so that they survive a busy machine.
-TTL_S = 3
-
-
-@pytest.fixture
-def url(directory: Path) -> str:
-    return f"coord+embedded://{directory}?ttl=30s&timeout=1m"
+#: The session TTL of a process that the test kills.  The test waits for it to pass, but a stall must not reach it.
+TTL_S = 15
 
 
 @pytest.fixture
@@ -24,6 +19,7 @@ def short_ttl_url(directory: Path) -> str:
     return f"coord+embedded://{directory}?ttl={TTL_S}s&timeout=1m"
 
 
+@pytest.mark.smoke
 def test_two_processes_exclude_each_other(url: str, directory: Path):
     with users() as found:
         first, second = User(url), User(url)
@@ -40,7 +36,7 @@ def test_two_processes_exclude_each_other(url: str, directory: Path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("how", ["killed", pytest.param("closed", marks=pytest.mark.more)])
+@pytest.mark.parametrize("how", ["killed", "closed"])
 def test_another_process_takes_over_the_node_and_sessions_survive(url: str, short_ttl_url: str, directory: Path, how: str):
     """This covers its own session, and that of a third process that never runs the node."""
     with users() as found:
@@ -61,10 +57,10 @@ def test_another_process_takes_over_the_node_and_sessions_survive(url: str, shor
         assert serving_pid(directory) in [other.pid for other in others]
         assert others[0].do("client.value('/v').get().value") == "b'one'"
         # The dead process's lock is free after its TTL at the latest.
-        assert others[1].do("client.lock('/of the first').acquire(timeout=25) is None") == "False"
+        assert others[1].do("client.lock('/of the first').acquire(timeout=90) is None") == "False"
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_waiter_gets_the_lock_of_a_killed_process_that_ran_the_node(url: str, short_ttl_url: str, directory: Path):
     """The lock holder and the node die together, but the waiter keeps its place."""
     with users() as found:
@@ -78,7 +74,7 @@ def test_waiter_gets_the_lock_of_a_killed_process_that_ran_the_node(url: str, sh
         assert serving_pid(directory) == second.pid
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_processes_take_over_the_directory_in_turn(url: str, directory: Path):
     """Each process runs the node and is killed.  No acknowledged write is lost."""
     with users() as found:
@@ -133,14 +129,14 @@ def test_process_paused_by_sigstop_keeps_the_directory_lock(url: str, directory:
         until(lambda: second.do("client.value('/v').get().value") == "b'one'", what="the node answers again")
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_repeated_cli_runs_eventually_get_the_lock_of_a_killed_process(directory: Path, capfd: pytest.CaptureFixture[str]):
     url = f"coord+embedded://{directory}?ttl={TTL_S}s"
     with users() as found:
         found.append(first := User(url))
         assert first.do("client.lock('/a').acquire() is None") == "False"
     line = ["--url", url, "lock", "--no-wait", "/a", "--", "true"]
-    ran = until(lambda: (run := coord(*line)).returncode == 0 and run, what="a run")
+    ran = until(lambda: (run := coord(*line)).returncode == 0 and run, what="a run", poll_s=1)
     assert (ran.stdout, ran.stderr, capfd.readouterr().err) == ("", "", "")
 
 

@@ -79,7 +79,7 @@ def test_cluster_without_a_majority_does_not_answer(coord_cluster):
     cluster = coord_cluster(3, options=LONG_TIMEOUTS)
     cluster.client.value("/v").set(b"one")
     with coord_core.connect(cluster.url.replace("timeout=1m", "timeout=2s")) as hasty:
-        hasty.wait_connected()
+        hasty.wait_connected(60)
         cluster.pause(0)
         cluster.pause(1)
         with pytest.raises(coord_core.Unavailable):
@@ -90,7 +90,7 @@ def test_cluster_without_a_majority_does_not_answer(coord_cluster):
 
 def test_a_lock_behind_a_partition_is_lost_and_another_gets_it(coord_cluster):
     cluster = coord_cluster(3, options=LONG_TIMEOUTS)
-    with coord_core.connect(cluster.url_beside(0).replace("ttl=5m", "ttl=6s")) as beside:
+    with coord_core.connect(cluster.url_beside(0).replace("ttl=5m", "ttl=15s")) as beside:
         grant = beside.lock("/job").acquire()
         cluster.partition(0)
         with cluster.client.lock("/job") as later:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from coord_core.testing.real_cluster import RealCluster, _is_stopped
+from tests.support import tiers
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -22,6 +23,15 @@ CONFTEST = """
 from coord_core.testing import pytest_plugin
 
 pytest_plugin.TTL = "5m"
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "real_processes: uses the fixture coord_cluster")
+
+
+def pytest_itemcollected(item):
+    if "coord_cluster" in item.fixturenames:
+        item.add_marker("real_processes")
 """
 #: A program whose threads start and end all the time.
 THREADS = """
@@ -55,13 +65,15 @@ def _run_pytest(project: Path, *arguments: str) -> "subprocess.CompletedProcess[
     return subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False, timeout=800)
 
 
-@pytest.mark.more
 @pytest.mark.timeout(900)
-def test_fixtures_work_from_the_installed_wheel(project: Path):
+@pytest.mark.parametrize(
+    ("selection", "count"), [tiers.more("not real_processes", 7, id="one node"), tiers.slow("real_processes", 6, id="clusters")]
+)
+def test_fixtures_work_from_the_installed_wheel(project: Path, selection: str, count: int):
     """pytest finds the plugin without any configuration."""
-    run = _run_pytest(project, "-v", "test_example.py")
+    run = _run_pytest(project, "-v", "-m", selection, "test_example.py")
     assert run.returncode == 0, run.stdout + run.stderr
-    assert "13 passed" in run.stdout
+    assert f"{count} passed" in run.stdout
     assert "StorageFailed" not in run.stderr  # a node would log this if it still ran when its directory is deleted
 
 
@@ -71,7 +83,7 @@ def test_examples_in_the_testing_docs_pass(project: Path):
     blocks = re.findall(r"```python\n(.*?)```", DOCS, re.DOTALL)
     # Use a TTL that outlasts the election of a leader on a busy machine.  Keep it short, because one test waits for a lease to
     # expire.
-    text = "\n".join(blocks).replace("coord_cluster(3)", 'coord_cluster(3, options="ttl=6s")')
+    text = "\n".join(blocks).replace("coord_cluster(3)", 'coord_cluster(3, options="ttl=15s&timeout=1m")')
     (project / "test_docs.py").write_text(text)
     run = _run_pytest(project, "-q", "test_docs.py")
     assert run.returncode == 0, run.stdout + run.stderr
@@ -87,6 +99,7 @@ def test_fixtures_are_listed_with_their_descriptions(project: Path):
     assert re.search(r"^coord_cluster .*\n +Start a cluster of real processes", said, re.MULTILINE)
 
 
+@pytest.mark.more
 def test_plugin_imports_nothing_before_a_fixture_is_used():
     """Every run of pytest in an environment with the package loads it."""
     code = (
@@ -144,6 +157,7 @@ def test_project_module_can_have_the_name_of_a_standard_module(tmp_path: Path, m
         cluster.restart(0)
 
 
+@pytest.mark.more
 def test_closing_a_cluster_uses_one_timeout_for_all_clients():
     waited: list[float] = []
 
@@ -171,6 +185,7 @@ def test_pause_returns_only_when_the_node_has_stopped():
             cluster.resume(0)
 
 
+@pytest.mark.more
 def test_a_node_can_be_paused_while_its_threads_end():
     """The file of a thread that has just ended cannot be read."""
     with subprocess.Popen([sys.executable, "-c", THREADS], stdout=subprocess.PIPE) as process:
@@ -182,6 +197,7 @@ def test_a_node_can_be_paused_while_its_threads_end():
             process.kill()
 
 
+@pytest.mark.more
 def test_ended_process_counts_as_stopped():
     """A test may pause a node that it has killed, before `coord dev` has noticed."""
     with subprocess.Popen([sys.executable, "-c", ""]) as process:

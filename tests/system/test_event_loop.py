@@ -30,6 +30,7 @@ def test_asyncio_is_used_without_uvloop(monkeypatch: pytest.MonkeyPatch) -> None
 OLD_UVLOOP = "import uvloop; uvloop.__version__ = '0.22.1'; del uvloop.new_event_loop"
 
 
+@pytest.mark.more
 def test_client_refuses_an_old_uvloop_under_gevent() -> None:
     """With asyncio's own loop, the process would crash."""
     code = f"""

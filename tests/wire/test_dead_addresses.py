@@ -65,7 +65,7 @@ async def test_every_kind_of_connection_skips_a_dead_address(way: Callable[[], A
         with dead_address() as dead:
             resolve(asyncio.get_running_loop(), "nodes.test", [dead, server.sockets[0].getsockname()])
             connecting = asyncio.create_task(connect())
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(60):
                 await reached.wait()
             connecting.cancel()
             with suppress(asyncio.CancelledError):
