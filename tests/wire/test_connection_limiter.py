@@ -223,7 +223,7 @@ class Attempt:
             self._crowd.end(self, is_inside=is_inside)
 
 
-@pytest.mark.quick(1)
+@pytest.mark.more
 @pytest.mark.parametrize("lag_s", [0.01, 1.5])
 def test_thousands_of_clients_that_connect_at_once_all_get_in(monkeypatch: pytest.MonkeyPatch, lag_s: float) -> None:
     """Also if their process is busy, and needs more than a second for its part of a handshake."""

@@ -334,6 +334,7 @@ def _next_or_raise(watch: Any) -> Any:
         raise EndOfWatch from None
 
 
+@pytest.mark.more
 async def test_watcher_sees_every_revision_once_while_leaders_die(shell: Shell, nodes: Nodes, three: list[str]) -> None:
     """Streams continue at their last position; nothing comes twice, nothing is left out."""
     writer = shell.connect(three).value("/v")
