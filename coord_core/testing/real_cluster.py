@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import Any
 
 import coord_core
+from coord_core.system import pidfds
 from coord_core.system.interpreter import module_command, module_environment
 from coord_core.testing.proxies import CLIENTS, Link, Proxies
 
@@ -201,9 +202,9 @@ def _wait_until(condition: Callable[[], Any], seconds: float, otherwise: str) ->
 def _kill(pid: int) -> None:
     """Kill a process, and return when it has ended.  Raises `ProcessLookupError` if it has ended before."""
     if sys.platform == "linux":
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfds.open_pidfd(pid)
         try:
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            pidfds.send_signal(pidfd, signal.SIGKILL)
             select.select([pidfd], [], [], _TIMEOUT_S)
         finally:
             os.close(pidfd)

@@ -34,6 +34,7 @@ from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
 from coord_celery.worker.membership import WorkerInfo, join_later
 from coord_celery.worker.session import WorkerSession
+from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
 
 
@@ -167,14 +168,11 @@ def _new_shared_state(margin_s: float) -> SharedState:
 
 
 def _check_pidfds() -> None:
-    if not hasattr(os, "pidfd_open"):
-        raise ImproperlyConfigured(
-            "coord_celery supports the prefork pool only on Linux 5.3 or newer; start the worker with --pool threads or solo"
-        )
     try:
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(pidfds.open_pidfd(os.getpid()))
     except OSError as error:
         raise ImproperlyConfigured(
             f"coord_celery needs the system call pidfd_open for the prefork pool, and this system refuses it ({error.strerror}); "
-            "allow it in the container's seccomp profile, or start the worker with --pool threads or solo"
+            "use Linux 5.3 or newer, allow it in the container's seccomp profile, "
+            "or start the worker with --pool threads or solo"
         ) from error

@@ -271,7 +271,7 @@ def test_a_worker_names_the_system_call_that_its_container_refuses(monkeypatch):
     def refuse(_pid):
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
-    monkeypatch.setattr(os, "pidfd_open", refuse)
+    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     with pytest.raises(ImproperlyConfigured, match=r"pidfd_open .*seccomp"):
         _new_shared_state(1)
 

@@ -28,6 +28,7 @@ from contextlib import contextmanager
 from typing import NoReturn
 
 from coord_celery.pool.shared_state import LeaseFence, SharedState, Slot, boottime_ns, process_started
+from coord_core.system import pidfds
 
 #: The signal that raises LockLost in tasks with on_lost="raise".  Celery uses SIGUSR1 in children (soft time limits), not this one.
 LOST_SIGNAL = signal.SIGUSR2
@@ -63,7 +64,7 @@ def send(slot: Slot, signum: int) -> bool:
     if sys.platform == "linux":
         with opened(slot.pid, slot.started) as pidfd:
             if pidfd is not None:
-                signal.pidfd_send_signal(pidfd, signum)
+                pidfds.send_signal(pidfd, signum)
             return pidfd is not None
     else:
         return is_running(slot) and _kill(slot.pid, signum)
@@ -86,7 +87,7 @@ def open_process(pid: int, started: int) -> int | None:
     """Return a pidfd of the process with this pid and start time; None if it has ended."""
     if sys.platform == "linux":
         try:
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfds.open_pidfd(pid)
         except ProcessLookupError:
             return None
         if process_started(pid) != started:
@@ -100,7 +101,7 @@ def open_process(pid: int, started: int) -> int | None:
 def _open_pidfd(pid: int) -> int | None:
     """Return a pidfd of a process that exists; None if the system has none."""
     if sys.platform == "linux":
-        return os.pidfd_open(pid)
+        return pidfds.open_pidfd(pid)
     else:
         return None
 
