@@ -45,8 +45,8 @@ test test-more test-versions: export PYTHONHASHSEED = 0
 
 PYTEST         := $(BIN)/python -m pytest -q
 AIRFLOW_PYTEST := $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow
-# Each process collects all tests and starts its own servers, so there is only one more than there are cores.
-PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(os.cpu_count() + 1, 8))')
+# Tests wait for about half of their time.  But each process collects all tests and starts its own servers, so there is a limit.
+PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))')
 # A test that hangs and cannot be ended costs its process.  The run ends when that has happened three times.
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
