@@ -9,12 +9,12 @@ from pathlib import Path
 #: For each package, a program on the PATH or a file which shows that it is installed.
 TEST = {
     "redis-server": "redis-server",
-    "postgresql": "/usr/lib/postgresql/*/bin/postgres",
     "curl": "curl",
     "jq": "jq",
     "nodejs": "node",
 }
-MORE = {
+POSTGRESQL = {"postgresql": "/usr/lib/postgresql/*/bin/postgres"}
+MORE = POSTGRESQL | {
     "rabbitmq-server": "/usr/lib/rabbitmq/bin/rabbitmq-server",
     "prometheus": "promtool",
     "mariadb-server-core": "/usr/sbin/mariadbd",

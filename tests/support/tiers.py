@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-#: The folder with this environment's `python`, `coord` and `celery`.
-_PROGRAMS = os.path.dirname(sys.executable) + os.sep
+#: This environment's programs that start an interpreter.
+_PROGRAMS = [os.path.join(os.path.dirname(sys.executable), name) for name in ("python", "coord", "celery", "airflow")]
 
 #: The commands by which the running test has started an interpreter.
 _started: list[str] = []
@@ -66,7 +66,7 @@ def _record_interpreter(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "subprocess.Popen":
         words = arguments[1]
         command = " ".join(map(str, words)) if isinstance(words, list | tuple) else str(words)
-        if _PROGRAMS in command:
+        if any(program in command for program in _PROGRAMS):
             _started.append(command)
 
 
