@@ -128,42 +128,43 @@ test-versions: deps ## run a few tests with the lowest packages, the newest Pyth
 test-all: ## run all other tests, which are the targets from here to mutants; some hours
 	@$(MAKE) --no-print-directory --keep-going -j 1 $(PARTS)
 
+# A part goes on after a command that fails, so that one failure does not hide the other results.
+GO_ON  := || failed=1;
+RESULT := [ -z "$$failed" ]
+
 test-slow: setup-more ## run the tests that are marked as slow
-	$(PYTEST) $(PARALLEL) $(SLOW)
+	$(PYTEST) $(PARALLEL) $(SLOW) --ignore tests/deploy/test_kubernetes.py  # test-deploy runs this file
 
 test-slow-airflow: deps-more $(AIRFLOW_STAMP) ## the same for the Airflow provider
 	$(AIRFLOW_PYTEST) $(SLOW)
 
+# Some mixes of the simulator find faults that ordinary seeds never meet, and no seed draws them.
 test-search: setup-more ## search for new bugs: random kills, new examples, new seeds from SEARCH_SEED on
-	$(PYTEST) $(PARALLEL) $(SEARCH)
-	$(AIRFLOW_PYTEST) $(SEARCH)
-	$(PYTEST) $(PARALLEL) -m 'hypothesis and not slow' --hypothesis-profile search
-	$(BIN)/python -m tests.torture --minutes 3
-	@# Some mixes find faults that ordinary seeds never meet, and no seed draws them.
-	@$(MAKE) --no-print-directory sim SEED=$(SEARCH_SEED) SEEDS=1000 MINUTES=4
-	@$(MAKE) --no-print-directory sim SEED=$(SEARCH_SEED) SEEDS=1000 MINUTES=6 MIX=each
+	$(PYTEST) $(PARALLEL) $(SEARCH) $(GO_ON) \
+	$(AIRFLOW_PYTEST) $(SEARCH) $(GO_ON) \
+	$(PYTEST) $(PARALLEL) -m 'hypothesis and not slow' --hypothesis-profile search $(GO_ON) \
+	$(BIN)/python -m tests.torture --minutes 3 $(GO_ON) \
+	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 4 $(GO_ON) \
+	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 6 --mix each $(GO_ON) $(RESULT)
 
 test-engines: setup deps-more ## run users' programs on each of ENGINES="postgresql mariadb etcd", and test newer databases
 	for engine in $(ENGINES); do \
-	  TEST_ENGINE=$$engine $(PYTEST) $(PARALLEL) -m 'not slow' -k 'not rabbitmq' $(ON_DATABASE) || exit 1; \
-	done
-	$(PYTHON) -m scripts.engines
+	  TEST_ENGINE=$$engine $(PYTEST) $(PARALLEL) -m 'not slow' -k 'not rabbitmq' $(ON_DATABASE) $(GO_ON) \
+	done; \
+	$(PYTHON) -m scripts.engines $(GO_ON) $(RESULT)
 
 test-lowest: deps ## test the lowest packages that coord allows, and those of Amazon MWAA
-	$(PYTHON) -m scripts.versions lowest
-	$(PYTHON) -m scripts.versions mwaa
+	$(PYTHON) -m scripts.versions lowest $(GO_ON) $(PYTHON) -m scripts.versions mwaa $(GO_ON) $(RESULT)
 
 test-pythons: deps ## run the quick tests with each supported Python
 	$(PYTHON) -m scripts.versions pythons
 
 test-airflows: deps-more ## test the oldest releases of Airflow, and its CeleryExecutor
-	$(PYTHON) -m scripts.versions airflow
-	$(PYTHON) -m scripts.versions airflow-celery
+	$(PYTHON) -m scripts.versions airflow $(GO_ON) $(PYTHON) -m scripts.versions airflow-celery $(GO_ON) $(RESULT)
 
 test-deploy: setup-more ## test the Helm chart on Kubernetes' API server, and the container image; needs root
-	$(PYTHON) -m scripts.kubernetes
 	$(PYTHON) -m scripts.deps image
-	$(BIN)/python -m tests.deploy.image
+	$(PYTHON) -m scripts.kubernetes $(GO_ON) $(BIN)/python -m tests.deploy.image $(GO_ON) $(RESULT)
 
 test-model: setup ## check the TLA+ models
 	$(PYTHON) -m scripts.deps model

@@ -174,7 +174,7 @@ print(client.session.state.name)
 
 
 #: At exit, a program waits a second until its sessions are closed.  A busy machine may need longer.
-LONG_EXIT_TIMEOUT = "from coord_core.client.blocking import bridge; bridge._EXIT_TIMEOUT_S = 60\n"
+LONG_EXIT_TIMEOUT = "from coord_core.client.blocking import bridge; bridge._EXIT_TIMEOUT_S = 15\n"
 
 
 @pytest.mark.more
@@ -280,7 +280,7 @@ for _ in range(10):
 @pytest.mark.more
 async def test_end_of_the_interpreter_does_not_wait_for_a_dead_cluster(fake: FakeCluster) -> None:
     """A script that has done its work must end, long before its session does."""
-    process = run_main('coord_core.connect(url).lock("/a").acquire()\nsys.stdin.readline()\n', fake)
+    process = run_main(LONG_EXIT_TIMEOUT + 'coord_core.connect(url).lock("/a").acquire()\nsys.stdin.readline()\n', fake)
     await until_async(lambda: len(fake.calls) >= 1)
     fake.holds = True
     await finish(process, "end now\n")
@@ -345,7 +345,7 @@ import atexit
 atexit.register(lambda: print(client.value("/last-words").set(b"done") > 0))
 client = coord_core.connect(url)
 """
-    process = run_main(script + before, fake)
+    process = run_main(script + LONG_EXIT_TIMEOUT + before, fake)
     assert await finish(process) == "True\n"
     await until_async(lambda: isinstance(fake.log[-1], CloseSession))
 

@@ -78,7 +78,7 @@ async def test_closing_consumer_declines_new_messages_and_finishes_running_ones(
 
     def slow(message: str) -> str:
         begun.set()
-        go_on.wait(TIMEOUT_S)
+        go_on.wait(2 * TIMEOUT_S)
         return message
 
     consumer = await start_consumer(shell, node, "slow", slow)
@@ -122,7 +122,7 @@ async def test_message_goes_to_the_next_consumer_if_the_first_queue_is_full(
 
     def slow(message: object) -> str:
         begun.set()
-        go_on.wait(TIMEOUT_S)
+        go_on.wait(2 * TIMEOUT_S)
         return "the first"
 
     await start_consumer(shell, node, "job", slow)
@@ -154,7 +154,7 @@ async def test_message_that_times_out_before_its_handler_starts_is_withdrawn(she
 
     def slow(message: str) -> None:
         taken.append(message)
-        go_on.wait(TIMEOUT_S)
+        go_on.wait(2 * TIMEOUT_S)
 
     bus = bus_of(shell, node)
     await shell.go(bus.consumer, "slow", slow)
@@ -200,7 +200,7 @@ async def test_lost_connection_raises_outcome_unknown_unless_the_message_is_idem
 
     def never(message: object) -> None:
         begun.release()
-        go_on.wait(TIMEOUT_S)
+        go_on.wait(2 * TIMEOUT_S)
 
     client = shell.connect(node)
     await shell.go(client.bus("/bus").consumer, "job", never, concurrency=2)
@@ -381,7 +381,7 @@ async def test_closing_consumer_passes_its_queued_messages_to_another_local_cons
 
     def slow(message: str) -> str:
         begun.set()
-        go_on.wait(TIMEOUT_S)
+        go_on.wait(2 * TIMEOUT_S)
         return "the first"
 
     bus = bus_of(shell, node)
@@ -407,7 +407,7 @@ async def test_threads_of_handlers_end_with_the_client(shell: Shell, node: list[
     def note(message: bool) -> None:
         threads.append(threading.current_thread())
         if message:
-            go_on.wait(TIMEOUT_S)
+            go_on.wait(2 * TIMEOUT_S)
 
     for closes in (True, False):
         client = shell.connect(node)

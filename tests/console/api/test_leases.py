@@ -119,7 +119,8 @@ def test_lease_can_be_renewed_through_another_console(consoles: Consoles, shared
 @pytest.mark.parametrize("kind", KINDS)
 def test_late_renewal_is_refused(consoles: Consoles, name: str, kind: str):
     path, options = f"{kind}/{name}", KINDS[kind]
-    held = consoles[0].call_api("POST", path, ttl=1, **options)
+    # Retry, because a stall can end the short lease before the response.
+    held = until(lambda: (answer := consoles[0].call_api("POST", path, ttl=1, **options)).status == 200 and answer)
     assert consoles[1].call_api("POST", path, wait=300, **options).status == 200
     lost = consoles[0].call_api("PUT", path, lease=held["lease"])
     assert (lost.status, lost["code"]) == (410, "LeaseLost")
