@@ -33,7 +33,8 @@ def install(folder: Path, pins: Path, extras: str, packages: Sequence[str] = (),
 
     def install_with(tool: Sequence[str]) -> bool:
         limits = ["--constraint", str(pins)]
-        steps = ([*limits, *_BUILDERS, *packages], [*limits, "--no-build-isolation", "--editable", f"{ROOT}[{extras}]"])
+        project = f"{ROOT}[{extras}]" if extras else str(ROOT)
+        steps = ([*limits, *_BUILDERS, *packages], [*limits, "--no-build-isolation", "--editable", project])
         return all(subprocess.run([*tool, *step], check=False).returncode == 0 for step in steps)
 
     # uv takes seconds for this, and pip a minute.  pip is the fallback if uv cannot be installed, or cannot reach the packages.

@@ -16,7 +16,7 @@ PINS = {
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
         *("constraints/airflow-celery.in", "--constraint", "constraints/airflow.in"),
     ],
-    "airflow-2.txt": ["pyproject.toml", "--extra", "dev", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
+    "airflow-2.txt": ["pyproject.toml", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
     "deploy.txt": ["constraints/deploy.in"],
 }
 

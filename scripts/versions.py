@@ -149,7 +149,7 @@ def airflow() -> None:
     install(oldest, PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")])
     _run_tests(oldest, QUICK if _is_short() else "not slow", "tests/coord_airflow")
     if not _is_short():
-        install(BUILD / "airflow-2", PINS / "airflow-2.txt", "dev", ["apache-airflow"])
+        install(BUILD / "airflow-2", PINS / "airflow-2.txt", "", ["--requirement", str(PINS / "airflow-2.in")])
         _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
 
 

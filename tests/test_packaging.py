@@ -1,5 +1,6 @@
 """What users install: one wheel that brings both import packages, the migrations and the types."""
 
+import itertools
 import re
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from scripts.upgrade import PINS
 from scripts.versions import has_provider, mwaa_pins
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -105,3 +107,16 @@ def test_requirements_allow_the_pins_of_mwaa(release: str) -> None:
     assert [
         f"{each}, not {pins[each.name]}" for each in requirements if each.name in pins and pins[each.name] not in each.specifier
     ] == []
+
+
+@pytest.mark.parametrize("name", [name for name, sources in PINS.items() if "pyproject.toml" in sources])
+def test_pinned_versions_meet_the_requirements_of_their_environment(name: str):
+    """Otherwise the environment cannot be installed, which only a nightly run would notice."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = [extra for option, extra in itertools.pairwise(PINS[name]) if option == "--extra"]
+    wanted = [*project["dependencies"], *(line for extra in extras for line in project["optional-dependencies"][extra])]
+    pins = re.findall(r"^([\w.-]+)==(\S+)", (ROOT / "constraints" / name).read_text(), re.MULTILINE)
+    for requirement in map(Requirement, wanted):
+        versions = [version for package, version in pins if package == requirement.name]
+        assert versions, requirement
+        assert all(version in requirement.specifier for version in versions), requirement
