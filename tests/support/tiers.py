@@ -17,6 +17,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.databases.selected_engine import VARIABLE as ENGINE
+
 #: This environment's programs that start an interpreter.
 _PROGRAMS = [os.path.join(os.path.dirname(sys.executable), name) for name in ("python", "coord", "celery", "airflow")]
 
@@ -59,7 +61,9 @@ def _limit_variant(item: pytest.Item, seen: Counter[tuple[str, str]], quick: int
 
 
 def pytest_configure() -> None:
-    sys.addaudithook(_record_interpreter)
+    # On an engine, whichever test comes first starts the database for all others.
+    if not os.environ.get(ENGINE):
+        sys.addaudithook(_record_interpreter)
 
 
 def _record_interpreter(event: str, arguments: tuple[Any, ...]) -> None:
