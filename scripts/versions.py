@@ -28,6 +28,15 @@ SHORT_TESTS = [
     "tests/coord_celery/events/test_components.py",
     "tests/coord_celery/worker/test_worker.py",
 ]
+#: Nodes on a database, and fencing in SQL, need SQLAlchemy 2.  This is the lowest release with which both work, and their tests.
+SQLALCHEMY_2 = "sqlalchemy==2.0.43"
+SQLALCHEMY_2_TESTS = [
+    "tests/engines",
+    "tests/fencing",
+    "tests/storage/engine",
+    "tests/released/test_released.py",
+    "tests/test_architecture.py",
+]
 #: The tests of `CoordHook`, which works with older releases of Airflow than the rest of the provider:
 #: docs/adr/0040-older-airflow.md.
 HOOK_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_connection", "test_hook", "locks/test_plain_task")]
@@ -69,7 +78,10 @@ def lowest() -> None:
     pip, uv = create(environment)
     subprocess.run([*pip, "uv"], check=True)
     subprocess.run([*uv, "--resolution", "lowest-direct", "--editable", f"{ROOT}[dev,redis]"], check=True)
-    _run_tests(environment, QUICK, *_chosen_tests())
+    _run_tests(environment, QUICK, *(f"--ignore={tests}" for tests in SQLALCHEMY_2_TESTS), *_chosen_tests())
+    if not sys.argv[2:]:
+        subprocess.run([*uv, SQLALCHEMY_2], check=True)
+        _run_tests(environment, QUICK, *SQLALCHEMY_2_TESTS)
 
 
 def mwaa_pins() -> dict[str, dict[str, str]]:

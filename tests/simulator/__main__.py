@@ -73,7 +73,7 @@ def main(seed: int, seeds: int, mix: str | None, minutes: float | None, jobs: in
     cases = cases_of(range(seed, seed + seeds), mix)
     if len(cases) == 1:
         outcome = _run_case(cases[0], echo=verbose)
-        print(outcome, file=sys.stderr if isinstance(outcome, Failure) else sys.stdout)
+        click.echo(outcome, err=isinstance(outcome, Failure))
         sys.exit(isinstance(outcome, Failure))
     tally = Tally(cases)
     code = 0
