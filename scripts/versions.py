@@ -13,6 +13,8 @@ from pathlib import Path
 from scripts import deps
 from scripts.environment import PROJECT, ROOT, create, find_conda, install, install_from_conda_forge
 
+#: The exit code of pytest after Ctrl-C.
+_INTERRUPTED = 2
 QUICK = "not more and not slow"
 PARALLEL = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
 #: The tests of a short run.  They use most of the packages, the private names of Celery, and a real worker.
@@ -55,11 +57,17 @@ MWAA_TOOLS = ["gevent", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeou
 BUILD = ROOT / "build"
 PINS = ROOT / "constraints"
 
+#: The environments in which tests have failed.  The other environments are still tested.
+_failed: list[str] = []
+
 
 def _run_tests(environment: Path, marks: str, *arguments: str) -> None:
     command = [environment / "bin" / "python", "-m", "pytest", "-q", "-m", marks, *arguments]
-    if subprocess.run(command, cwd=ROOT, check=False).returncode:
-        sys.exit(f"tests have failed in {environment.relative_to(ROOT)}")
+    code = subprocess.run(command, cwd=ROOT, check=False).returncode
+    if code == _INTERRUPTED:
+        sys.exit(code)
+    if code:
+        _failed.append(str(environment.relative_to(ROOT)))
 
 
 def _is_short() -> bool:
@@ -178,3 +186,4 @@ def airflow_celery() -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, lambda *_: None)  # After Ctrl-C, pytest still stops its servers, and prints what has failed.
     {"lowest": lowest, "mwaa": mwaa, "pythons": pythons, "airflow": airflow, "airflow-celery": airflow_celery}[sys.argv[1]]()
+    sys.exit(f"tests have failed in {', '.join(_failed)}" if _failed else 0)

@@ -77,6 +77,8 @@ def assert_refused_or_same(read, right, wrong):
 )
 @pytest.mark.parametrize("url", URLS)
 def test_url_with_stray_trailing_characters_is_refused_or_selects_the_same_locks(read, url):
+    if read is in_tooz and ",[" in url:
+        pytest.skip("tooz parses URLs with urllib, whose newer releases refuse an IPv6 address in a list of nodes")
     for stray in STRAY:
         assert_refused_or_same(lambda text: locks_of(read(text)), url, url + stray)
 

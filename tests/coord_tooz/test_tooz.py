@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from tooz import tests
 from tooz.tests import test_coordination, test_partitioner
 
 from tests.support.dev_cluster import Dev
@@ -11,6 +12,9 @@ from tests.support.dev_cluster import Dev
 @pytest.fixture(autouse=True)
 def _set_test_url(cluster: Dev, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOOZ_TEST_URL", cluster.url)
+    monkeypatch.setattr(
+        tests.TestWithCoordinator, "url", cluster.url, raising=False
+    )  # tooz 7 reads the variable only at its import
 
 
 def more(name: str) -> Any:

@@ -59,7 +59,7 @@ def test_sender_gets_the_reason_why_a_command_failed(cluster: Dev) -> None:
     assert "sh ended with 3: no such table" in found.stderr
 
 
-@pytest.mark.parametrize("message", ["{", "[" * 5_000 + "]" * 5_000], ids=["incomplete", "nested too deeply"])
+@pytest.mark.parametrize("message", ["{", "[" * 200_000 + "]" * 200_000], ids=["incomplete", "nested too deeply"])
 def test_invalid_json_message_is_a_usage_error(message: str, cluster: Dev) -> None:
     assert bus(cluster, "send", "/services", "upper", message, "--json").returncode == Exit.USAGE
 

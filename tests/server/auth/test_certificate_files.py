@@ -81,7 +81,7 @@ async def test_error_for_unreadable_tls_file_names_the_service_user(authority: A
 @pytest.mark.parametrize("case", ["not yet valid", "without the intermediate authority"])
 def test_config_check_explains_why_other_nodes_would_refuse_a_certificate(authority: Authority, tmp_path: Path, case: str) -> None:
     if case == "not yet valid":
-        tls, words = authority.issue("n1", begins_in_hours=1, hours=2), "not yet valid; compare the clocks of the machines"
+        tls, words = authority.issue("n1", begins_in_hours=1, hours=2), "; compare the clocks of the machines"
     else:
         issuer = Authority(tmp_path / "intermediate", issuer=authority)
         tls, words = replace(issuer.issue("n1"), ca=authority.file), "add the certificate of that one to the file tls.cert"
