@@ -27,8 +27,6 @@ STORAGE = [f"tests/storage/test_{name}.py" for name in ("contract", "shared")]
 SQL = [
     f"tests/storage/engine/test_{name}.py" for name in ("connections", "lost_writes", "overrides", "password", "schema", "settings")
 ]
-#: These tests need settings that MySQL lacks.
-ONLY_MARIADB = "any_settings or any_init_connect or no_time_limit or only_a_replica"
 
 
 def installed(name: str) -> Path:
@@ -57,8 +55,7 @@ def check(name: str, etcd: Path | None) -> bool:
     """Run the tests for one of `PACKAGES`."""
     if name.startswith("mysql"):
         server = installed(name) / "mysqld"
-        chosen = f"(mariadb or mysql) and not ({ONLY_MARIADB})"
-        return run_tests([server], "-k", chosen, *STORAGE, *SQL, "tests/engines/test_mysql.py", TEST_MYSQL=str(server))
+        return run_tests([server], "-k", "mariadb or mysql", *STORAGE, *SQL, "tests/engines/test_mysql.py", TEST_MYSQL=str(server))
     if name == "postgresql":
         files = [*STORAGE, *SQL, "tests/storage/engine/test_database_failover.py", "tests/engines/test_application_database.py"]
         return run_tests([installed(name) / "postgres"], "-k", "not (mariadb or etcd or sqlite or memory or pgbouncer)", *files)

@@ -12,9 +12,7 @@ from tests.support.dev_cluster import Dev
 @pytest.fixture(autouse=True)
 def _set_test_url(cluster: Dev, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOOZ_TEST_URL", cluster.url)
-    monkeypatch.setattr(
-        tests.TestWithCoordinator, "url", cluster.url, raising=False
-    )  # tooz 7 reads the variable only at its import
+    monkeypatch.setattr(tests.TestWithCoordinator, "url", cluster.url, raising=False)  # tooz 7 reads it only once
 
 
 def more(name: str) -> Any:

@@ -1,6 +1,7 @@
 """A storage keeps its guarantees whatever the server, the role or the URL set."""
 
 import itertools
+import os
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -22,6 +23,8 @@ from tests.support.databases.ownership import own
 from tests.support.databases.servers import MariaDB, PostgreSQL, new_schema
 from tests.support.dev_cluster import TIMEOUT_S
 from tests.support.waiting import until
+
+only_mariadb = pytest.mark.skipif("TEST_MYSQL" in os.environ, reason="MySQL lacks these settings")
 
 _numbers = itertools.count(1)
 
@@ -204,11 +207,13 @@ def global_setting(server: MariaDB, setting: str, value: str) -> Iterator[None]:
 
 @pytest.mark.quick(0, more=2)
 @pytest.mark.parametrize("settings", MARIADB_SETTINGS)
+@only_mariadb
 def test_mariadb_takeover_works_despite_overridden_session_settings(mariadb_server: MariaDB, settings: str) -> None:
     check_takeover(with_init_command(new_schema(mariadb_server.url), settings))
 
 
 @pytest.mark.slow
+@only_mariadb
 def test_mariadb_works_after_any_init_connect(mariadb_server: MariaDB) -> None:
     """It runs only for users without the privilege SUPER.  Such a user may not set everything."""
     url = sa.make_url(new_schema(mariadb_server.url))
@@ -224,6 +229,7 @@ def test_mariadb_works_after_any_init_connect(mariadb_server: MariaDB) -> None:
 
 
 @pytest.mark.more
+@only_mariadb
 def test_statement_of_mariadb_has_no_time_limit(mariadb_server: MariaDB) -> None:
     url = with_init_command(new_schema(mariadb_server.url), "max_statement_time = 30, idle_transaction_timeout = 30")
     with owned(url) as owner, owner._link.transaction() as connection:
@@ -231,6 +237,7 @@ def test_statement_of_mariadb_has_no_time_limit(mariadb_server: MariaDB) -> None
 
 
 @pytest.mark.more
+@only_mariadb
 def test_mariadb_write_is_acknowledged_only_after_a_replica_has_it(mariadb_server: MariaDB) -> None:
     """After KILL QUERY, MariaDB reports success, and without `sql_log_bin` it does not wait at all."""
     url = with_init_command(new_schema(mariadb_server.url), "sql_log_bin = 0")
