@@ -17,11 +17,12 @@ from scripts.environment import PROJECT, ROOT, create, find_conda, install, inst
 _INTERRUPTED = 2
 QUICK = "not more and not slow"
 PARALLEL = ["-n", "logical", "--maxprocesses", "8", "--dist", "loadgroup"]
-#: The tests of a short run.  They use most of the packages, the private names of Celery, and a real worker.
+#: The tests of a short run.  They use most of the packages, private names of Python and Celery, and a real worker.
 SHORT_TESTS = [
     "tests/cli/test_main.py",
     "tests/client/test_client.py",
     "tests/client/blocking/test_thread_pools.py",
+    "tests/client/runtime/test_running_work.py",
     "tests/server/monitoring/test_monitoring.py",
     "tests/storage/sqlite/test_migrate.py",
     "tests/coord_tooz/test_url.py",

@@ -146,7 +146,7 @@ def _run_cases(cases: Sequence[Case], until_s: float, jobs: int) -> Generator[Re
     # Ctrl-C reaches every process in the foreground, but only this one must react.  The workers inherit SIG_IGN, because Ctrl-C may
     # arrive before they run their first line.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    with multiprocessing.Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
+    with multiprocessing.get_context("fork").Pool(jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
         signal.signal(signal.SIGINT, before)
         for outcome in pool.imap(partial(_run_case_before, until_s=until_s), cases):
             if outcome is not None:

@@ -57,7 +57,9 @@ def _contexts_in(stacks: Iterable[FrameType]) -> Iterator[contextvars.Context]:
     for innermost in stacks:
         for frame, _ in traceback.walk_stack(innermost):
             if frame.f_code.co_qualname == _RUN_JOB_FUNCTION_NAME:
-                job = getattr(frame.f_locals.get("self"), "fn", None)  # the job is `partial(context.run, function)`
+                item = frame.f_locals.get("self")
+                # The job is `partial(context.run, function)`.  From Python 3.14 on, it is in a tuple with its arguments.
+                job = getattr(item, "task", [getattr(item, "fn", None)])[0]
                 if isinstance(context := getattr(getattr(job, "func", None), "__self__", None), contextvars.Context):
                     yield context
 
