@@ -333,14 +333,17 @@ async def test_resign_during_a_pending_on_election_leaves_no_candidate(shell: Sh
     client, events = shell.connect(fake.addresses), list[int]()
     await shell.go(client.wait_connected)
     election = client.election("/e")
-    fake.busy = 1
+    fake.delay()
     entering = shell.start(election.on_election, events.append)
-    await until_async(lambda: not fake.busy)
-    await shell.go(election.resign)
-    await entering
+    await until_async(lambda: fake.calls)
+    resigning = shell.start(election.resign)
+    await until_async(lambda: not getattr(election, "_inner", election)._is_wanted, "resign has begun")
+    fake.deliver()
+    await asyncio.gather(entering, resigning)
     assert await shell.go(election.leader) is None
+    assert events == []
     await shell.go(election.on_election, events.append)
-    await until_async(lambda: len(events) == 1)
+    await until_async(lambda: events)
 
 
 async def test_concurrent_on_election_calls_on_one_handle_create_only_one_candidate(shell: Shell, node: list[str]) -> None:
