@@ -139,7 +139,7 @@ def test_worker_that_is_shut_down_closes_its_session(shop, name):
 @pytest.mark.parametrize("pool", ["gevent", slow("eventlet")])
 def test_task_that_computes_does_not_hold_up_the_waiting_tasks_of_other_workers(make_shop, pool):
     """The first worker sends waiting tasks to the broker, until it is blocked.  It keeps its session."""
-    shop = make_shop(ttl="15")  # the other worker takes over after about this time
+    shop = make_shop(ttl="600")  # the other worker must not have to wait for the end of a lease
     gate, dispatcher = shop.gate(), shop.client.lock(app_path("shop", "porter"))
     blocked = shop.start_worker("-P", pool, "-c", "10", "--prefetch-multiplier", "1")
     holding = shop.task("guarded").delay("held", gate)

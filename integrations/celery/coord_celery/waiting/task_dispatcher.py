@@ -14,6 +14,8 @@ to run (`parking.py`).
 import logging
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from amqp.exceptions import IrrecoverableChannelError, MessageNacked
 from celery import Celery
@@ -28,7 +30,7 @@ from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.worker.session import WorkerSession
-from coord_core import Client, DistributedLock, Grant, Piece, errors
+from coord_core import Client, DistributedLock, Piece, errors
 
 logger = logging.getLogger("coord.celery")
 
@@ -160,12 +162,19 @@ class TaskDispatcher:
             raise TaskRefused(f"its project {owner} has no worker, and too many of its tasks wait: {error}") from error
         client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
 
-    def _stand_by(self, client: Client, lock: DistributedLock, refused: RefusedTasks) -> Grant:
-        """Acquire the lock.  Meanwhile, send the tasks of this project that others put aside."""
+    @contextmanager
+    def _stand_by(self, client: Client, lock: DistributedLock, refused: RefusedTasks) -> Iterator[None]:
+        """Hold the lock.  Until it is granted, send the tasks of this project that others put aside."""
         while True:
             self._send_set_aside_tasks(client, refused)
-            if grant := lock.acquire(POLL_INTERVAL_S):
-                return grant
+            if lock.acquire(POLL_INTERVAL_S):
+                break
+        # No `with lock`: closing the client would then keep the lock for a blocked dispatcher (`GreenletWatch`).
+        try:
+            yield
+        finally:
+            with suppress(errors.CoordError):  # a lost lock must not hide the dispatcher's own error
+                lock.release()
 
     def _send_set_aside_tasks(self, client: Client, refused: RefusedTasks) -> bool:
         """Send the tasks that have waited for a worker of this project.  Return False if another process reads them now."""
