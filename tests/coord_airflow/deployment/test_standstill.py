@@ -17,6 +17,7 @@ from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperato
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.runs.lease import Lease
 from coord_airflow.runs.shape import section_from
+from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import blocked_by_past
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.lock import LockSensor
@@ -42,8 +43,14 @@ def reschedulable_context(run_id: str) -> Any:
 def test_waiting_task_frees_its_worker_slot_and_keeps_its_queue_position(
     client: coord_core.Client, monkeypatch: pytest.MonkeyPatch, caplog: Any, options: Any
 ):
+    def is_queued() -> bool:
+        return any(party.owner.label.endswith(run_id) for party in blocker.waiters())
+
+    is_due = Slot.is_due
+    monkeypatch.setattr(Slot, "is_due", lambda *arguments: is_due(*arguments) and is_queued())
     monkeypatch.setattr("coord_airflow.runs.slots._SLOT_WAIT_IF_NEXT_S", 0)
     monkeypatch.setattr("coord_airflow.runs.slots._SLOT_WAIT_S", 0)
+    monkeypatch.setattr("coord_airflow.sensors.holding._RETRY_DELAY_S", 0.05)
     if "limit" in options:
         sensor, blocker = SemaphoreSensor(task_id="t", semaphore="/orders", **options), client.semaphore("/orders", 1)
     else:

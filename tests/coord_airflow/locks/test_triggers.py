@@ -166,7 +166,7 @@ async def test_wait_ends_with_its_deadline_even_if_the_cluster_does_not_answer(t
         three_nodes.partition(number)
     try:
         trigger = LockTrigger(lock="/orders", coord_conn_id="coord_default", session=TASK.plain(), deadline=time.time() + 0.1)
-        await Triggerer(trigger).event()
+        assert await Triggerer(trigger).event() == {"deadline": trigger.deadline, "lost": ""}
     finally:
         three_nodes.heal()
 
@@ -178,7 +178,7 @@ async def test_keeper_renews_the_lock_until_it_is_released(client: coord_core.Cl
     await until_async(lambda: kept_s(client, "kept") > 30, "the lock is kept for longer", in_thread=True)
     assert keeper.is_pending
     await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, {})
-    await keeper.event()
+    assert await keeper.event() == {"is_last": False}
     assert await asyncio.to_thread(client.lock("/orders").acquire, 0) is not None
 
 
@@ -190,7 +190,7 @@ async def test_keeper_renews_permits_until_they_are_released(client: coord_core.
     await until_async(lambda: kept_s(client, "tests: d.t kept") > 30, "the permit is kept for longer", in_thread=True)
     assert keeper.is_pending
     await asyncio.to_thread(ReleaseSemaphoreOperator(task_id="done", held=held).execute, {})
-    await keeper.event()
+    assert await keeper.event() == {"is_last": False}
     assert (await asyncio.to_thread(client.semaphore("/loads", 1).state)).taken == 0
 
 
@@ -238,7 +238,7 @@ async def test_keeper_survives_the_expiry_of_its_watch_session(client: coord_cor
     held = await asyncio.to_thread(take_lock)
     keeper = Triggerer(LockKeeperTrigger(**held))
     await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, {})
-    await keeper.event()
+    assert await keeper.event() == {"is_last": False}
 
 
 @pytest.mark.parametrize(
