@@ -227,6 +227,8 @@ async def test_tasks_that_share_a_reentrant_handle_get_no_error(fake: FakeCluste
     assert await asyncio.gather(*(shell.start(shared.acquire, 0.1) for _ in range(3))) == [None] * 3
     waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
     assert await waiting[0] is None
+    if isinstance(shell, SyncShell):  # `cancel` must not overtake the two threads
+        await until_async(lambda: sum(call._started for call in client._runner.thread()._waiting.copy()) == 2)
     assert await shell.go(shared.try_acquire) is None
     await shell.go(shared.cancel)
     assert await asyncio.gather(*waiting[1:]) == [None] * 2
