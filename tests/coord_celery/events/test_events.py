@@ -54,7 +54,8 @@ def test_celery_event_state_built_from_the_topic_has_every_task(make_recorded_sh
     settings = {"coord_events_in_worker": True, "include": ["tests.coord_celery.listeners"]}
     shop = make_recorded_shop(coord_events_durability="sync", task_acks_late=True, **settings)
     shop.environment.update(handler_environment(shop.directory))
-    worker = shop.start_worker("-c", "2")
+    # With two processes, `task-retried` could come after the retry's `task-succeeded`, and `State` would keep the state RETRY.
+    worker = shop.start_worker("-c", "1")
     succeeded, failed = shop.task("follow").delay("x"), shop.task("fail").delay("why not")
     retried = shop.task("retried").delay("k", 1, 0)
     late = shop.task("follow").apply_async(("late",), expires=-1)
@@ -128,7 +129,7 @@ def test_events_of_many_tasks_are_all_recorded_although_a_worker_is_killed(make_
 def test_events_dropped_from_a_full_buffer_are_counted_at_their_position(make_recorded_shop, cluster):
     """With `async`, tasks continue while the cluster does not answer, and the topic records how many events are missing."""
     shop = make_recorded_shop(coord_events_buffer=20)
-    shop.start_worker("-c", "2")
+    shop.start_worker("-c", "1")  # with one process, the events of `last` come after those of all other tasks
     shop.task("follow").delay("first")
     until(lambda: events(shop, "task-succeeded"), "the first is told")
     cluster.signal_nodes(signal.SIGSTOP)
@@ -196,6 +197,7 @@ def test_handlers_resume_where_a_killed_process_stopped(make_recorded_shop, star
     assert letter.headers["error"] == b"ConnectionError('nobody answers the phone')"
     until(lambda: len(processed_events(shop, "async")) == 40, "the async handler has got all")
     until(lambda: shop.client.topic(TOPIC).committed("async") == 41, "its group has caught up")
+    until(lambda: shop.client.topic(TOPIC).committed("billing") == 41, "billing has passed the last event, which it ignores")
     successor.send_signal(signal.SIGTERM)
     assert successor.wait(60) == 0
     status = shop.client.topic(TOPIC).info()
