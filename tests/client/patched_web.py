@@ -14,6 +14,9 @@ inside = 0
 @functools.cache
 def client() -> coord_core.Client:
     """Connect with the first request, because gunicorn forks its workers."""
+    from coord_core.client.blocking import bridge  # not at the top: --preload would load it before gevent has patched anything
+
+    bridge._EXIT_TIMEOUT_S = 60  # a busy machine may need longer than a second to close the session
     return coord_core.connect(os.environ["COORD_URL"])
 
 

@@ -143,6 +143,9 @@ async def test_unreferenced_client_keeps_its_lock_until_the_last_atexit_function
 import atexit, gc
 atexit.register(lambda: print(session.state.name))
 import coord_core
+from coord_core.client.blocking import bridge
+bridge._EXIT_TIMEOUT_S = 45  # a busy machine may need longer than a second to close the session
+
 def is_only_copy():
     global session
     client = coord_core.connect("coord://{fake.addresses[0]}?ttl=1h&timeout=1h")

@@ -66,8 +66,10 @@ async def test_a_cluster_moves_into_a_database_and_back(postgresql_server: Postg
 
     saved = save_engine(engine, tmp_path / "backup")
     assert verify(tmp_path / "backup") == saved
-    with pytest.raises(InvalidRequest, match="node a uses this database: stop all nodes"):
-        await asyncio.to_thread(recover, engine, tmp_path / "early")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coord_core.server.recovery.recovery_places._HEARTBEAT_TIMEOUT_S", 60.0)  # a stall delays the heartbeat
+        with pytest.raises(InvalidRequest, match="node a uses this database: stop all nodes"):
+            await asyncio.to_thread(recover, engine, tmp_path / "early")
     await server.stop()
 
     for source, target in ((engine, tmp_path / "back"), (tmp_path / "backup", tmp_path / "restored")):

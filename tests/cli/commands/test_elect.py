@@ -219,6 +219,8 @@ def test_member_joins_is_listed_watched_and_leaves_with_its_process(cluster: Dev
             assert json.loads(line_of(watch))["change"] == "joined"
             rows = json.loads(coord("--url", cluster.url, "group", "ls", "/group/g", "-o", "json").stdout)["members"]
             assert [(row["metadata"], row["label"], row["pid"]) for row in rows] == [("queue=mail", "me", member.pid)]
+            assert member.stderr is not None
+            assert "joined" in member.stderr.readline()  # a signal before this would cancel the join, with another reason
             member.terminate()
             assert member.wait(TIMEOUT_S) == 128 + signal.SIGTERM
         left = json.loads(line_of(watch))

@@ -9,7 +9,7 @@ import subprocess
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from email.message import Message
 from typing import Any
@@ -65,8 +65,8 @@ class Console:
 class ConsoleProcess(Console):
     """A running `coord console`."""
 
-    def __init__(self, cluster_url: str, listen: str = "127.0.0.1:0") -> None:
-        command = [*COORD, "--url", cluster_url, "console", "--listen", listen]
+    def __init__(self, cluster_url: str, listen: str = "127.0.0.1:0", coord: Sequence[str] = COORD) -> None:
+        command = [*coord, "--url", cluster_url, "console", "--listen", listen]
         self.process = subprocess.Popen(tied_to_parent(command), stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -89,8 +89,8 @@ def _read_response(status: int, response: Any) -> Response:
 
 
 @contextlib.contextmanager
-def console(cluster_url: str, listen: str = "127.0.0.1:0") -> Iterator[ConsoleProcess]:
-    found = ConsoleProcess(cluster_url, listen)
+def console(cluster_url: str, listen: str = "127.0.0.1:0", coord: Sequence[str] = COORD) -> Iterator[ConsoleProcess]:
+    found = ConsoleProcess(cluster_url, listen, coord)
     try:
         yield found
     finally:

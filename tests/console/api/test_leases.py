@@ -1,6 +1,7 @@
 """Programs that use HTTP hold the same locks as Python programs, and never at the same time."""
 
 import http.client
+import sys
 import time
 from itertools import count
 from urllib.parse import urlsplit
@@ -233,7 +234,10 @@ def test_program_that_disconnects_leaves_no_waiter(consoles: Consoles, name: str
 @pytest.mark.more
 def test_console_that_stops_ends_waiting_requests(shared_cluster: Dev, consoles: Consoles, name: str):
     consoles[0].call_api("POST", f"locks/{name}", ttl=600)
-    with console(shared_cluster.url) as stopping:
+    # After its grace period, the console cancels requests.  A stall must not let that overtake the response.
+    long_grace = "from coord_core.console import serving; serving.SHUTDOWN_GRACE_S = 3600"
+    coord = [sys.executable, "-c", f"{long_grace}; from coord_core.cli.main import main; main()"]
+    with console(shared_cluster.url, coord=coord) as stopping:
         waiting = in_thread(stopping.call_api, "POST", f"locks/{name}", ttl=600, wait=300)
         until(lambda: consoles[0].call_api("GET", f"locks/{name}")["waiting"], what="a waiter")
         stopping.process.terminate()

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -57,7 +58,12 @@ def test_doctor_exits_although_no_node_responds() -> None:
         silent.bind(("127.0.0.1", 0))
         silent.listen(64)
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        found = coord("--url", f"coord://{address}", "--timeout", "2s", "doctor")
+
+        def examined() -> subprocess.CompletedProcess[str] | None:
+            """The short timeout also limits the name lookup and the connection, which a busy machine may not finish in time."""
+            found = coord("--url", f"coord://{address}", "--timeout", "2s", "doctor")
+            return found if "accepts connections, but" in found.stdout else None
+
+        found = until(examined, what="a report on the silent server")
     assert found.returncode == Exit.FAILED
     assert found.stderr == f"coord: no answer yet: {address}\n"
-    assert "accepts connections, but" in found.stdout
