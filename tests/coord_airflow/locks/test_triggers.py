@@ -226,17 +226,19 @@ async def test_run_keeps_its_lock_when_a_user_ends_the_lock_keeper_task(client: 
 @pytest.mark.more
 async def test_keeper_survives_the_expiry_of_its_watch_session(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """The lock is held in another session."""
-
-    start, sessions = AsyncWatch.start, iter(["lost"])
+    start, sessions, is_watching = AsyncWatch.start, iter(["lost"]), asyncio.Event()
 
     async def fail_once_then_start(watch: AsyncWatch[Any]) -> None:
         if next(sessions, None) == "lost":
             raise coord_core.SessionExpired("an outage was longer than the session's TTL")
         await start(watch)
+        is_watching.set()
 
     monkeypatch.setattr(AsyncWatch, "start", fail_once_then_start)
     held = await asyncio.to_thread(take_lock)
     keeper = Triggerer(LockKeeperTrigger(**held))
+    await until_async(is_watching.is_set, "the keeper watches again")
+    assert keeper.is_pending
     await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, {})
     assert await keeper.event() == {"is_last": False}
 
