@@ -47,6 +47,11 @@ class Podman:
         """Return what it prints.  `check`: it must succeed."""
         return self._run("podman", *words, check=check)
 
+    def wait_healthy(self, container: str) -> None:
+        """Repeat the health check, as Docker does: on a busy machine, one can exceed its timeout."""
+        command = ["podman", "healthcheck", "run", container]
+        until(lambda: subprocess.run(command, env=self._environment, check=False).returncode == 0, f"a healthy {container}")
+
     def compose(self, *words: str) -> None:
         self._run(str(TOOLS / "podman-compose"), "--project-name", PROJECT, "--file", str(self._compose_file), *words)
 
@@ -108,10 +113,10 @@ def check_nodes(podman: Podman, names: Sequence[str], tolerates: int) -> None:
 
     until(status, what="nodes that work")
     for node in nodes:
-        podman("healthcheck", "run", node)
+        podman.wait_healthy(node)
         assert podman("exec", node, "id", "--user") == "10001\n"
     until(lambda: "The console is at https://" in podman("logs", f"{PROJECT}_console_1"), what="the console")
-    podman("healthcheck", "run", f"{PROJECT}_console_1")
+    podman.wait_healthy(f"{PROJECT}_console_1")
     assert podman("exec", nodes[1], "coord", "lock", "/jobs/nightly", "--", "echo", "done") == "done\n"
     podman("exec", nodes[1], "coord", "topic", "create", "/kept")
     podman("stop", *nodes)
