@@ -115,6 +115,8 @@ def make_app(environment):
         result_extended=True,
         worker_prefetch_multiplier=4,
         worker_pool_start_method=environment.get("SHOP_START_METHOD", "fork"),
+        # By default, Celery kills a pool process that needs more than 4 s to start, as a spawned one does on a busy machine.
+        worker_proc_alive_timeout=120,
         # A lost worker process is reported after this long (10 s by default).
         worker_lost_wait=0.2,
         coord_url=environment.get("SHOP_COORD_URL", "coord://127.0.0.1:1/?timeout=300ms"),
