@@ -144,7 +144,7 @@ test-search: setup-more ## search for new bugs: random kills, new examples, new 
 	$(AIRFLOW_PYTEST) $(SEARCH) $(GO_ON) \
 	$(PYTEST) $(PARALLEL) -m 'hypothesis and not slow' --hypothesis-profile search $(GO_ON) \
 	$(BIN)/python -m tests.torture --minutes 3 $(GO_ON) \
-	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 4 $(GO_ON) \
+	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 15 $(GO_ON) \
 	$(BIN)/python -m tests.simulator --seed $(SEARCH_SEED) --seeds 1000 --minutes 6 --mix each $(GO_ON) $(RESULT)
 
 test-engines: setup deps-more ## run users' programs on each of ENGINES="postgresql mariadb etcd", and test newer databases

@@ -80,14 +80,6 @@ def test_named_mix_breaks_no_guarantee(mix: Mix) -> None:
     run(1, mix=mix)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first", range(1_001, 3_001, 25))
-def test_many_more_seeds_break_no_guarantee(first: int) -> None:
-    """The same checks with more seeds, which takes minutes."""
-    for seed in range(first, first + 25):
-        run(seed)
-
-
 @pytest.mark.more
 def test_seed_runs_the_same_way_in_another_process() -> None:
     """Otherwise a failing seed could not be replayed.
