@@ -1,5 +1,6 @@
 """A small disk to fill up: its own tmpfs if this process may mount one, else a directory with a quota."""
 
+import errno
 import os
 import subprocess
 from collections.abc import Callable, Iterator
@@ -32,9 +33,15 @@ class SmallDisk:
 
     def fill(self, leave: int) -> None:
         """Use up all but `leave` bytes of the free space, as other programs would."""
-        more = self.free() - leave
-        if more <= 0:
-            return
+        while (more := self.free() - leave) > 0:
+            try:
+                self._grow_filler(more)
+                return
+            except OSError as error:
+                if error.errno != errno.ENOSPC:  # ENOSPC: the node has written something since `free`
+                    raise
+
+    def _grow_filler(self, more: int) -> None:
         with (self.path / "filler").open("ab") as filler:
             size = filler.seek(0, os.SEEK_END)
             if self.is_real:
