@@ -11,6 +11,7 @@ from coord_core.client.blocking.client import Client as Client
 from coord_core.client.session.effects import SessionState as SessionState
 from coord_core.client.blocking.connecting import attach as attach
 from coord_core.client.detached import Detached as Detached
+from coord_core.client.blocking.detached_lease import DetachedLease as DetachedLease
 
 # Locks and limits
 from coord_core.client.blocking.lock import DistributedLock as DistributedLock
@@ -76,6 +77,7 @@ from coord_core.client.bus.bus import AsyncBusProducer as AsyncBusProducer
 from coord_core.client.resources.candidacy import AsyncCandidacy as AsyncCandidacy
 from coord_core.client.client import AsyncClient as AsyncClient
 from coord_core.client.resources.latch import AsyncCountDownLatch as AsyncCountDownLatch
+from coord_core.client.resources.detached_lease import AsyncDetachedLease as AsyncDetachedLease
 from coord_core.client.resources.election import AsyncDistributedLeaderElection as AsyncDistributedLeaderElection
 from coord_core.client.resources.lock import AsyncDistributedLock as AsyncDistributedLock
 from coord_core.client.resources.group import AsyncDistributedMembershipGroup as AsyncDistributedMembershipGroup

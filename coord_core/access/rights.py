@@ -59,6 +59,7 @@ NEEDS: Final[dict[type, Need]] = {
         Role.READ, commands.OpenSession, commands.CloseSession, commands.OpenAttachment, commands.CloseAttachment, paths=_no_paths
     ),
     **_require_role(Role.USE, commands.HandOff, operations.LimitWait, paths=_no_paths),
+    **_require_role(Role.USE, commands.ExtendDetached),
     **_require_role(Role.USE, commands.OpenDetached, paths=lambda it: (it.name,)),
     **_require_role(Role.ADMIN, *commands.LEADERS_OWN, commands.ClearLostWrites, *get_args(Administration), paths=_no_paths),
     # Listings are filtered (`narrowed`) to what the client may see.

@@ -372,6 +372,11 @@ def hold_ms(hold: Seconds) -> int:
     return _duration_ms("hold", hold, "above 0", HOLD_MS_MAX, least_ms=_SMALLEST_POSITIVE)
 
 
+def lease_ms(lease: Seconds) -> int:
+    """Return the milliseconds for which a process wants to rely on a detached session. Raises `InvalidRequest`."""
+    return _duration_ms("lease", lease, "from 0", HOLD_MS_MAX)
+
+
 def piece_key(key: str) -> str:
     """Return the key under which a piece is parked. Raises `InvalidRequest`."""
     return _check_bounded_text("key", key, PIECE_KEY_BYTES_MAX)

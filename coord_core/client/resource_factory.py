@@ -9,6 +9,7 @@ from coord_core.client.detached import fences
 from coord_core.client.resources import catalog
 from coord_core.client.resources.barrier import AsyncBarrier
 from coord_core.client.resources.counter import AsyncAtomicCounter
+from coord_core.client.resources.detached_lease import AsyncDetachedLease
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.group import AsyncDistributedMembershipGroup
 from coord_core.client.resources.latch import AsyncCountDownLatch
@@ -329,6 +330,18 @@ class AsyncResourceFactory(Core):
             more = listing.more
             after = listing.topics[-1].path if listing.topics else after
         return found
+
+    def detached_lease(self, path: ResourcePath, token: IntLike, session_id: IntLike, *, name: str = "") -> AsyncDetachedLease:
+        """Return a lease with which this process can work under a grant of a detached session.
+
+        Args:
+            path: Name of the lock, the semaphore, the read-write lock or the election.
+            token: The fencing token of the grant, or the epoch of the leadership.
+            session_id: Number of the detached session, from the grant or the holder.
+            name: For work that moves from process to process: leases with the same name are
+                one, and `end` in any of them ends it. Never use a name again after that.
+        """
+        return AsyncDetachedLease(self, self._check_handle_path(path), token, session_id, name)
 
     async def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.

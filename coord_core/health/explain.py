@@ -177,7 +177,7 @@ def _describe_closure(closed: "LockClosure") -> str:
     if closed.reason == "quarantine":
         return f"{until} released it with this quarantine"
     if closed.reason == "replaced":
-        return f"{until} does not hold it, but an earlier process of its session may still assume that it does"
+        return f"{until} does not hold it, but another process of its session may still assume that it does"
     return f"{until} ended without releasing it, and had asked for this delay"
 
 

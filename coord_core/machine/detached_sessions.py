@@ -9,20 +9,24 @@ Rules:
   process exclude each other, as in any session.  What belongs to a process ends with it (`Resource.actor_left`).
 - A replaced process that has not reported its end may trust its locks until its lease ends (`DetachedState.replaced`).  Until
   then, no other session gets these locks (`Locks._end_hold`).
-- Without a process, there is no lease.  The leader expires the session when cluster time reaches `held_until_ms`.  This is an
-  entry of its own, like every end of a session, because no entry may take back what it granted.
+- Without a process, there is no lease.  The leader expires the session when cluster time reaches `ends_ms`.  This is an entry of
+  its own, like every end of a session, because no entry may take back what it granted.
+- Processes that work without having the session extend it, and get `promises`.  The session outlasts them: if it expires or is
+  closed earlier, it is handed off instead.  Only a forced close ends it at once.
 """
 
 from collections.abc import Sequence
 
 from coord_core.access import CLUSTER_TOKEN
+from coord_core.errors import NotHolder
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import NUMBER_MAX
+from coord_core.machine.base.context import Context
 from coord_core.machine.base.detached_state import ACTORS_KEPT, ATTEMPTS_PER_NAME_MAX, PROCESS_ITEMS_MAX, DetachedState
-from coord_core.machine.base.entry import CurrentEntry
+from coord_core.machine.base.promises import EVERYONE, PROMISES_MAX, Promises
 from coord_core.machine.base.resources import IncrementalCleanup, ResourceRegistry
-from coord_core.machine.base.sessions import Attachment, Session, Sessions
-from coord_core.machine.base.versions import VERSION_SLICED
+from coord_core.machine.base.sessions import Attachment, Session
+from coord_core.machine.base.versions import VERSION_PROMISES, VERSION_SLICED
 from coord_core.protocol.commands import (
     ACTOR_BYTES_MAX,
     DETACHED_NAME_BYTES_MAX,
@@ -31,6 +35,7 @@ from coord_core.protocol.commands import (
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
     Attempt,
+    ExtendDetached,
     HandOff,
     OpenDetached,
 )
@@ -38,26 +43,27 @@ from coord_core.protocol.groups import GroupJoin
 from coord_core.protocol.parking import ParkingClaim
 from coord_core.protocol.remote_calls import WorkSubmit
 from coord_core.protocol.results import DetachedOpened, Done, Failed
+from coord_core.protocol.revocations import Extended
 from coord_core.protocol.streams import Subscribe
 from coord_core.protocol.topics import TopicClaim
 from coord_core.protocol.unions import FREEING, Result
-from coord_core.types import AttachmentId, SessionId
+from coord_core.types import AttachmentId, FencingToken, SessionId
 
 _DONE = Done()
+
+#: Checking this many promises takes as long as changing one item.
+_PROMISES_PER_CHANGE = 4
 
 #: Operations whose result belongs to the current process, and does not pass to the next process of a detached session.
 _PROCESS_BOUND_OPERATIONS = frozenset({Subscribe, GroupJoin, WorkSubmit, TopicClaim, ParkingClaim})
 
 
 class DetachedSessions:
-    __slots__ = ("_attempts", "_entry", "_process_bound", "_registry", "_sessions")
+    __slots__ = ("_attempts", "_entry", "_names", "_process_bound", "_registry", "_sessions")
 
-    def __init__(
-        self, entry: CurrentEntry, sessions: Sessions, registry: ResourceRegistry, of_process: Sequence[IncrementalCleanup]
-    ) -> None:
+    def __init__(self, context: Context, registry: ResourceRegistry, of_process: Sequence[IncrementalCleanup]) -> None:
         """`of_process`: the resources that always end with their process."""
-        self._entry = entry
-        self._sessions = sessions
+        self._entry, self._names, self._sessions = context.entry, context.names, context.sessions
         self._registry = registry
         self._process_bound = of_process
         # For each name of a detached session: its attempts, the oldest first.  No list is empty.
@@ -91,16 +97,79 @@ class DetachedSessions:
             return _DONE if detached.former == command.attachment else failures.superseded(detached.name, "process")
         if not 1 <= command.hold_ms <= HOLD_MS_MAX:
             return failures.invalid("hold_ms", f"must be between 1 and {HOLD_MS_MAX} ms")
-        self._before_change(attachment)
-        detached.start_former_leases(self._entry.time_ms)
-        self._end_process(attachment, detached)
+        self._prune_promises(attachment, detached)
         detached.former = attachment.number
-        self._sessions.renumber(session, attachment, AttachmentId(self._entry.index))
         # A newer attempt is waiting for a superseded session to end, so keep such a session for at most one TTL.
         hold_ms = min(command.hold_ms, detached.ttl_ms) if detached.superseded else command.hold_ms
-        detached.held_until_ms = self._entry.time_ms + hold_ms
-        self._entry.effects.leased.append(session.id)
+        self._hold(session, attachment, detached, self._entry.time_ms + hold_ms)
         return _DONE
+
+    def extend(self, command: ExtendDetached) -> Result:
+        failure = _check_extension(command)
+        if failure is not None:
+            return failure
+        session = self._sessions.get(command.session)
+        if session is None:
+            return failures.session_expired(command.session)
+        attachment, detached = session.first, _detached_state(session)
+        if attachment is None or detached is None:
+            return failures.invalid("session", "is not detached: it ends with its process")
+        self._prune_promises(attachment, detached)
+        if not command.lease_ms:
+            detached.promises.end(command.path, command.token, command.actor)
+        if not detached.is_attended:
+            self._entry.effects.leased.append(session.id)  # the session may end earlier now
+        refusal = self._refuse_extension(command, attachment, detached)
+        if refusal is not None:
+            return refusal
+        # A database that can lose this entry limits the promise like any lease.
+        lease_ms, now_ms = min(command.lease_ms, session.lease_ms_max or HOLD_MS_MAX), self._entry.time_ms
+        if lease_ms and not detached.promises.add(command.path, command.token, command.actor, now_ms + lease_ms):
+            return failures.over_limit("grants of a detached session that processes rely on", PROMISES_MAX, PROMISES_MAX + 1)
+        if detached.held_until_ms is not None:
+            until_ms = max(detached.held_until_ms, now_ms + command.hold_ms, now_ms + command.lease_ms)
+            self._hold(session, attachment, detached, until_ms)
+        return Extended(lease_ms)
+
+    def _refuse_extension(self, command: ExtendDetached, attachment: Attachment, detached: DetachedState) -> Result | None:
+        """Return the answer to a process that has to stop."""
+        path, token = command.path, command.token
+        revocation = attachment.revocations.get(path)
+        if revocation is not None and token <= revocation.token:
+            return Extended(0, revocation)
+        if attachment.dismissed:
+            message = f"session {attachment.session} is being ended: stop the work that needs {path}"
+            return failures.refuse(NotHolder, message, path=path, token=token)
+        if detached.superseded:
+            return failures.superseded(detached.name, "attempt")
+        if not self._holds(attachment, path, token):
+            message = f"session {attachment.session} does not hold {path} under token {token}"
+            return failures.refuse(NotHolder, message, path=path, token=token)
+        return None
+
+    def dismiss(self, session: Session) -> bool:
+        """An operator ends a handed-off session: give its work one TTL to stop.  Return False if it has to end now."""
+        attachment, detached = session.first, _detached_state(session)
+        if attachment is None or detached is None or detached.held_until_ms is None or self._entry.version < VERSION_PROMISES:
+            return False
+        self._prune_promises(attachment, detached)
+        attachment.dismissed = True
+        self._shorten_hold(attachment, detached)
+        return self._registry.holdings(attachment) > 0
+
+    def outlast_promises(self, session: Session, *, is_closed: bool) -> bool:
+        """Keep a session that would end now until its promises have ended.  Return False if it has none.
+
+        If it `is_closed`, its work has to stop.  If only its process has died, the others may go on extending it.
+        """
+        attachment, detached = session.first, _detached_state(session)
+        if attachment is None or detached is None:
+            return False
+        self._prune_promises(attachment, detached)
+        if detached.promises:
+            attachment.dismissed |= is_closed
+            self._hold(session, attachment, detached, self._entry.time_ms)
+        return bool(detached.promises)
 
     def retire(self, number: SessionId, hold_ms: int) -> Attachment:
         """Take a session from all its processes for good, but let it keep what it holds for `hold_ms`.  Return its attachment.
@@ -120,6 +189,7 @@ class DetachedSessions:
         detached.attempt, detached.superseded = Attempt(-1, str(number)), True
         detached.attempts.sort(key=_attempt_sort_key)
         detached.held_until_ms = self._entry.time_ms + max(hold_ms, detached.trusted_ms(0, self._entry.time_ms))
+        detached.promises = Promises()  # they name the former tokens, and the hold covers them
         return attachment
 
     # --- checks and notifications ------------------------------------------------------------------------------------------------
@@ -150,8 +220,8 @@ class DetachedSessions:
     def before_close(self, session: Session, number: AttachmentId, *, gently: bool) -> None:
         """Prepare for a close by the process with this number, which has stopped.
 
-        Number 0: an operator closes the session, and guarantees that all its processes have stopped.  With `gently`, former
-        processes may still trust their locks.
+        Number 0: the caller guarantees that all processes of the session have stopped.  With `gently`, former processes may still
+        trust their locks.
         """
         for attachment in session.attachments.values():
             detached = attachment.detached
@@ -160,7 +230,7 @@ class DetachedSessions:
                 if number:
                     detached.record_stopped(number)
                 elif not gently:
-                    detached.replaced = ()
+                    detached.replaced, detached.promises = (), Promises()
 
     def before_expiry(self, session: Session) -> None:
         """Prepare for an expiry.  The last lease started a TTL ago, when the leader applied the takeover."""
@@ -218,11 +288,33 @@ class DetachedSessions:
             return
         self._before_change(predecessor)
         detached.superseded = True
+        self._shorten_hold(predecessor, detached)  # the rest of the hold gives the newer attempt time to request its locks
+
+    def _shorten_hold(self, attachment: Attachment, detached: DetachedState) -> None:
+        """No process can take the session over any more.  If it is handed off, it waits for at most one more TTL."""
         if detached.held_until_ms is not None:
-            # No process can take over this superseded session any more, so keep it for at most one more TTL.  That gives the newer
-            # attempt time to request the session's locks.
             detached.held_until_ms = min(detached.held_until_ms, self._entry.time_ms + detached.ttl_ms)
-            self._entry.effects.leased.append(predecessor.session)
+            self._entry.effects.leased.append(attachment.session)
+
+    def _hold(self, session: Session, attachment: Attachment, detached: DetachedState, until_ms: int) -> None:
+        """Keep the session without a process.  It gets a new number, so an expiry that is under way has no effect."""
+        if detached.is_attended:
+            detached.start_former_leases(self._entry.time_ms)
+            self._end_process(attachment, detached)
+        self._sessions.renumber(session, attachment, AttachmentId(self._entry.index))
+        detached.held_until_ms = until_ms
+        self._entry.effects.leased.append(session.id)
+
+    def _prune_promises(self, attachment: Attachment, detached: DetachedState) -> None:
+        """Prepare a change of the session, and forget the promises that no longer count."""
+        self._before_change(attachment)
+        if detached.promises:
+            self._entry.effects.effort += len(detached.promises) // _PROMISES_PER_CHANGE
+            detached.promises.prune(self._entry.time_ms, lambda path, token: self._holds(attachment, path, token))
+
+    def _holds(self, attachment: Attachment, path: str, token: FencingToken) -> bool:
+        resource = self._names.look_up(path)
+        return resource is not None and resource.holder_under(token) is attachment
 
     def _take_over_session(self, command: OpenDetached, attachment: Attachment, detached: DetachedState) -> Result:
         session = self._sessions.get(attachment.session)
@@ -283,6 +375,17 @@ def _detached_state(session: Session) -> DetachedState | None:
 def _attempt_sort_key(attachment: Attachment) -> tuple[int, str]:
     assert attachment.detached is not None
     return attachment.detached.attempt.number, attachment.detached.attempt.instance
+
+
+def _check_extension(command: ExtendDetached) -> Failed | None:
+    for field, duration_ms in (("hold_ms", command.hold_ms), ("lease_ms", command.lease_ms)):
+        if not 0 <= duration_ms <= HOLD_MS_MAX:
+            return failures.invalid(field, f"must be between 0 and {HOLD_MS_MAX} ms")
+    if len(command.actor) > ACTOR_BYTES_MAX or (command.lease_ms and command.actor == EVERYONE):
+        return failures.invalid("actor", f"must be 1 to {ACTOR_BYTES_MAX} bytes")
+    if not 1 <= command.token <= NUMBER_MAX:
+        return failures.invalid("token", f"must be between 1 and {NUMBER_MAX}")
+    return failures.check_path(command.path)
 
 
 def _check_open_command(command: OpenDetached) -> Failed | None:

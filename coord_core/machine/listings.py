@@ -107,7 +107,9 @@ def _describe_session(session: Session, registry: ResourceRegistry, time_ms: int
     owner = next((attachment.owner for attachment in attachments.values()), None)
     holdings = sum(registry.holdings(attachment) for attachment in attachments.values())
     detached = next((_describe_detached(it.detached, time_ms) for it in attachments.values() if it.detached is not None), None)
-    return ListedSession(session.id, owner, len(attachments), holdings, session.ttl_ms, None, detached, session.token_name)
+    promised_ms = max((it.detached.promises.end_ms() for it in attachments.values() if it.detached is not None), default=0)
+    lease_ms = promised_ms - time_ms if promised_ms > time_ms else None  # the leader adds the lease of the session's own process
+    return ListedSession(session.id, owner, len(attachments), holdings, session.ttl_ms, lease_ms, detached, session.token_name)
 
 
 def _describe_detached(detached: DetachedState, time_ms: int) -> ListedDetached:

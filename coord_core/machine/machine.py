@@ -20,7 +20,7 @@ What the caller (the replica) must do:
 3. Propose a `Tick` when cluster time reaches `next_deadline_ms()`.  It may be in the past already, because one entry fires only a
    limited number of timers.
 4. Answer queries only after a majority has confirmed the leader (dissertation, 6.4).
-5. Propose `EndRevocation` when the last lease has ended that was granted before a revocation (`replica.revocations`).
+5. Propose `EndRevocation` when the last lease and promise from before a revocation have ended (`replica.revocations`).
 6. Propose `SetMachineVersion` only when every member knows that version (`versions`).
 7. Call `end_snapshot` when a snapshot is done or abandoned, and `tear_down` for a state machine that was replaced.
 8. Propose no command at an index that `lost_writes` has reserved.
@@ -72,6 +72,7 @@ from coord_core.protocol.commands import (
     CloseAttachment,
     CloseSession,
     ExpireSession,
+    ExtendDetached,
     HandOff,
     OpenAttachment,
     OpenDetached,
@@ -141,7 +142,7 @@ class Machine:
         self._claimed = [resource for resource in resources if isinstance(resource, Claims)]
         self._streams.watchable = self._registry.watched
         of_process = (self._streams, self._groups, self._topics, self._parking)
-        self._detached_sessions = DetachedSessions(self._entry, self._sessions, self._registry, of_process)
+        self._detached_sessions = DetachedSessions(context, self._registry, of_process)
         self._session_cleanup = SessionCleanup(self._entry, self._sessions, self._registry)
         # The handlers of all operations: those of the resources, and those that can affect several of them.
         self._operations: dict[type[Any], OperationHandler] = {
@@ -162,6 +163,7 @@ class Machine:
             CloseAttachment: self._close_attachment,
             OpenDetached: self._detached_sessions.open,
             HandOff: self._hand_off,
+            ExtendDetached: self._detached_sessions.extend,
             EndRevocation: self._end_revocation,
             Tick: self._tick,
             SetMachineVersion: self._set_version,
@@ -285,6 +287,13 @@ class Machine:
     def revocations(self, session: SessionId) -> Iterator[tuple[Attachment, Revocation]]:
         """Yield what was taken away from the processes of a session: see `Revocations.of`."""
         return self._revocations.of(session)
+
+    def promised_until_ms(self, session: SessionId, index: LogIndex) -> int:
+        """Return the cluster time at which the last promise ends for what a revocation takes away.  0: there is none."""
+        holder, revocation = self._revocations.find(session, index) or (None, None)
+        if holder is None or revocation is None or holder.detached is None:
+            return 0
+        return holder.detached.promises.end_ms(revocation.token)
 
     def is_waiting(self, call: Call) -> bool:
         """Whether this call was applied before, and still waits for its answer: applying it again would change nothing.
@@ -413,14 +422,16 @@ class Machine:
         return SessionOpened(session.id, AttachmentId(session.id), session.generation, session.lease_ms)
 
     def _close_session(self, command: CloseSession) -> Result:
-        session = self._sessions.get(command.session)
-        if session is not None and command.gently and not self._detached_sessions.is_handed_off(session):
-            self._stop_lease_renewal(session)
+        session, detached = self._sessions.get(command.session), self._detached_sessions
+        if session is None:
             return _DONE
-        if session is not None:
-            self._detached_sessions.before_close(session, command.attachment, gently=command.gently)
-        if session is not None and (not command.attachment or command.attachment in session.attachments):
-            self._end_session(session, failures.session_closed(session.id))
+        if command.gently and not detached.is_handed_off(session):
+            self._stop_lease_renewal(session)
+        elif not (command.gently and detached.dismiss(session)):
+            detached.before_close(session, command.attachment, gently=command.gently)
+            is_current = not command.attachment or command.attachment in session.attachments
+            if is_current and not detached.outlast_promises(session, is_closed=True):
+                self._end_session(session, failures.session_closed(session.id))
         return _DONE
 
     def _stop_lease_renewal(self, session: Session) -> None:
@@ -456,10 +467,12 @@ class Machine:
     def _expire_session(self, command: ExpireSession) -> None:
         session = self._sessions.get(command.session)
         if session is not None and session.generation == command.generation:
+            self._detached_sessions.before_expiry(session)
+            if self._detached_sessions.outlast_promises(session, is_closed=False):
+                return
             detached = _session_view(session).detached
             if detached is None or detached.attempt != KEEPS_ANSWER:
                 self._entry.effects.expired = self._describe_expired(session, "" if detached is None else detached.name)
-            self._detached_sessions.before_expiry(session)
             self._end_session(session, failures.session_expired(session.id))
 
     def _describe_expired(self, session: Session, name: str) -> ExpiredSession:

@@ -6,7 +6,7 @@ import msgspec
 
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
 from coord_core.protocol.revocations import EndRevocation
-from coord_core.types import AttachmentId, NodeId, SessionId
+from coord_core.types import AttachmentId, FencingToken, NodeId, SessionId
 
 SESSION_TTL_MS_MIN = 500
 SESSION_TTL_MS_MAX = 24 * 3600 * 1000
@@ -40,13 +40,16 @@ class OpenSession(CommandStruct, frozen=True, tag=1):
 
 
 class CloseSession(CommandStruct, frozen=True, tag=2):
-    """Close a session, and free everything that it holds.  Answers `Done`, also if there is no such session."""
+    """Close a session, and free everything that it holds.  Answers `Done`, also if there is no such session.
+
+    A detached session stays until its promises have ended (`ExtendDetached`), unless both other fields have their defaults.
+    """
 
     session: SessionId
     #: For a detached session: close it only if this id is that of its current process.  0: unconditionally.
     attachment: AttachmentId = AttachmentId(0)
     #: If True, only stop renewing the lease, so that the session's processes stop and leave it.  Whatever remains is freed when the
-    #: lease expires.  A session that was handed off has no lease, and is closed at once.
+    #: lease expires.  A session that was handed off is kept for at most one TTL; before machine version 5, it is closed at once.
     gently: bool = False
 
 
@@ -125,6 +128,27 @@ class HandOff(CommandStruct, frozen=True, tag=10):
     session: SessionId
     attachment: AttachmentId
     hold_ms: int
+
+
+class ExtendDetached(CommandStruct, frozen=True, tag=22):
+    """Keep a detached session for a process that works under one of its grants, but does not have the session.
+
+    The cluster *promises* this process that no other session gets the grant for `lease_ms`.  Each process has its own promise.
+
+    Answers `Extended`.  Fails with `SessionExpired` if the session has ended, with `Superseded` if there is a later attempt, and
+    with `NotHolder` if it is being ended or does not have the grant.  Can be applied twice: that only extends it further.
+    """
+
+    session: SessionId
+    #: The lock, semaphore, read-write lock or election, and the fencing token or epoch under which the session holds it.
+    path: str
+    token: FencingToken
+    #: Up to 16 bytes that identify the process.  Empty: all processes, which is only for ending their promises.
+    actor: bytes
+    #: If the session is handed off, keep it for at least this long.  The cluster uses at least `lease_ms`.
+    hold_ms: int
+    #: 0: the process does not work under the grant, so its promise ends.  That is applied even if the command fails.
+    lease_ms: int
 
 
 class Tick(CommandStruct, frozen=True, tag=6):

@@ -96,3 +96,5 @@ class ElectionState(AnswerStruct, frozen=True, tag=110):
     #: The waiting candidates, the next one first.
     candidates: tuple[Candidate, ...]
     candidates_total: int
+    #: True while the leader's session is being ended, and the cluster waits for its work to stop.
+    dismissed: bool = False

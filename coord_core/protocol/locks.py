@@ -39,8 +39,8 @@ class LockClosure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Why a lock without a holder is not free."""
 
     #: Why nobody may acquire the lock yet: "delay" (the last holder ended without a release), "quarantine" (it was released with a
-    #: quarantine time) or "replaced" (an earlier process of the holder's detached session was replaced without a hand-off, and may
-    #: still consider itself the holder).
+    #: quarantine time) or "replaced" (another process of the holder's detached session may still rely on it: one that was
+    #: replaced without a hand-off, or has a promise).
     reason: str
     #: The fencing token of the last holder.  `LockBreak` with this token opens the lock.
     token: FencingToken
@@ -165,6 +165,8 @@ class LockState(AnswerStruct, frozen=True, tag=101):
     last: LastHolder | None = None
     #: Set while an operator takes the lock away, and waits for the holder to stop.
     breaking: LockBroken | None = None
+    #: True while the holder's session is being ended, and the cluster waits for its work to stop.
+    dismissed: bool = False
 
 
 #: Special values of `ListCursor.shard`.  Nodes of the first release treat them as shard 0, and so list everything in their own

@@ -59,6 +59,8 @@ class ReadWriteParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_ms: int
     token: FencingToken
     writes: bool
+    #: True while its session is being ended, and the cluster waits for its work to stop.
+    dismissed: bool = False
 
 
 class ReadWriteState(AnswerStruct, frozen=True, tag=162):

@@ -7,7 +7,7 @@ because its lease expires, whatever happens to other messages.  See docs/adr/005
 
 import msgspec
 
-from coord_core.protocol.base import CommandStruct
+from coord_core.protocol.base import CommandStruct, ResultStruct
 from coord_core.protocol.locks import LockBroken
 from coord_core.types import FencingToken, LogIndex, SessionId
 
@@ -25,6 +25,15 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     waits: bool
     #: Who broke the lock, and why.  None: it is a leadership.
     broken: LockBroken | None = None
+
+
+class Extended(ResultStruct, frozen=True, tag=70):
+    """The answer to `ExtendDetached`."""
+
+    #: For how long the process may rely on the grant, from the moment when it sent the command.  Can be less than it has asked for.
+    lease_ms: int
+    #: Set if the grant was taken away.  Then nothing was extended.
+    revocation: Revocation | None = None
 
 
 class EndRevocation(CommandStruct, frozen=True, tag=11):

@@ -87,6 +87,8 @@ class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     permits: int
     #: The sort key that a waiter has passed as `order`.
     order: float | None = None
+    #: True while its session is being ended, and the cluster waits for its work to stop.
+    dismissed: bool = False
 
 
 class SemaphoreState(AnswerStruct, frozen=True, tag=122):

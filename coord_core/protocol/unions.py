@@ -121,6 +121,7 @@ Result: TypeAlias = (
     | results.AttachmentOpened
     | results.DetachedOpened
     | results.NotGranted
+    | revocations.Extended
 )
 
 #: Linearizable reads: the machine answers them after a quorum has confirmed the leader.
@@ -283,6 +284,7 @@ Command: TypeAlias = (
     | commands.SetMachineVersion
     | commands.OpenDetached
     | commands.HandOff
+    | commands.ExtendDetached
     | commands.RecordLostWrites
     | commands.ClearLostWrites
     | revocations.EndRevocation

@@ -115,14 +115,14 @@ class LeaderState:
         """Whether `check_expiries` has more sessions to process, without a further event."""
         return bool(self._unseen)
 
-    def check_expiries(self, lease_ms: int) -> None:
+    def check_expiries(self, now_ms: int, lease_ms: int) -> None:
         """Request a confirmed round for every lease that has ended, and find the revocations that have timed out."""
         if self._unseen:
             for session in self._unseen[-LEASES_PER_TURN:]:
                 self._get_session(session)
             del self._unseen[-LEASES_PER_TURN:]
             self._work.add(LeaderState)
-        self._overdue += self._revocations.due(lease_ms, EXPIRIES_PER_TURN)
+        self._overdue += self._revocations.due(lease_ms, self.stamp_ms(now_ms), EXPIRIES_PER_TURN)
         for session in self._leases.due(lease_ms, EXPIRIES_PER_TURN):
             deadline_ms = self._leases.deadline_ms(session)
             if deadline_ms is not None and not self._reads.add(ExpiryCheck(session, deadline_ms)):
@@ -257,7 +257,8 @@ class LeaderState:
         return answer
 
     def _with_remaining_lease(self, row: ListedSession, lease_ms: int) -> ListedSession:
-        return msgspec.structs.replace(row, lease_left_ms=self._remaining_lease_ms(row.session, lease_ms))
+        leases_ms = (row.lease_left_ms, self._remaining_lease_ms(row.session, lease_ms))
+        return msgspec.structs.replace(row, lease_left_ms=max((each for each in leases_ms if each is not None), default=None))
 
     def _remaining_lease_ms(self, session: SessionId, lease_ms: int) -> int | None:
         self._get_session(session)
@@ -273,7 +274,7 @@ class LeaderState:
             self._work.add(LeaderState)
 
     def leased(self, session: SessionId, lease_ms: int) -> None:
-        """A session was opened, taken over or handed off.  An expiry that is under way was for its former lease."""
+        """A session was opened, taken over, handed off or extended.  An expiry that is under way was for its former lease."""
         view = self._machine.session(session)
         if view is not None and not self.is_ending(session):
             self._forget_lease(session)
@@ -330,8 +331,8 @@ class LeaderState:
 
     def _start_lease(self, view: SessionView, lease_ms: int) -> None:
         self._revocations.update(view.session, lease_ms + view.ttl_ms)
-        if view.detached is None or view.detached.held_until_ms is None:
+        ends_ms = None if view.detached is None else view.detached.ends_ms
+        if ends_ms is None:
             self._leases.grant(view.session, view.ttl_ms, lease_ms)
         else:
-            left_ms = view.detached.held_until_ms - self._machine.time_ms
-            self._holds.grant(view.session, left_ms, self._machine.time_ms)
+            self._holds.grant(view.session, 0, ends_ms)

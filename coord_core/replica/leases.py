@@ -73,15 +73,16 @@ class Leases(Generic[Key]):
     def end(self, session: Key) -> None:
         self._ttl.pop(session, None)
         self._deadline.pop(session, None)
-        # Remove ended sessions from the heap.  Most sessions are closed long before their lease ends, and would otherwise stay in
-        # the heap until that deadline.
+        # Remove ended leases from the heap.  Most sessions are closed or get a new lease long before theirs ends, and would
+        # otherwise stay in the heap until that deadline.
         if len(self._heap) > 2 * len(self._deadline) + _STALE_HEAP_ITEMS_MAX:
-            self._heap = [item for item in self._heap if item[1] in self._deadline]
+            watched = dict.fromkeys(key for _, key in self._heap if key in self._deadline)
+            self._heap = [(self._deadline[key], key) for key in watched]
             heapify(self._heap)
 
     def due(self, now_ms: int, limit: int) -> list[Key]:
         """Return up to `limit` sessions whose lease has ended.  Each is returned once, until it is granted again."""
-        found: list[Key] = []
+        found: dict[Key, None] = {}  # the heap also has the earlier leases of a session
         while self._heap and self._heap[0][0] <= now_ms and len(found) < limit:
             _, session = heappop(self._heap)
             deadline = self._deadline.get(session)
@@ -90,8 +91,8 @@ class Leases(Generic[Key]):
             if deadline > now_ms:
                 heappush(self._heap, (deadline, session))
             else:
-                found.append(session)
-        return found
+                found[session] = None
+        return list(found)
 
     def deadline_ms(self, session: Key) -> int | None:
         """Return when the session's lease ends, or None if it has none."""

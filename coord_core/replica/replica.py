@@ -538,7 +538,7 @@ class Replica:
             return
         own = work.take(LeaderState)
         if own and not self._admission.refuses_control:
-            leader_state.check_expiries(lease_ms)
+            leader_state.check_expiries(now_ms, lease_ms)
         if work.take(Membership):
             # A membership change may let all members support a newer state machine version, which the leader itself must propose.
             own = True

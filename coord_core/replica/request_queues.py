@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from coord_core.access import FULL_RIGHTS, Rights
-from coord_core.protocol.commands import CloseAttachment, CloseSession
+from coord_core.protocol.commands import CloseAttachment, CloseSession, ExtendDetached
 from coord_core.protocol.unions import FREEING, Command
 from coord_core.replica.pending_requests import Origin
 
@@ -29,8 +29,8 @@ class QueueLimits:
     turn_bytes_max: int = 2 * 1024 * 1024
 
 
-#: The kinds of commands that free something, and so must be accepted when others are refused.
-CONTROL: frozenset[type] = frozenset({*FREEING, CloseSession, CloseAttachment})
+#: The kinds of commands that free something or keep a lease, and so must be accepted when others are refused.
+CONTROL: frozenset[type] = frozenset({*FREEING, CloseSession, CloseAttachment, ExtendDetached})
 
 
 class Proposal(msgspec.Struct, gc=False):

@@ -2,7 +2,8 @@
 
 The rule: while a revocation waits and is not acknowledged, no keep-alive renews the session's lease.  So every lease under which
 the process may still consider itself the holder was granted before the revocation, and ends by the deadline that the session had
-then.  At that deadline, the leader proposes `EndRevocation`.  How long the revocation took to commit does not matter.
+then.  At that deadline, the leader proposes `EndRevocation`.  How long the revocation took to commit does not matter.  It also
+waits for the promises of a detached session, which the machine does not extend after a revocation.
 
 A new leader knows neither acknowledgements nor earlier leases.  Processes acknowledge again with each keep-alive, and its first
 deadline of a session is later than any that was granted before (`leader_state`).
@@ -16,6 +17,9 @@ from coord_core.types import AttachmentId, LogIndex, SessionId
 #: Maximum number of revocation notices (such as broken locks) in one response, so that it fits into a frame.  The client requests
 #: the next ones at once.
 REVOCATIONS_PER_ANSWER_MAX = 100
+
+#: How often the leader checks whether the promises have ended that a revocation waits for.  Their processes can end them early.
+_PROMISES_POLL_MS = 250
 
 
 class RevocationTracker:
@@ -58,12 +62,18 @@ class RevocationTracker:
                 blocking.append(revocation)
         return unknown[:REVOCATIONS_PER_ANSWER_MAX], blocking
 
-    def due(self, lease_ms: int, limit: int) -> list[EndRevocation]:
-        """Return the commands for up to `limit` revocations that have timed out.
+    def due(self, lease_ms: int, time_ms: int, limit: int) -> list[EndRevocation]:
+        """Return the commands for up to `limit` revocations that have timed out.  `time_ms`: cluster time.
 
         Each is returned once, unless `retry` is called.
         """
-        return [EndRevocation(*key) for key in self._deadlines.due(lease_ms, limit)]
+        commands = []
+        for key in self._deadlines.due(lease_ms, limit):
+            if self._machine.promised_until_ms(*key) > time_ms:
+                self._deadlines.grant(key, _PROMISES_POLL_MS, lease_ms)
+            else:
+                commands.append(EndRevocation(*key))
+        return commands
 
     def retry(self, command: EndRevocation) -> None:
         self._deadlines.watch_again((command.session, command.index))

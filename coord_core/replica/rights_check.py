@@ -27,7 +27,15 @@ from coord_core.machine import Machine
 from coord_core.machine.base.streams import Subscription
 from coord_core.machine.base.versions import VERSION_TOKEN_NAMES
 from coord_core.protocol.administration import Administration
-from coord_core.protocol.commands import CloseAttachment, CloseSession, HandOff, OpenAttachment, OpenDetached, OpenSession
+from coord_core.protocol.commands import (
+    CloseAttachment,
+    CloseSession,
+    ExtendDetached,
+    HandOff,
+    OpenAttachment,
+    OpenDetached,
+    OpenSession,
+)
 from coord_core.protocol.messages import Redirect, Reply, ServerMessage
 from coord_core.protocol.results import Failed
 from coord_core.protocol.streams import Subscribe
@@ -101,7 +109,7 @@ class RightsCheck:
             # This state machine version cannot record the access token that opens a session, so this client could not use its own
             # session.
             return _upgrade_needed_error(rights)
-        if not isinstance(command, CloseSession | OpenAttachment | CloseAttachment | HandOff):
+        if not isinstance(command, CloseSession | OpenAttachment | CloseAttachment | HandOff | ExtendDetached):
             return None
         owner = machine.token_name_of(command.session)
         if owner is None:
@@ -109,7 +117,7 @@ class RightsCheck:
         if _may_use_session_of(rights, owner):
             return None
         what, session = type(command).__name__, f"session {command.session}"
-        if isinstance(command, OpenAttachment | HandOff):
+        if isinstance(command, OpenAttachment | HandOff | ExtendDetached):
             return None if rights.are_full else _foreign_session_error(rights, command.session, "PermissionDenied")
         if rights.role < Role.OPERATE or rights.namespaces:
             return denied(rights, f"{what} for {session} of another token", Role.OPERATE, " for all namespaces")
@@ -166,7 +174,7 @@ class RightsCheck:
 
 def _describe_subject(request: Request | Renewal) -> str:
     """Return the subject of a request, for the log."""
-    if isinstance(request, Renewal | CloseSession | OpenAttachment | CloseAttachment | HandOff):
+    if isinstance(request, Renewal | CloseSession | OpenAttachment | CloseAttachment | HandOff | ExtendDetached):
         return f"session {request.session}"
     return ", ".join(map(quoted, paths_of(request)))
 

@@ -74,5 +74,5 @@ class Timeline:
         return [(self.time_ms, Tick())] if deadline_ms is not None and deadline_ms <= self.time_ms else []
 
     def _session_end_ms(self, view: SessionView) -> int:
-        held_until_ms = None if view.detached is None else view.detached.held_until_ms
-        return self.lease_ends[view.session] if held_until_ms is None else held_until_ms
+        ends_ms = None if view.detached is None else view.detached.ends_ms
+        return self.lease_ends[view.session] if ends_ms is None else ends_ms

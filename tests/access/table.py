@@ -90,7 +90,7 @@ ROWS: dict[str, set[type]] = {
     },
     "send and receive on a message bus": set(),
     "park work, and get it back": {parking.Park, parking.Unpark, parking.ParkingClaim, parking.ParkingCommit},
-    "continue a detached session": {commands.OpenDetached, commands.HandOff},
+    "continue a detached session": {commands.OpenDetached, commands.HandOff, commands.ExtendDetached},
     "break a lock": {locks.LockBreak},
     "remove a member from a group": {groups.GroupRemove},
     "call parked work": {parking.CallNext},

@@ -31,7 +31,7 @@ def confirm_round(reads: Reads, number: int | None) -> list[WaitingRead]:
 
 def test_lease_that_was_not_renewed_expires():
     leading, reads = new_leader_state()
-    leading.check_expiries(TTL_MS)
+    leading.check_expiries(TTL_MS, TTL_MS)
     [check] = confirm_round(reads, reads.begin())
     assert isinstance(check, ExpiryCheck)
     assert leading.still_due(check)
@@ -40,13 +40,13 @@ def test_lease_that_was_not_renewed_expires():
 def test_expiry_check_queued_before_a_renewal_does_not_expire_the_session():
     """Later keep-alives wait in the next round, and must be served first (found by the model: stale_check)."""
     leading, reads = new_leader_state()
-    leading.check_expiries(TTL_MS)
+    leading.check_expiries(TTL_MS, TTL_MS)
     number = reads.begin()
     assert leading.renew(Renewal((1, 1), SESSION, 1), TTL_MS) == KeptAlive(1, TTL_MS)
     [check] = confirm_round(reads, number)
     assert isinstance(check, ExpiryCheck)
     assert not leading.still_due(check)
-    leading.check_expiries(2 * TTL_MS)
+    leading.check_expiries(2 * TTL_MS, 2 * TTL_MS)
     [own] = confirm_round(reads, reads.begin())
     assert isinstance(own, ExpiryCheck)
     assert leading.still_due(own)
@@ -66,7 +66,7 @@ def test_handed_off_session_expires_at_its_cluster_time_deadline_and_not_by_a_le
     leading = LeaderState(Term(1), machine, Reads(Work()), Work(), 0, 0)
     machine.apply(LogIndex(2), 0, HandOff(session, AttachmentId(1), 5_000))
     leading.leased(session, 0)
-    leading.check_expiries(10 * TTL_MS)
+    leading.check_expiries(10 * TTL_MS, 10 * TTL_MS)
     assert leading.own_commands(4_999, 1) == []
     assert leading.own_commands(5_000, 1) == [ExpireSession(session, 2)]
     assert leading.own_commands(5_001, 1) == []
@@ -78,7 +78,7 @@ def test_new_leader_expires_handed_off_sessions_on_time():
     session = open_detached(machine, 1, b"a")
     machine.apply(LogIndex(2), 0, HandOff(session, AttachmentId(1), 5_000))
     leading = LeaderState(Term(2), machine, Reads(Work()), Work(), 70_000, 70_000)
-    leading.check_expiries(70_000 + 2 * TTL_MS)
+    leading.check_expiries(70_000 + 2 * TTL_MS, 70_000 + 2 * TTL_MS)
     assert leading.own_commands(70_000 + 4_999, 1) == []
     assert leading.own_commands(70_000 + 5_000, 1) == [ExpireSession(session, 2)]
 
@@ -88,7 +88,7 @@ def test_process_that_takes_over_a_session_during_its_expiry_keeps_it_alive():
     machine, reads = Machine(), Reads(Work())
     session = open_detached(machine, 1, b"a")
     leading = LeaderState(Term(1), machine, reads, Work(), 0, 0)
-    leading.check_expiries(TTL_MS)
+    leading.check_expiries(TTL_MS, TTL_MS)
     [check] = confirm_round(reads, reads.begin())
     assert isinstance(check, ExpiryCheck)
     assert leading.still_due(check)
@@ -138,9 +138,9 @@ def new_leader_with_sessions(
 
 def collect_expired(leading: LeaderState, reads: Reads, lease_ms: int) -> list[SessionId]:
     """Take turns at that time until nothing is left to do; return the sessions whose leases have run out."""
-    leading.check_expiries(lease_ms)
+    leading.check_expiries(lease_ms, lease_ms)
     while leading.has_unseen:
-        leading.check_expiries(lease_ms)
+        leading.check_expiries(lease_ms, lease_ms)
     number = reads.begin()
     checks = [] if number is None else confirm_round(reads, number)
     return sorted({check.session for check in checks if isinstance(check, ExpiryCheck) and leading.still_due(check)})
@@ -151,7 +151,7 @@ def test_new_leader_starts_session_leases_over_several_loop_iterations(monkeypat
     leading, machine, _ = new_leader_with_sessions(monkeypatch)
     looks = [machine.looks]
     while leading.has_unseen:
-        leading.check_expiries(5_000)
+        leading.check_expiries(5_000, 5_000)
         looks.append(machine.looks)
     assert looks == [0, 3, 6, 9, 10]
 
@@ -159,7 +159,7 @@ def test_new_leader_starts_session_leases_over_several_loop_iterations(monkeypat
 def test_session_expires_on_time_even_if_the_new_leader_has_not_started_its_lease_yet(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its lease starts with the leadership, however late the leader processes it."""
     leading, _, reads = new_leader_with_sessions(monkeypatch)
-    leading.check_expiries(5_000)
+    leading.check_expiries(5_000, 5_000)
     assert collect_expired(leading, reads, 5_000 + TTL_MS - 1) == []
     assert collect_expired(leading, reads, 5_000 + TTL_MS) == list(range(1, 11))
 

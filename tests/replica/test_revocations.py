@@ -46,7 +46,7 @@ class Leader:
         return self.state.renew(renewal, now_ms)
 
     def ended(self, now_ms):
-        self.state.check_expiries(now_ms)
+        self.state.check_expiries(now_ms, now_ms)
         return [command.index for command in self.state.own_commands(now_ms, 0) if isinstance(command, EndRevocation)]
 
 

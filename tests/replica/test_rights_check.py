@@ -8,7 +8,16 @@ from coord_core.access import FULL_RIGHTS, Rights, Role
 from coord_core.access.approvals import APPROVAL_PATHS, Approval, encode
 from coord_core.machine import Machine
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
-from coord_core.protocol.commands import Attempt, CloseAttachment, CloseSession, HandOff, OpenAttachment, OpenDetached, OpenSession
+from coord_core.protocol.commands import (
+    Attempt,
+    CloseAttachment,
+    CloseSession,
+    ExtendDetached,
+    HandOff,
+    OpenAttachment,
+    OpenDetached,
+    OpenSession,
+)
 from coord_core.protocol.groups import GroupJoin
 from coord_core.protocol.locks import Granted, LockAcquire, LockList, LockRelease, LockRows, SessionList
 from coord_core.protocol.messages import (
@@ -89,13 +98,14 @@ def test_client_cannot_act_in_a_session_of_another_access_token() -> None:
         (OpenAttachment(alices, OWNER), "PermissionDenied"),
         (CloseAttachment(alices, attachment), "PermissionDenied"),
         (HandOff(alices, attachment, 1_000), "PermissionDenied"),
+        (ExtendDetached(alices, "/shop/l", 1, b"bob", 1_000, 1_000), "PermissionDenied"),
     ):
         refused = cluster.do(BOB, command)
         assert isinstance(refused, Failed), command
         assert refused.code == code
         assert "'bob'" in refused.message
     assert cluster.ask(BOB, KeepAlive(1, alices, 1)).code == "SessionExpired"
-    assert len(cluster.facts_of(PermissionRefused)) == 6
+    assert len(cluster.facts_of(PermissionRefused)) == 7
     # Alice's session is unaffected.
     assert isinstance(cluster.ask(ALICE, KeepAlive(1, alices, 1)), KeptAlive)
     assert isinstance(cluster.do(ALICE, call(alices, 2, LockAcquire("/shop/m", 0, OWNER))), Granted)

@@ -151,6 +151,8 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
     def is_leader(self, epoch: IntLike) -> bool:
         """Return whether anyone leads in epoch `epoch`, as the cluster knows it now.
 
+        It is false as soon as an operator transfers the leadership, or ends the leader's session.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """

@@ -192,6 +192,9 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
     def is_held(self, token: IntLike) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.
 
+        It stays true while an operator takes the lock away and waits for the holder. To find out
+        whether work may continue, use `check`.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
@@ -228,8 +231,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         """Return why and for how long the lock is closed; None if it is held or free.
 
         A closed lock has no holder, and nobody gets it. It is closed while a `lock_delay` or a
-        `quarantine` runs, or after a process of a detached session was replaced without a
-        hand-off.
+        `quarantine` runs, or while another process of a detached session may still rely on
+        it.
 
         Returns:
             A record with `reason` ("delay", "quarantine" or "replaced"), `token` and `owner` of

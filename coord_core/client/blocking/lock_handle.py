@@ -7,7 +7,7 @@ from functools import wraps
 from types import TracebackType
 from typing import NoReturn, ParamSpec, TypeVar
 
-from coord_core.client.arguments import check_not_deferred, no_generator_function, plain_function
+from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
 from coord_core.client.resources.attempt import AsyncAttempt
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle
@@ -131,14 +131,17 @@ class LockHandle(Blocking[H]):
         """The current grant; None if this handle holds nothing."""
         return self._to_blocking_grant(self._current_grant())
 
-    def check(self) -> None:
-        """Ask the cluster whether this handle still holds what it was granted.
+    def check(self, token: IntLike | None = None) -> None:
+        """Ask the cluster whether the work under this handle's grant may continue.
+
+        Args:
+            token: Ask about the grant with this fencing token instead, whichever process has it.
 
         Raises:
-            LockLost: It does not. Stop the work that needs the lock.
+            LockLost: The grant is lost, or an operator is taking it away. Stop the work.
             Unavailable: No node answered, and the lease still runs. Try again.
         """
-        self._client.run(self._inner.check)
+        self._client.run(lambda: self._inner.check(token))
 
     def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever thread.

@@ -11,6 +11,7 @@ from coord_core.client.blocking.barrier import Barrier
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.bus import DistributedMessageBus
 from coord_core.client.blocking.counter import AtomicCounter
+from coord_core.client.blocking.detached_lease import DetachedLease
 from coord_core.client.blocking.election import DistributedLeaderElection
 from coord_core.client.blocking.group import DistributedMembershipGroup
 from coord_core.client.blocking.latch import CountDownLatch
@@ -315,6 +316,18 @@ class ResourceFactory(Bridge):
             Unavailable: The cluster did not answer; try again.
         """
         return self.run(lambda: self._inner.topics(prefix, limit))
+
+    def detached_lease(self, path: ResourcePath, token: IntLike, session_id: IntLike, *, name: str = "") -> DetachedLease:
+        """Return a lease with which this process can work under a grant of a detached session.
+
+        Args:
+            path: Name of the lock, the semaphore, the read-write lock or the election.
+            token: The fencing token of the grant, or the epoch of the leadership.
+            session_id: Number of the detached session, from the grant or the holder.
+            name: For work that moves from process to process: leases with the same name are
+                one, and `end` in any of them ends it. Never use a name again after that.
+        """
+        return DetachedLease(self, self._inner.detached_lease(path, token, session_id, name=name))
 
     def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.

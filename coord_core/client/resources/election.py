@@ -279,11 +279,14 @@ class AsyncDistributedLeaderElection:
     async def is_leader(self, epoch: IntLike) -> bool:
         """Return whether anyone leads in epoch `epoch`, as the cluster knows it now.
 
+        It is false as soon as an operator transfers the leadership, or ends the leader's session.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        number, leader = check_int("epoch", epoch), await self.leader()
-        return leader is not None and leader.epoch == number and leader.candidate != LEAVING
+        number, state = check_int("epoch", epoch), await self._fetch_state(0)
+        leader = state.leader
+        return leader is not None and leader.epoch == number and leader.candidate != LEAVING and not state.dismissed
 
     async def leader(self) -> Candidate | None:
         """Return who leads now: session, host, process id, label and epoch. None: nobody.

@@ -25,7 +25,7 @@ from coord_core.client.arguments import (
 from coord_core.client.forms import finishes
 from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error
+from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error, dismissed_error
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
 from coord_core.errors import CoordError, InvalidRequest, LockLost, NotHolder, OutcomeUnknown, RetryableError
@@ -347,6 +347,9 @@ class AsyncDistributedLock(AsyncLockHandle):
     async def is_held(self, token: IntLike) -> bool:
         """Return whether anyone holds the lock under `token`, as the cluster knows it now.
 
+        It stays true while an operator takes the lock away and waits for the holder. To find out
+        whether work may continue, use `check`.
+
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
@@ -386,8 +389,8 @@ class AsyncDistributedLock(AsyncLockHandle):
         """Return why and for how long the lock is closed; None if it is held or free.
 
         A closed lock has no holder, and nobody gets it. It is closed while a `lock_delay` or a
-        `quarantine` runs, or after a process of a detached session was replaced without a
-        hand-off.
+        `quarantine` runs, or while another process of a detached session may still rely on
+        it.
 
         Returns:
             A record with `reason` ("delay", "quarantine" or "replaced"), `token` and `owner` of
@@ -419,6 +422,8 @@ class AsyncDistributedLock(AsyncLockHandle):
             raise broken_error(self.path, token, breaking.by, breaking.reason)
         if last is not None and last.token == token and last.broken_by is not None:
             raise broken_error(self.path, token, last.broken_by, last.reason)
+        if state.dismissed and state.holder is not None and state.holder.token == token:
+            raise dismissed_error(self.path, token)
         return state.holder
 
 

@@ -20,8 +20,10 @@ import msgspec
 
 from coord_core.client import arguments
 from coord_core.client.arguments import (
+    IntLike,
     Seconds,
     check_bool,
+    check_int,
     check_not_deferred,
     coroutine_function,
     no_generator_function,
@@ -137,7 +139,7 @@ class AsyncGrant:
             self._check_held_locally()
             raise
         if holder is None or (holder.token, holder.session, holder.attachment) != (self.token, self.session_id, self.attachment_id):
-            raise LockLost(f"{self.path} is not held under token {self.token} any more: stop work that needs it", token=self.token)
+            raise _not_held_error(self.path, self.token)
 
     async def __aenter__(self) -> "AsyncGrant":
         self._start_work(callers.caller())
@@ -307,17 +309,25 @@ class AsyncLockHandle(ABC):
         return None if held is None else held.grant
 
     @callers.records_caller
-    async def check(self) -> None:
-        """Ask the cluster whether this handle still holds what it was granted.
+    async def check(self, token: IntLike | None = None) -> None:
+        """Ask the cluster whether the work under this handle's grant may continue.
+
+        Args:
+            token: Ask about the grant with this fencing token instead, whichever process has it.
 
         Raises:
-            LockLost: It does not. Stop the work that needs the lock.
+            LockLost: The grant is lost, or an operator is taking it away. Stop the work.
             Unavailable: No node answered, and the lease still runs. Try again.
         """
-        grant = self.grant
-        if grant is None:
+        if token is not None:
+            number = FencingToken(check_int("token", token))
+            holder = await self._query_holder(number) if number else None
+            if holder is None or holder.token != number:
+                raise _not_held_error(self.path, number)
+        elif (grant := self.grant) is None:
             raise LockLost(f"this handle does not hold {self.path}")
-        await grant.check()
+        else:
+            await grant.check()
 
     async def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever task.
@@ -550,7 +560,10 @@ class AsyncLockHandle(ABC):
 
     @abstractmethod
     async def _query_holder(self, token: FencingToken) -> Party | None:
-        """Query the cluster for the holder of `token`. An answer after the end of the current lease is useless."""
+        """Query the cluster for the holder of `token`. Raises `LockLost` if an operator is taking the grant away.
+
+        An answer after the end of the current lease is useless.
+        """
 
     @abstractmethod
     async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None:
@@ -696,6 +709,15 @@ def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> Lock
     """Return the error for the holder of a lock that an operator has broken."""
     who = by.describe()
     return LockLost(f"{path} was taken from token {token} by {who}: {reason}", token=token, broken_by=who, reason=reason)
+
+
+def dismissed_error(path: str, token: FencingToken) -> LockLost:
+    """Return the error for a holder whose session an operator is ending."""
+    return LockLost(f"the session that holds {path} under token {token} is being ended: stop work that needs it", token=token)
+
+
+def _not_held_error(path: str, token: FencingToken) -> LockLost:
+    return LockLost(f"{path} is not held under token {token} any more: stop work that needs it", token=token)
 
 
 def _lost_while_waiting(error: OutcomeUnknown, why_lost: LostError | None) -> CoordError:

@@ -10,7 +10,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_limit
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants
+from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants, dismissed_error
 from coord_core.client.runtime import callers
 from coord_core.client.tricks.forced_gc import collect_while
 from coord_core.errors import InvalidRequest
@@ -197,4 +197,6 @@ class AsyncReadWriteHandle(AsyncLockHandle):
     async def _query_holder(self, token: FencingToken) -> ReadWriteParty | None:
         query = ReadWriteInfo(self._full_path, 1, 0, token)
         state: ReadWriteState = await self._client.driver().ask(query, timeout_ms=self._client.check_timeout_ms())
+        if state.holders and state.holders[0].dismissed:
+            raise dismissed_error(self.path, token)
         return next(iter(state.holders), None)

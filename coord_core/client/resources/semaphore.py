@@ -10,7 +10,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Order, Seconds, check_bool, check_int, check_limit, sort_key, warn_if_truncated
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job
+from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, dismissed_error
 from coord_core.client.runtime import callers
 from coord_core.protocol.base import Owner
 from coord_core.protocol.semaphores import (
@@ -197,7 +197,10 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
 
     async def _query_holder(self, token: FencingToken) -> SemaphoreParty | None:
         query = SemaphoreInfo(self._full_path, 1, 0, token)
-        return next(iter((await self._fetch_state(query, self._client.check_timeout_ms())).holders), None)
+        holder = next(iter((await self._fetch_state(query, self._client.check_timeout_ms())).holders), None)
+        if holder is not None and holder.dismissed:
+            raise dismissed_error(self.path, token)
+        return holder
 
     async def _fetch_state(self, query: SemaphoreInfo, timeout_ms: int | None = None) -> SemaphoreState:
         state: SemaphoreState = await self._client.driver().ask(query, timeout_ms=timeout_ms)

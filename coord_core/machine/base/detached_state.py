@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from coord_core.machine.base.promises import PromiseRow, Promises
 from coord_core.protocol.commands import Attempt
 from coord_core.types import AttachmentId, LogIndex, RequestNumber
 
@@ -71,6 +72,7 @@ class DetachedRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held_until_ms: int | None
     inherited: RequestNumber
     replaced: tuple[FormerProcess, ...]
+    promises: tuple[PromiseRow, ...] = ()
 
 
 class DetachedState:
@@ -82,6 +84,7 @@ class DetachedState:
         "held_until_ms",
         "inherited",
         "name",
+        "promises",
         "replaced",
         "superseded",
         "ttl_ms",
@@ -97,8 +100,10 @@ class DetachedState:
         self.superseded = False
         #: The id of the last process that handed off the session.  0: none.
         self.former = AttachmentId(0)
-        #: The cluster time at which a handed-off session ends unless a process takes it over.  None: a process is using it.
+        #: The cluster time until which a handed-off session waits for a process to take it over.  None: a process is using it.
         self.held_until_ms: int | None = None
+        #: What processes that work without having the session may rely on.
+        self.promises = Promises()
         #: Requests up to this number are from earlier processes.  The current process can take over what they hold or wait for.
         self.inherited = RequestNumber(0)
         #: Replaced processes that may still believe that they hold the session's locks, in order.  At most ACTORS_KEPT.
@@ -110,6 +115,11 @@ class DetachedState:
     @property
     def is_attended(self) -> bool:
         return self.held_until_ms is None
+
+    @property
+    def ends_ms(self) -> int | None:
+        """The cluster time at which a handed-off session ends.  None: a process is using it."""
+        return None if self.held_until_ms is None else max(self.held_until_ms, self.promises.end_ms())
 
     def is_later_than(self, other: "DetachedState | None") -> bool:
         """Whether `other` is a lower attempt of the same name."""
@@ -132,18 +142,19 @@ class DetachedState:
             self.replaced = tuple(it.with_deadline(time_ms) for it in self.replaced)
 
     def trusted_ms(self, token: int, time_ms: int) -> int:
-        """Return for how long a former process may still trust a grant with this token."""
+        """Return for how long a former process, or one with a promise, may still trust a grant with this token.  0: any grant."""
         untils_ms = (it.with_deadline(time_ms).until_ms or 0 for it in self.replaced if token < it.index)
-        return max(0, max(untils_ms, default=0) - time_ms)
+        return max(time_ms, self.promises.end_ms(token), *untils_ms) - time_ms
 
     def row(self, number: AttachmentId) -> DetachedRow:
         said = number, self.ttl_ms, self.name, self.attempt, tuple(self.actors)
-        return DetachedRow(*said, self.superseded, self.former, self.held_until_ms, self.inherited, self.replaced)
+        promises = self.promises.rows()
+        return DetachedRow(*said, self.superseded, self.former, self.held_until_ms, self.inherited, self.replaced, promises)
 
     @classmethod
     def restored(cls, row: DetachedRow) -> "DetachedState":
         detached = cls(row.name, row.attempt, row.ttl_ms)
         detached.actors = list(row.actors)
         detached.superseded, detached.former, detached.held_until_ms = row.superseded, row.former, row.held_until_ms
-        detached.inherited, detached.replaced = row.inherited, row.replaced
+        detached.inherited, detached.replaced, detached.promises = row.inherited, row.replaced, Promises(row.promises)
         return detached

@@ -28,6 +28,7 @@ from coord_core.protocol.results import Failed
 from coord_core.types import FencingToken
 
 if TYPE_CHECKING:
+    from coord_core.machine.base.sessions import Attachment
     from coord_core.machine.base.snapshot import Snapshot
 
 
@@ -118,9 +119,9 @@ class Named:
         """The tokens of the current holders, the newest last.  Includes ended sessions that are not freed yet."""
         return ()
 
-    def is_held_under(self, token: FencingToken) -> bool:
-        """Whether a session that is alive holds it with this token."""
-        return token in self.tokens
+    def holder_under(self, token: FencingToken) -> "Attachment | None":
+        """Return the attachment that holds it with this token.  It may have ended, and not be freed yet."""
+        return None
 
 
 N = TypeVar("N", bound=Named)
@@ -196,7 +197,8 @@ class Names:
             return failure
         resource = self.look_up(fence.path)
         tokens = () if resource is None else resource.tokens
-        if resource is not None and resource.is_held_under(fence.token):
+        holder = None if resource is None else resource.holder_under(fence.token)
+        if holder is not None and holder.alive:
             return None
         newest = next(reversed(tokens), 0)
         now = f"now under {newest}" if newest else "nobody holds it"

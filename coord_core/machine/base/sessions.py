@@ -36,7 +36,7 @@ _SHARDS = 64
 
 #: The approximate size of a snapshot row, without its cached responses.
 _ROW_BYTES = 48
-_REVOCATION_BYTES = 256
+_WITH_PATH_BYTES = 256
 
 #: An empty dict, shared by all client processes that have no pending revocations.
 _NO_REVOCATIONS: Mapping[str, Revocation] = {}
@@ -111,8 +111,8 @@ class Attachment:
         #: Maps the path of each lock or leadership that is being taken from this process to its revocation, in log order.  Only the
         #: module `revocations` changes this mapping.
         self.revocations = _NO_REVOCATIONS
-        #: True if an operator is ending the session, so its lease is not renewed.  Session objects are immutable, so the flag is
-        #: stored with the session's first client process.
+        #: True if the session is being ended, so its lease is not renewed: by an operator, or by a close that waits for promises.
+        #: Session objects are immutable, so the flag is stored with the session's first client process.
         self.dismissed = False
         #: Set to False before cleanup starts, so that nothing is granted to a client process that has ended.
         self.alive = True
@@ -132,7 +132,8 @@ class Attachment:
         window, size = self.window.row()
         revocations = tuple(self.revocations.values())
         row = AttachmentRow(self.id, self.session, self.owner, window, detached, revocations, self.dismissed)
-        return ATTACHMENT, row, size + _ROW_BYTES + _REVOCATION_BYTES * len(revocations)
+        with_paths = len(revocations) + (0 if detached is None else len(detached.promises))
+        return ATTACHMENT, row, size + _ROW_BYTES + _WITH_PATH_BYTES * with_paths
 
 
 class Session:
@@ -208,6 +209,12 @@ class Sessions:
 
     def ids(self) -> list[SessionId]:
         return list(self._sessions)
+
+    def is_dismissed(self, number: SessionId) -> bool:
+        """Return whether a session is being ended, and its processes have to stop."""
+        session = self.get(number)
+        first = None if session is None else session.first
+        return first is not None and first.dismissed
 
     def attachment(self, attachment: AttachmentId) -> Attachment:
         """Return an attachment that is alive, or has ended and still holds something.  Raises KeyError if there is none."""
@@ -318,4 +325,7 @@ def _attachment_state(attachment: Attachment) -> tuple[Any, ...]:
     state: tuple[Any, ...] = (attachment.id, owner, window.forgotten.low_water, window.forgotten.ranges, answers)
     if attachment.revocations or attachment.dismissed:
         state = (*state, list(attachment.revocations.values()), attachment.dismissed)
-    return state if attachment.detached is None else (*state, msgspec.structs.astuple(attachment.detached.row(attachment.number)))
+    if attachment.detached is None:
+        return state
+    *fields, promises = msgspec.structs.astuple(attachment.detached.row(attachment.number))
+    return (*state, fields, promises) if promises else (*state, fields)

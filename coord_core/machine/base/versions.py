@@ -33,6 +33,8 @@ What each version added:
         a session remembers that an operator ends it, and a detached one ends with its attachment (`machine._close_session`)
         a member can announce a change after it has made it (`groups`)
         a waiter or a candidate can get a new timeout, and keep its place (`machine._change_wait_timeout`)
+    5   processes can extend a detached session that they don't have, and it outlasts what they were promised (`promises`)
+        an operator who ends a handed-off session waits for its work, as for any other (`detached_sessions`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -40,7 +42,7 @@ from coord_core.errors import ReleaseTooOld
 VERSION_FIRST = 1
 
 #: The newest version that this release knows.
-VERSION_MAX = 4
+VERSION_MAX = 5
 
 #: From this version on, one log entry changes at most ENTRY_WORK_MAX items.
 VERSION_SLICED = 2
@@ -87,6 +89,9 @@ VERSION_TERM_NONCE = 4
 
 #: From this version on, the leader can limit the leases of a session.
 VERSION_LIMITED_LEASES = 4
+
+#: From this version on, a handed-off session that an operator ends keeps what it holds until its work has stopped.
+VERSION_PROMISES = 5
 
 
 def check_known(version: int, what: str) -> None:

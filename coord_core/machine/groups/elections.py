@@ -99,8 +99,8 @@ class Election(Named):
     def tokens(self) -> HeldTokens:
         return (FencingToken(self.leader.epoch),)
 
-    def is_held_under(self, token: FencingToken) -> bool:
-        return token in self.tokens and self.leader.attachment.alive
+    def holder_under(self, token: FencingToken) -> Attachment | None:
+        return self.leader.attachment if token in self.tokens else None
 
 
 class CandidacyRow(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
@@ -554,7 +554,8 @@ class Elections:
         if isinstance(election, Failed):
             return election
         candidates = tuple(map(self._describe_candidate, islice(election.waiting.values(), named)))
-        return ElectionState(self._describe_leader(election), candidates, len(election.waiting))
+        dismissed = self._sessions.is_dismissed(election.leader.attachment.session)
+        return ElectionState(self._describe_leader(election), candidates, len(election.waiting), dismissed)
 
     def _describe_leader(self, election: Election) -> Candidate:
         leader = self._describe_candidate(election.leader)

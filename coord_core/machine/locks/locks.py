@@ -4,8 +4,8 @@ Rules:
 - A lock exists (its name is bound) exactly while it is held or closed.  An entry that frees a lock also grants it to the first
   waiter, removes it, or closes it.  So there is no free lock with waiters.
 - *Closed* means: nobody holds the lock, and nobody gets it yet.  Either its holder released it with a quarantine; or its holder had
-  asked for a delay and ended without a release; or a replaced process may still consider itself the holder.  A timer opens it in
-  cluster time.
+  asked for a delay and ended without a release; or another process of its detached session may still rely on it.  A timer opens
+  it in cluster time.
 - A token is the index of the entry that granted the lock.  No entry grants a lock twice.  All waiters that end in an entry leave
   their queues before anything is released, so none of them gets a lock that it would lose at once.  Locks that a timer opened are
   granted at the end of the entry, after its command (`open_due`).
@@ -110,8 +110,8 @@ class Lock(Queued):
     def tokens(self) -> HeldTokens:
         return () if self.holder is None else (self.holder.token,)
 
-    def is_held_under(self, token: FencingToken) -> bool:
-        return self.holder is not None and self.holder.token == token and self.holder.attachment.alive
+    def holder_under(self, token: FencingToken) -> Attachment | None:
+        return self.holder.attachment if self.holder is not None and self.holder.token == token else None
 
     def has_capacity(self, permits: int) -> bool:
         """Whether a new request would get the lock at once."""
@@ -318,7 +318,7 @@ class Locks(Claims[Lock]):
     def _end_hold(self, lock: Lock, claim: Claim, how: str, reason: str = "", closed_ms: int = 0) -> None:
         """End the holder's claim.  `how`: see `LastHolder.how`.
 
-        Close the lock for `closed_ms`, or for as long as a replaced process may consider itself the holder.
+        Close the lock for `closed_ms`, or for as long as another process of a detached session may rely on it.
         """
         self._record_last_holder(lock, claim, how)
         if claim.attachment.detached is not None and (trusted_ms := self._former_lease_left_ms(claim)) > closed_ms:
@@ -476,7 +476,8 @@ class Locks(Claims[Lock]):
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(lock, claim)) for claim in named)
         holder = None if lock.holder is None else self._describe_holder_or_waiter(lock.holder)
-        return LockState(holder, waiters, len(queue(lock)), self._describe_closure(lock), last, lock.breaking)
+        dismissed = holder is not None and self._sessions.is_dismissed(holder.session)
+        return LockState(holder, waiters, len(queue(lock)), self._describe_closure(lock), last, lock.breaking, dismissed)
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> LockParty:
         since_ms = self._entry.time_ms - claim.since_ms

@@ -73,4 +73,4 @@ class ReadWriteLocks(Semaphores):
 
 def _convert_to_reader_or_writer(party: SemaphoreParty) -> ReadWriteParty:
     writes = party.permits == PERMITS_MAX
-    return ReadWriteParty(party.session, party.attachment, party.owner, party.since_ms, party.token, writes)
+    return ReadWriteParty(party.session, party.attachment, party.owner, party.since_ms, party.token, writes, party.dismissed)

@@ -85,8 +85,8 @@ class Semaphore(Queued):
     def tokens(self) -> HeldTokens:
         return self.holders
 
-    def is_held_under(self, token: FencingToken) -> bool:
-        return token in self.holders and self.holders[token].attachment.alive
+    def holder_under(self, token: FencingToken) -> Attachment | None:
+        return self.holders[token].attachment if token in self.holders else None
 
     def has_capacity(self, permits: int) -> bool:
         """Whether a new request would get this many permits at once."""
@@ -397,7 +397,8 @@ class Semaphores(Claims[Semaphore]):
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> SemaphoreParty:
         attachment, since_ms = claim.attachment, self._entry.time_ms - claim.since_ms
-        return SemaphoreParty(attachment.session, attachment.number, claim.owner, since_ms, claim.token, claim.permits, order)
+        terms = claim.token, claim.permits, order, self._sessions.is_dismissed(attachment.session)
+        return SemaphoreParty(attachment.session, attachment.number, claim.owner, since_ms, *terms)
 
 
 def _check_permits(operation: SemaphoreAcquire) -> Failed | None:

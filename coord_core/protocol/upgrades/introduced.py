@@ -216,9 +216,16 @@ GroupUpdate up_to
 LimitWait request wait_ms
 """
 
+_VERSION_5 = """
+ExtendDetached session path token actor hold_ms lease_ms
+Extended lease_ms revocation
+Revocation index path token waits broken
+"""
+
 INTRODUCED: Mapping[int, str] = {
     1: _VERSION_1,
     2: _VERSION_2,
     3: _VERSION_3,
     4: _VERSION_4,
+    5: _VERSION_5,
 }

@@ -86,7 +86,8 @@ async def renew_cluster(
     if kept:
         logger.warning(
             "%d of them had a long TTL or were handed off, so nobody else gets what they hold until that time is over.  `coord "
-            "sessions ls` shows them with the attempt -1.  If their work has stopped, end them with `coord sessions kill`",
+            "sessions ls` shows them with the attempt -1.  If their work has stopped, end them with `coord sessions kill "
+            "--force`",
             kept,
         )
 
@@ -137,7 +138,8 @@ def _remaining_hold_ms(machine: Machine, session: SessionView, waited_ms: int) -
     if session.detached is None or not _holds_resources(machine, session):
         return 0
     until_ms = session.detached.held_until_ms
-    return session.ttl_ms - waited_ms if until_ms is None else until_ms - machine.time_ms
+    held_ms = session.ttl_ms - waited_ms if until_ms is None else until_ms - machine.time_ms
+    return max(held_ms, session.detached.promises.end_ms() - machine.time_ms)
 
 
 def _holds_resources(machine: Machine, session: SessionView) -> bool:
