@@ -372,9 +372,9 @@ def hold_ms(hold: Seconds) -> int:
     return _duration_ms("hold", hold, "above 0", HOLD_MS_MAX, least_ms=_SMALLEST_POSITIVE)
 
 
-def lease_ms(lease: Seconds) -> int:
+def lease_ms(lease: Seconds, argument: str = "lease") -> int:
     """Return the milliseconds for which a process wants to rely on a detached session. Raises `InvalidRequest`."""
-    return _duration_ms("lease", lease, "from 0", HOLD_MS_MAX)
+    return _duration_ms(argument, lease, "from 0", HOLD_MS_MAX)
 
 
 def piece_key(key: str) -> str:

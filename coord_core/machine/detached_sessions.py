@@ -116,7 +116,10 @@ class DetachedSessions:
             return failures.invalid("session", "is not detached: it ends with its process")
         self._prune_promises(attachment, detached)
         if not command.lease_ms:
-            detached.promises.end(command.path, command.token, command.actor)
+            by_ms = command.within_ms and self._entry.time_ms + command.within_ms
+            detached.promises.end(command.path, command.token, command.actor, by_ms)
+            if command.final and self._holds(attachment, command.path, command.token):
+                detached.promises.seal(command.path, command.token)
         if not detached.is_attended:
             self._entry.effects.leased.append(session.id)  # the session may end earlier now
         refusal = self._refuse_extension(command, attachment, detached)
@@ -142,6 +145,8 @@ class DetachedSessions:
             return failures.refuse(NotHolder, message, path=path, token=token)
         if detached.superseded:
             return failures.superseded(detached.name, "attempt")
+        if detached.promises.is_sealed(path, token):
+            return failures.refuse(NotHolder, f"another process has ended the work under {path}", path=path, token=token)
         if not self._holds(attachment, path, token):
             message = f"session {attachment.session} does not hold {path} under token {token}"
             return failures.refuse(NotHolder, message, path=path, token=token)
@@ -166,10 +171,11 @@ class DetachedSessions:
         if attachment is None or detached is None:
             return False
         self._prune_promises(attachment, detached)
-        if detached.promises:
-            attachment.dismissed |= is_closed
-            self._hold(session, attachment, detached, self._entry.time_ms)
-        return bool(detached.promises)
+        if not detached.promises.end_ms():
+            return False
+        attachment.dismissed |= is_closed
+        self._hold(session, attachment, detached, self._entry.time_ms)
+        return True
 
     def retire(self, number: SessionId, hold_ms: int) -> Attachment:
         """Take a session from all its processes for good, but let it keep what it holds for `hold_ms`.  Return its attachment.
@@ -378,7 +384,7 @@ def _attempt_sort_key(attachment: Attachment) -> tuple[int, str]:
 
 
 def _check_extension(command: ExtendDetached) -> Failed | None:
-    for field, duration_ms in (("hold_ms", command.hold_ms), ("lease_ms", command.lease_ms)):
+    for field, duration_ms in (("hold_ms", command.hold_ms), ("lease_ms", command.lease_ms), ("within_ms", command.within_ms)):
         if not 0 <= duration_ms <= HOLD_MS_MAX:
             return failures.invalid(field, f"must be between 0 and {HOLD_MS_MAX} ms")
     if len(command.actor) > ACTOR_BYTES_MAX or (command.lease_ms and command.actor == EVERYONE):

@@ -149,6 +149,10 @@ class ExtendDetached(CommandStruct, frozen=True, tag=22):
     hold_ms: int
     #: 0: the process does not work under the grant, so its promise ends.  That is applied even if the command fails.
     lease_ms: int
+    #: With a `lease_ms` of 0: the promise ends within this time, instead of at once.
+    within_ms: int = 0
+    #: With a `lease_ms` of 0: from now on, no process can extend the session for this grant.
+    final: bool = False
 
 
 class Tick(CommandStruct, frozen=True, tag=6):

@@ -73,6 +73,9 @@ class Cluster(Log):
     def end(self, actor=b"a"):
         return self.extend(actor, 0)
 
+    def end_all(self, within_ms):
+        self.apply(ExtendDetached(self.session, PATH, self.token, b"", 0, 0, within_ms, final=True))
+
     def take_away(self, way):
         if way == "kill":
             self.apply(CloseSession(self.session, gently=True))
@@ -200,6 +203,28 @@ def test_operator_waits_no_longer_once_all_processes_have_stopped(kind, way):
     cluster.run(2 * TTL_MS)
     cluster.end(b"")
     cluster.run(300)
+    assert cluster.rival_has_it()
+
+
+@each_kind
+@pytest.mark.parametrize(("lease_ms", "waits_ms"), [(HOLD_MS, 5_000), (1_000, 1_000)])
+def test_final_end_gives_the_work_time_to_stop_and_nobody_extends_it(kind, lease_ms, waits_ms):
+    cluster = Cluster(kind)
+    cluster.extend(lease_ms=lease_ms)
+    cluster.end_all(5_000)
+    digest, cluster.machine = cluster.machine.digest(), restored(cluster.machine)
+    assert cluster.machine.digest() == digest
+    cluster.fail_over()
+    assert [code(cluster.extend(b"a")), code(cluster.extend(b"keeper", 0, HOLD_MS))] == ["NotHolder"] * 2
+    cluster.take_up(b"next").exit()
+    assert cluster.passes_on_after(waits_ms)
+
+
+@each_kind
+def test_final_end_without_promises_does_not_delay_a_close(kind):
+    cluster = Cluster(kind)
+    cluster.end_all(5_000)
+    cluster.take_up(b"next").exit()
     assert cluster.rival_has_it()
 
 

@@ -71,7 +71,7 @@ class DetachedLease(Blocking[AsyncDetachedLease]):
         """
         self._client.run(lambda: self._inner.extend(hold, lease=lease))
 
-    def end(self, *, everyone: bool = False) -> None:
+    def end(self, *, everyone: bool = False, within: Seconds = 0, final: bool = False) -> None:
         """Report that the work has stopped, so that the next holder does not wait for this lease.
 
         The session keeps the lock. This lease cannot be extended again. Can be repeated.
@@ -79,9 +79,12 @@ class DetachedLease(Blocking[AsyncDetachedLease]):
         Args:
             everyone: End the leases of all processes. Use it only if you know that they have
                 stopped, for example because they were killed.
+            within: The work will have stopped in this many seconds, so the leases end then.
+            final: From now on, `extend` raises `LockLost` in all processes. Use it before you
+                release the lock, if a process may still extend its lease.
 
         Raises:
             Unavailable: Not confirmed. The lease ends by itself.
             UnsupportedVersion: Not all nodes are upgraded.
         """
-        self._client.run(lambda: self._inner.end(everyone=everyone))
+        self._client.run(lambda: self._inner.end(everyone=everyone, within=within, final=final))

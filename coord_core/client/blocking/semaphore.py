@@ -125,6 +125,14 @@ class DistributedSemaphore(LockHandle[AsyncDistributedSemaphore]):
         """
         return self._client.run(lambda: self._inner.state(holders, waiters))
 
+    def holder(self, token: IntLike) -> SemaphoreParty | None:
+        """Return who holds permits under the fencing token `token`. None: nobody.
+
+        Raises:
+            Unavailable: The cluster did not answer; try again.
+        """
+        return self._client.run(lambda: self._inner.holder(token))
+
     def holders(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
         """Return who holds permits, in the order in which they were granted.
 

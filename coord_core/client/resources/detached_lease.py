@@ -99,7 +99,7 @@ class AsyncDetachedLease:
         margin_ms = self._client.driver().session.config.margin_ms(granted_ms)
         self._deadline_ms = max(self._deadline_ms, sent_ms + granted_ms - margin_ms)
 
-    async def end(self, *, everyone: bool = False) -> None:
+    async def end(self, *, everyone: bool = False, within: Seconds = 0, final: bool = False) -> None:
         """Report that the work has stopped, so that the next holder does not wait for this lease.
 
         The session keeps the lock. This lease cannot be extended again. Can be repeated.
@@ -107,20 +107,24 @@ class AsyncDetachedLease:
         Args:
             everyone: End the leases of all processes. Use it only if you know that they have
                 stopped, for example because they were killed.
+            within: The work will have stopped in this many seconds, so the leases end then.
+            final: From now on, `extend` raises `LockLost` in all processes. Use it before you
+                release the lock, if a process may still extend its lease.
 
         Raises:
             Unavailable: Not confirmed. The lease ends by itself.
             UnsupportedVersion: Not all nodes are upgraded.
         """
         actor = b"" if check_bool("everyone", everyone) else self._actor
+        within_ms, final = arguments.lease_ms(within, "within"), check_bool("final", final)
         self._why_over = self._why_over or f"this process has ended its lease of {self.path}"
         with contextlib.suppress(LockLost):
-            await self._send(actor, 0, 0)
+            await self._send(actor, 0, 0, within_ms, final=final)
 
-    async def _send(self, actor: bytes, hold_ms: int, lease_ms: int) -> int:
+    async def _send(self, actor: bytes, hold_ms: int, lease_ms: int, within_ms: int = 0, *, final: bool = False) -> int:
         """Return the lease that the cluster grants."""
         path, token = self.path, self.token
-        command = ExtendDetached(self.session_id, self._client.full_path(path), token, actor, hold_ms, lease_ms)
+        command = ExtendDetached(self.session_id, self._client.full_path(path), token, actor, hold_ms, lease_ms, within_ms, final)
         try:
             extended: Extended = await self._client.driver().command(command)
         except OutcomeUnknown as error:

@@ -159,6 +159,15 @@ class AsyncDistributedSemaphore(AsyncLockHandle):
             SemaphoreInfo(self._full_path, check_limit("holders", holders), check_limit("waiters", waiters))
         )
 
+    async def holder(self, token: IntLike) -> SemaphoreParty | None:
+        """Return who holds permits under the fencing token `token`. None: nobody.
+
+        Raises:
+            Unavailable: The cluster did not answer; try again.
+        """
+        state = await self._fetch_state(SemaphoreInfo(self._full_path, 1, 0, FencingToken(check_int("token", token, 1))))
+        return next(iter(state.holders), None)
+
     async def holders(self, limit: IntLike = 100) -> Sequence[SemaphoreParty]:
         """Return who holds permits, in the order in which they were granted.
 

@@ -217,7 +217,7 @@ LimitWait request wait_ms
 """
 
 _VERSION_5 = """
-ExtendDetached session path token actor hold_ms lease_ms
+ExtendDetached session path token actor hold_ms lease_ms within_ms final
 Extended lease_ms revocation
 Revocation index path token waits broken
 """

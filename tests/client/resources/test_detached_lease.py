@@ -56,6 +56,16 @@ async def test_close_frees_the_lock_when_all_leases_have_ended(shell, node, clie
     assert await shell.go(client.lock("/l").acquire, 60)
 
 
+async def test_final_end_shortens_the_leases_of_the_others_and_stops_them(shell, client, grant):
+    first, second = (client.detached_lease("/l", grant.token, grant.session_id) for _ in range(2))
+    await shell.go(first.extend, HOUR_S)
+    await shell.go(lambda: second.end(everyone=True, within=600, final=True))
+    with pytest.raises(LockLost, match="has ended the work"):
+        await shell.go(first.extend, HOUR_S)
+    (row,) = [row for row in (await shell.go(client.list_sessions)).rows if row.session == grant.session_id]
+    assert 0 < row.lease_left_ms <= 600_000
+
+
 async def test_extension_names_the_operator_who_has_broken_the_lock(shell, client, grant):
     lease = client.detached_lease("/l", grant.token, grant.session_id)
     await shell.go(lease.extend, HOUR_S)
