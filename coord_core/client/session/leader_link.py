@@ -96,6 +96,11 @@ _RECENT_FAILURE_MS = 1_000
 #: each node that did not answer.
 _RESPONSE_TIMEOUT_MS = 500
 _BACKOFF_FACTOR = 1.6
+#: A timer that fires this late shows that this process is busy.
+_LATE_MS = 20
+#: An attempt gets this many further turns of a busy process after its time.  To connect and get a Welcome takes about six, and
+#: more with TLS.
+_LATE_TURNS_MAX = 16
 
 
 class LeaderLink:
@@ -110,6 +115,8 @@ class LeaderLink:
         # handshake.
         self._failed_handshakes = 0
         self._is_securing = False
+        # How many turns the current attempt has got after its time.
+        self._late_turns = 0
         #: The node that is connected or being connected to; the last one otherwise.
         self.address = ""
         #: The cluster's members, from this or an earlier connection; empty before the first.
@@ -168,7 +175,18 @@ class LeaderLink:
     def dial(self, now_ms: int) -> None:
         self.phase, self.until_ms = Phase.DIALING, now_ms + self.route.answer_ms_max()
         self.connect_to = self.address
-        self._is_securing = False
+        self._is_securing, self._late_turns = False, 0
+
+    def waits_longer(self, now_ms: int) -> bool:
+        """The time of the attempt is over.  Return whether it gets another turn, because this process is the one that is slow.
+
+        If the turns of its event loop are long, no attempt is complete in time.  New attempts would only make the turns longer.
+        """
+        if now_ms - self.until_ms < _LATE_MS or self._late_turns == _LATE_TURNS_MAX:
+            return False
+        self._late_turns += 1
+        self.until_ms = now_ms + 1
+        return True
 
     def securing(self, now_ms: int) -> None:
         """Extend the timeout, because the TLS handshake starts.

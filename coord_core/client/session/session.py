@@ -753,7 +753,7 @@ class ClientSession:
     def _on_link_timeout(self) -> None:
         if self._link.phase is Phase.RESTING:
             self._link.dial(self.now_ms)
-        else:
+        elif not self._link.waits_longer(self.now_ms):
             is_connected = self._link.phase is Phase.GREETING
             self._link.unanswered()
             self._leave_node(SILENT if is_connected else "no answer in time")
