@@ -45,7 +45,7 @@ from coord_core.machine.base.sessions import Attachment, Session, SessionView
 from coord_core.machine.base.snapshot import Snapshot
 from coord_core.machine.base.snapshot_format import CHUNK_BYTES_MAX, ChunkWriter, Header
 from coord_core.machine.base.snapshot_restore import SnapshotRestore
-from coord_core.machine.base.streams import RECORD, Streams
+from coord_core.machine.base.streams import RECORD, Stream, Streams
 from coord_core.machine.base.versions import VERSION_MAX, VERSION_REVOCATIONS, check_known
 from coord_core.machine.detached_sessions import DetachedSessions
 from coord_core.machine.groups.elections import Elections
@@ -60,7 +60,7 @@ from coord_core.machine.locks.semaphores import Semaphore, Semaphores
 from coord_core.machine.parking.parking import KeyQueues, Parking
 from coord_core.machine.session_cleanup import SessionCleanup
 from coord_core.machine.topics.topics import Topics
-from coord_core.machine.values.counters import Counters
+from coord_core.machine.values.counters import Counter, Counters
 from coord_core.machine.values.deduplication import PublishedOnce
 from coord_core.machine.values.transactions import Transactions
 from coord_core.machine.values.values import Value, Values
@@ -94,6 +94,8 @@ _CANCELLED = NotGranted("cancelled")
 
 #: Scanning this many items takes as long as changing one.
 _SCANS_PER_CHANGE = 8
+
+_AGELESS_KINDS = frozenset({Value.kind, Counter.kind, Stream.kind})
 
 _canonical_encoder = msgspec.msgpack.Encoder(order="deterministic")
 
@@ -253,6 +255,10 @@ class Machine:
         """Return the cluster time at which the next entry is needed.  It can be in the past.  None: nothing to do."""
         timer_ms, slice_ms = self._timers.next_deadline_ms(), self._session_cleanup.next_deadline_ms()
         return slice_ms if timer_ms is None else timer_ms if slice_ms is None else min(timer_ms, slice_ms)
+
+    def depends_on_time(self) -> bool:
+        """Whether the state has a timer, or a resource that shows its age, such as a held lock."""
+        return bool(self._timers) or any(names for kind, names in self._names.by_kind.items() if kind not in _AGELESS_KINDS)
 
     def session_ids(self) -> list[SessionId]:
         """Return the ids of all sessions, for the leases of a new leader."""

@@ -12,7 +12,7 @@ The server's loop and the simulator use the same code.
 - `pending_requests`: which client waits for the answer to which command.
 - `reads`: rounds of confirmation by a majority, shared by reads, keep-alives and expiry checks.
 - `leader_state`: the state that only a leader has.  `leases`: how long each session lives, on the leader's clock. `revocations`:
-  blocks the lease renewals of a process until it has acknowledged a revocation.
+  blocks the lease renewals of a process until it has acknowledged a revocation.  `idle_time`: when an idle leader logs the time.
 - `push/`: messages that clients get without a request.
 - `record_buffer`: messages of topics on their way to the disk.  `fetches`: answers clients that read them.
 - `entry_format`: the format of a log entry.
@@ -26,6 +26,7 @@ from coord_core.replica.config import ReplicaConfig, SnapshotConfig
 from coord_core.replica.effects import ChunkRead, Effects, ReplicaStatus
 from coord_core.replica.entry_format import decode_entry
 from coord_core.replica.facts import (
+    ChangeWaits,
     CommandsAccepted,
     CommandsRefused,
     DiskAnswers,
@@ -59,6 +60,7 @@ from coord_core.replica.snapshot_transfer import PeerMessage, SnapshotAck, Snaps
 from coord_core.replica.standby_state import StandbyState, WarmStart
 
 __all__ = [
+    "ChangeWaits",
     "ChunkRead",
     "CommandsRefused",
     "CommandsAccepted",

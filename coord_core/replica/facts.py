@@ -48,6 +48,15 @@ class Stalled:
 
 
 @dataclass(frozen=True, slots=True)
+class ChangeWaits:
+    """A leader that is new, or has stalled, postpones a change of the members until it knows which nodes answer."""
+
+    #: "remove" or "admit".
+    action: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotTaken:
     """This node's own snapshot is on its disk.  The log starts after `log_index`."""
 
@@ -214,6 +223,7 @@ Fact: TypeAlias = (
     | SessionsEnded
     | LockBroken
     | Stalled
+    | ChangeWaits
     | SnapshotTaken
     | SnapshotAbandoned
     | SnapshotSent

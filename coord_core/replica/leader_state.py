@@ -8,7 +8,8 @@ an election timeout.  The lease of a session that this leader has not seen yet c
 sees a session when a client asks about it or renews it, and at the latest within the next turns, LEASES_PER_TURN in each.
 
 Cluster time is the timestamp of the last applied entry plus the leader's monotonic time since it became ready.  Without a leader,
-cluster time stops, so sessions outlive a failover.  A node with a `timeline` takes cluster time and the ends of leases from there.
+cluster time stops, so sessions outlive a failover.  An idle leader logs the time for its successor (`idle_time`).  A node with a
+`timeline` takes cluster time and the ends of leases from there.
 """
 
 from collections.abc import Sequence
@@ -28,6 +29,7 @@ from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import TopicFetch
 from coord_core.protocol.unions import Answer, Command, Query
 from coord_core.replica.fetches import Fetches
+from coord_core.replica.idle_time import IdleTime
 from coord_core.replica.leases import Leases
 from coord_core.replica.reads import ExpiryCheck, QueryRead, Reads, Renewal, WaitingRead
 from coord_core.replica.revocations import RevocationTracker
@@ -52,6 +54,7 @@ class LeaderState:
         "_expired",
         "_expiring",
         "_holds",
+        "_idle",
         "_leases",
         "_machine",
         "_overdue",
@@ -95,6 +98,7 @@ class LeaderState:
         #: then their clients have given up, or the operator's client repeats its request.
         self._dismissed: set[SessionId] = set()
         self._tick_under_way = False
+        self._idle = IdleTime(machine)
         #: Whether the log has an entry that raises the state machine's version and is not applied yet.
         self.raises_version = False
         #: When this leadership started, on the clock that measures leases.  Leases of sessions that this leader has not processed
@@ -151,6 +155,13 @@ class LeaderState:
             commands.append(SetMachineVersion(version_known_to_all))
             self.raises_version = True
         return commands
+
+    def idle_commands(self, now_ms: int) -> list[Command]:
+        """Return a Tick if the log must record cluster time.  It need not if nothing depends on it, or if a timeline keeps it."""
+        if self._tick_under_way or self._timeline is not None or not self._idle.needs_tick(self.stamp_ms(now_ms)):
+            return []
+        self._tick_under_way = bool(self._holds) or self._machine.depends_on_time()
+        return [Tick()] if self._tick_under_way else []
 
     def _build_expiry(self, view: SessionView) -> ExpireSession:
         self._ending[view.session] = view.generation
@@ -227,23 +238,30 @@ class LeaderState:
         return view.dismissed or view.session in self._dismissed
 
     def answer(self, items: Sequence[WaitingRead], fetches: Fetches, now_ms: int, lease_ms: int) -> list[tuple[int, ServerMessage]]:
-        """Answer requests after a majority has confirmed this leader.  `fetches` answers those that read messages."""
+        """Answer requests after a majority has confirmed this leader.  Queries that exceed the limit of a turn follow later."""
         answers: list[tuple[int, ServerMessage]] = []
         for item in items:
             match item:
-                case QueryRead(origin, TopicFetch() as query):
-                    fetches.fetch(origin, query, self._machine, self.stamp_ms(now_ms))
-                case QueryRead(origin, ParkingFetch() as query):
-                    fetches.fetch_deliveries(origin, query, self._machine)
-                case QueryRead((connection, seq), query, rights):
-                    answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)
-                    answers.append((connection, Told(seq, without_secrets(rights, answer))))
+                case QueryRead():
+                    self._reads.queries.add(item)
                 case Renewal((connection, _)):
                     if (renewed := self.renew(item, lease_ms)) is not None:
                         answers.append((connection, renewed))
                 case ExpiryCheck():
                     self.still_due(item)
-        return answers
+        return answers + self._reads.queries.serve(lambda item: self._answer_query(item, fetches, now_ms, lease_ms))
+
+    def _answer_query(self, item: QueryRead, fetches: Fetches, now_ms: int, lease_ms: int) -> list[tuple[int, ServerMessage]]:
+        """Return the answer, unless it waits for the disk.  Then `fetches` has it later."""
+        query, before = item.query, len(fetches.replies)
+        if type(query) is TopicFetch:
+            fetches.fetch(item.origin, query, self._machine, self.stamp_ms(now_ms))
+        elif type(query) is ParkingFetch:
+            fetches.fetch_deliveries(item.origin, query, self._machine)
+        else:
+            answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)
+            return [(item.origin[0], Told(item.origin[1], without_secrets(item.rights, answer)))]
+        return [fetches.replies.pop()] if len(fetches.replies) > before else []
 
     def with_leases(self, query: Query, answer: Answer, lease_ms: int) -> Answer:
         """Add the remaining time of leases to an answer, because the machine does not know it."""
@@ -268,6 +286,7 @@ class LeaderState:
     def ticked(self) -> None:
         """A Tick was applied."""
         self._tick_under_way = False
+        self._idle.ticked()
         deadline_ms = self._machine.next_deadline_ms()
         if deadline_ms is not None and deadline_ms <= self._machine.time_ms:
             # More timers are due, because one Tick entry fires only a limited number: schedule another.

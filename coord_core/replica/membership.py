@@ -14,7 +14,8 @@ The rules:
 - *A leader that is to be removed hands over first*, and its successor removes it.  So no node leads a cluster to which it does not
   belong.
 - *A removal must leave a majority of voters that have answered lately*, unless it is forced.  A leader that is new, or whose
-  process was stopped, has no recent answers: it lets such a request wait for two election timeouts.
+  process was stopped, has no recent answers: it lets such a request wait until it has run for two election timeouts.  Short stalls
+  during the wait do not restart it, or a busy leader would never replace a node.
 - *A removed member is forgotten only when this node would know of the removal after a crash* (`RaftNode.keep_commit`).
 """
 
@@ -40,7 +41,7 @@ from coord_core.raft.node import RaftNode
 from coord_core.raft.progress import ProgressState
 from coord_core.raft.ready import PeerProgress
 from coord_core.raft.refusals import RaftRefused, TransferRefused
-from coord_core.replica.facts import MemberChanged
+from coord_core.replica.facts import ChangeWaits, MemberChanged
 from coord_core.replica.health.health_reports import ClusterHealth
 from coord_core.replica.member_ids import everyone
 from coord_core.replica.pending_requests import Origin
@@ -108,10 +109,13 @@ class Membership:
         self._pending_change_origin: Origin | None = None
         #: Whether leadership is being transferred for the first request in `_requests`.
         self._handing_over = False
-        #: Ticks for which this node has led without a stall.  After a few ticks, all healthy nodes have answered this leader.
+        #: Ticks for which this node has led, since the last stall that counts.  After a few, all healthy nodes have answered it.
         self._led_ticks = 0
         #: Whether a request is waiting only because this node has not led long enough to know which nodes are healthy.
         self._awaits_active_nodes = False
+        #: The change that waits for that, and whether it was reported.
+        self._waiting_change: ChangeWaits | None = None
+        self._is_wait_reported = False
         #: The current version of the state machine, and the one that this leader has proposed.
         self._machine_version = self._proposed_version = 0
         #: Nodes that cannot join, with the reason.
@@ -194,9 +198,18 @@ class Membership:
         if self._joining:
             self._joining = {name: (caller, ticks - 1) for name, (caller, ticks) in self._joining.items() if ticks > 1}
 
-    def stalled(self) -> None:
-        """The process was stopped for a while: earlier answers of other nodes do not count any more."""
-        self._led_ticks = 0
+    def stalled(self, ticks: int) -> None:
+        """The process was stopped for this long: earlier answers of other nodes do not count any more.
+
+        They still count for a request that waits already, because they are newer than it is.  But not after a long stall.
+        """
+        if not self._awaits_active_nodes or ticks >= 2 * self._raft.election_timeout_ticks:
+            self._led_ticks = 0
+
+    def take_facts(self) -> list[ChangeWaits]:
+        """Return the change that has started to wait, if there is one."""
+        was_reported, self._is_wait_reported = self._is_wait_reported, self._awaits_active_nodes
+        return [self._waiting_change] if self._waiting_change and self._awaits_active_nodes and not was_reported else []
 
     def ask(self, origin: Origin, request: Administration) -> ServerMessage | None:
         """Queue a request.  Return a refusal if the queue is full."""
@@ -273,7 +286,7 @@ class Membership:
                 f"{self._node_name(node_id)} is the only voter, and a cluster needs one; let another node join first"
             )
         if not force and not self._knows_active_nodes:
-            self._awaits_active_nodes = True
+            self._awaits_active_nodes, self._waiting_change = True, ChangeWaits("remove", self._node_name(node_id))
             return None
         if not force and (problem := self._removal_problem(node_id)):
             raise Unsafe(f"{problem}.  Repair or start these nodes, or let another one join first; --force removes it all the same")
@@ -328,7 +341,7 @@ class Membership:
                 self._append_change(change)
         except CoordError as error:
             if not self._knows_active_nodes:
-                self._awaits_active_nodes = True
+                self._awaits_active_nodes, self._waiting_change = True, ChangeWaits("admit", caller.name)
                 return
             # Convert a Raft error to `Unavailable`: the joining node would not recognize the Raft error, and would stop retrying.
             self.turned_away.append((caller, Unavailable(error.message) if isinstance(error, RaftRefused) else error))

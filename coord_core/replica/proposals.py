@@ -218,6 +218,9 @@ class Proposals:
 
     def _propose_leader_commands(self, leader_state: LeaderState, version: int, now_ms: int, stamp_ms: int) -> None:
         own = leader_state.own_commands(now_ms, self._membership.machine_version())
+        # An idle cluster must not use up the space that is left for releases, nor log an entry that full disks would never take.
+        if not self._admission.is_short:
+            own += leader_state.idle_commands(now_ms)
         if not own:
             return
         for command in own:

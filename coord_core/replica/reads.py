@@ -8,15 +8,21 @@ before the expiry check of its session is served before it.
 If each round is a write to a shared storage (`RaftConfig.reads_rest_on_disk`), keep-alives wait for each other, up to
 KEEP_ALIVES_GATHER_MS.  Reads and expiry checks start a round at once, and keep-alives that wait take part in it.
 
-A turn serves requests up to a cost of SERVED_PER_TURN.  The rest follows in the next turns, before another round.
+A turn takes SERVED_PER_TURN requests of a round.  The rest follows in the next turns, before another round.
+
+A confirmed query may be answered from any later state.  So queries wait in `ConfirmedQueries`, where a burst of them delays neither
+keep-alives nor the next round.  A turn answers them up to QUERY_COST_PER_TURN, which counts the size of the answers.
 """
 
+from collections import OrderedDict, deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
 from coord_core.access import FULL_RIGHTS, Rights
 from coord_core.protocol.counters import CounterGet
 from coord_core.protocol.locks import LockList, SessionList
+from coord_core.protocol.messages import ServerMessage
 from coord_core.protocol.parking import ParkedList, ParkingInfo
 from coord_core.protocol.topics import TopicList
 from coord_core.protocol.unions import Query
@@ -24,11 +30,13 @@ from coord_core.protocol.values import ValueGet
 from coord_core.replica.pending_requests import Origin
 from coord_core.replica.work import Work
 from coord_core.types import AttachmentId, LogIndex, SessionId
+from coord_core.wire.codec import encode
 
 #: Maximum number of waiting reads.  Further requests are refused with Busy.
 READS_MAX = 65_536
 
 SERVED_PER_TURN = 1_000
+QUERY_COST_PER_TURN = 1_000
 
 #: Minimum time between two read-index rounds that only confirm keep-alives that can wait: at most 4 a second.
 KEEP_ALIVES_GATHER_MS = 250
@@ -48,6 +56,8 @@ _QUERY_COSTS: dict[type, int] = {
     TopicList: 250,
 }
 _DEFAULT_QUERY_COST = 10
+#: This many bytes of an answer add 1 to the cost of its query.  So a turn answers with about 1 MiB.
+_BYTES_PER_COST = 1_024
 
 _NO_ATTACHMENT, _NO_INDEX = AttachmentId(0), LogIndex(0)
 
@@ -87,11 +97,61 @@ class ExpiryCheck:
 WaitingRead: TypeAlias = Renewal | QueryRead | ExpiryCheck
 
 
-class Reads:
-    __slots__ = ("_confirmed_at", "_gathering", "_is_urgent", "_next_ms", "_round", "_running", "_work")
+class ConfirmedQueries:
+    """Queries that wait only for a turn.  Connections take turns, and the queries of each are answered in order."""
+
+    __slots__ = ("_by_connection", "_count", "_work")
 
     def __init__(self, work: Work) -> None:
         self._work = work
+        self._by_connection: OrderedDict[int, deque[QueryRead]] = OrderedDict()
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def add(self, item: QueryRead) -> None:
+        queue = self._by_connection.get(item.origin[0])
+        if queue is None:
+            queue = self._by_connection[item.origin[0]] = deque()
+        queue.append(item)
+        self._count += 1
+
+    def serve(self, answer: Callable[[QueryRead], list[tuple[int, ServerMessage]]]) -> list[tuple[int, ServerMessage]]:
+        """Return the answers of this turn."""
+        answers: list[tuple[int, ServerMessage]] = []
+        cost = 0
+        while self._count and cost < QUERY_COST_PER_TURN:
+            connection, queue = self._by_connection.popitem(last=False)
+            item = queue.popleft()
+            self._count -= 1
+            if queue:
+                self._by_connection[connection] = queue
+            cost += _QUERY_COSTS.get(type(item.query), _DEFAULT_QUERY_COST)
+            for each in answer(item):
+                answers.append(each)
+                cost += len(encode(each[1])) // _BYTES_PER_COST
+        if self._count:
+            self._work.add(Reads)
+        return answers
+
+    def connection_closed(self, connection: int) -> None:
+        """Drop the queries of a connection.  Its client sends them again on the next one."""
+        self._count -= len(self._by_connection.pop(connection, ()))
+
+    def drain(self) -> list[QueryRead]:
+        items = [item for queue in self._by_connection.values() for item in queue]
+        self._by_connection.clear()
+        self._count = 0
+        return items
+
+
+class Reads:
+    __slots__ = ("_confirmed_at", "_gathering", "_is_urgent", "_next_ms", "_round", "_running", "_work", "queries")
+
+    def __init__(self, work: Work) -> None:
+        self._work = work
+        self.queries = ConfirmedQueries(work)
         self._gathering: list[WaitingRead] = []
         self._running: list[WaitingRead] = []
         #: Whether a read that cannot wait is queued for the next read-index round; if not, that round starts at `_next_ms` or
@@ -104,11 +164,12 @@ class Reads:
         self._confirmed_at: LogIndex | None = None
 
     def __len__(self) -> int:
-        return len(self._gathering) + len(self._running)
+        return len(self._gathering) + len(self._running) + len(self.queries)
 
     def add(self, item: WaitingRead, *, can_wait: bool = False) -> bool:
         """Add an item to the next round; False if too many are waiting.  `can_wait`: for up to KEEP_ALIVES_GATHER_MS."""
-        if len(self) >= READS_MAX:
+        # Confirmed queries may wait for seconds, and must not keep a lease from being renewed.
+        if len(self) - (0 if type(item) is QueryRead else len(self.queries)) >= READS_MAX:
             return False
         self._gathering.append(item)
         self._is_urgent = self._is_urgent or not can_wait
@@ -135,12 +196,8 @@ class Reads:
         """Return the next items of the round, if it is confirmed and its index is applied, up to the limit of a turn."""
         items: list[WaitingRead] = []
         if self._confirmed_at is not None and applied >= self._confirmed_at:
-            count = cost = 0
-            while count < len(self._running) and cost < SERVED_PER_TURN:
-                cost += _read_cost(self._running[count])
-                count += 1
-            items = self._running[:count]
-            del self._running[:count]
+            items = self._running[:SERVED_PER_TURN]
+            del self._running[:SERVED_PER_TURN]
             if not self._running:
                 self._confirmed_at = None
         if self._confirmed_at is not None or (self._is_urgent and not self._running):
@@ -149,13 +206,9 @@ class Reads:
 
     def drain(self) -> list[WaitingRead]:
         """Remove and return all items: their clients must be redirected to the next leader."""
-        items = [*self._running, *self._gathering]
+        items = [*self.queries.drain(), *self._running, *self._gathering]
         self._running = []
         self._gathering = []
         self._is_urgent = False
         self._confirmed_at = None
         return items
-
-
-def _read_cost(item: WaitingRead) -> int:
-    return _QUERY_COSTS.get(type(item.query), _DEFAULT_QUERY_COST) if type(item) is QueryRead else 1

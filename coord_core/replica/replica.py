@@ -101,11 +101,13 @@ from coord_core.storage.api import Restored
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.storage.snapshots import Chunk
 from coord_core.types import LogIndex, NodeId, Term, TopicNumber
-from coord_core.wire.codec import encode_command
+from coord_core.wire.codec import encode, encode_command
 
 #: Maximum number of responses sent in one loop iteration; each is a write to a socket.  A deposed leader may have to redirect tens
 #: of thousands of clients.
 ANSWERS_PER_TURN = 1_000
+#: A loop iteration sends no further response after this many bytes.  Results of commands and reads from the disk can be large.
+ANSWER_BYTES_PER_TURN = 2 * 1024 * 1024
 
 #: When this many committed entries wait to be applied, a follower takes no more from Raft.  It then applies entries even while a
 #: disk write is outstanding.
@@ -381,6 +383,7 @@ class Replica:
     def connection_closed(self, connection: int) -> None:
         """A client's connection closed.  Its requests stay valid, because they belong to its session."""
         self._notifications.connection_closed(connection)
+        self._reads.queries.connection_closed(connection)
 
     def leader_connection_lost(self, peer: NodeId) -> None:
         """The connection to `peer` closed.  If `peer` leads, this node can campaign without an election timeout."""
@@ -479,7 +482,7 @@ class Replica:
         overdue = bool(self._waiting) and not acknowledges and self.must_apply
         if (gap_ms := now_ms - self._lease_clock.last_ms) > STALL_MS:
             effects.facts.append(Stalled(gap_ms))
-            self._membership.stalled()
+            self._membership.stalled(gap_ms // self._config.tick_ms)
         lease_ms = self._lease_clock.advance(now_ms)
         if self._timeline is not None:
             self._timeline.advance(now_ms)
@@ -518,9 +521,10 @@ class Replica:
         if ticked and self._health.disk.needs_probe:
             effects.probes_disk = True
             self._health.disk.requests_sent(1)
-        if len(effects.replies) > ANSWERS_PER_TURN:
-            self._answers[:0] = effects.replies[ANSWERS_PER_TURN:]
-            del effects.replies[ANSWERS_PER_TURN:]
+        if len(effects.replies) > 1:
+            count = _answers_in_a_turn(effects.replies)
+            self._answers[:0] = effects.replies[count:]
+            del effects.replies[count:]
         return effects
 
     def _schedule_all_components(self) -> None:
@@ -544,6 +548,7 @@ class Replica:
             own = True
             effects.replies += self._membership.lead(ticked=ticked, machine_version=self.machine.version)
             effects.turned_away, self._membership.turned_away = self._membership.turned_away, []
+            effects.facts += self._membership.take_facts()
         if work.take(Proposals) or own:
             self._proposals.propose(leader_state, self.machine, now_ms, effects, own=own)
         if Reads in work and (number := self._reads.begin(now_ms)) is not None:
@@ -952,6 +957,16 @@ class Replica:
 
     def _refuse_request(self, origin: Origin, code: str, message: str) -> None:
         self._answers.append((origin[0], Reply(origin[1], Failed(code, message, {}))))
+
+
+def _answers_in_a_turn(replies: Sequence[tuple[int, ServerMessage]]) -> int:
+    """Return how many of these responses are within the limits of a turn."""
+    size = 0
+    for count, (_, reply) in enumerate(replies, 1):
+        size += len(encode(reply))
+        if count >= ANSWERS_PER_TURN or size >= ANSWER_BYTES_PER_TURN:
+            return count
+    return len(replies)
 
 
 def _needs_space(message: PeerMessage) -> bool:

@@ -6,6 +6,7 @@ from typing import TypeAlias, assert_never
 
 from coord_core.protocol.locks import LockBroken
 from coord_core.replica import (
+    ChangeWaits,
     CommandsAccepted,
     CommandsRefused,
     DiskAnswers,
@@ -47,7 +48,9 @@ _DISK_SPACE_TEXTS = {"ample": "has enough disk space again", "low": "is low on d
 _LogLine: TypeAlias = tuple[int, str]
 _SnapshotEvent: TypeAlias = SnapshotTaken | SnapshotAbandoned | SnapshotSent | SnapshotInstalled | StateReplaced | MachineLoaded
 _DiskEvent: TypeAlias = DiskSpaceChanged | DiskSpeedChanged | DiskHangs | DiskAnswers | CommandsRefused | CommandsAccepted
-_ClusterEvent: TypeAlias = RoleChanged | LeaderReady | SessionsEnded | Stalled | StatesDiffer | LogFills | VersionRaised
+_ClusterEvent: TypeAlias = (
+    RoleChanged | LeaderReady | SessionsEnded | Stalled | ChangeWaits | StatesDiffer | LogFills | VersionRaised
+)
 
 
 class FactLog:
@@ -74,6 +77,9 @@ class FactLog:
         # On an overloaded machine, a process is paused many times a minute.  So log a pause only if no pause of a similar length
         # was logged recently.
         if isinstance(fact, Stalled) and not self._pauses.should_log(fact.gap_ms.bit_length()):
+            return
+        # A node that is refused asks again and again.
+        if isinstance(fact, ChangeWaits) and not self._pauses.should_log(fact):
             return
         level, text = _log_line_for(fact, status)
         if self._is_embedded and isinstance(fact, Stalled | DiskSpeedChanged):
@@ -122,6 +128,11 @@ def _cluster_line(fact: _ClusterEvent, status: ReplicaStatus) -> _LogLine:
             )
         case Stalled(gap_ms):
             return logging.WARNING, f"was paused for {gap_ms} ms, so all leases last that much longer.  Is its machine overloaded?"
+        case ChangeWaits(action, name):
+            return logging.INFO, (
+                f"waits for two election timeouts before it decides whether to {action} node {name}: it is a new leader or was "
+                "paused, and must first see which nodes answer"
+            )
         case StatesDiffer(index, nodes, decided):
             names = ", ".join(member.name for member in status.members if member.node_id in nodes)
             if decided:

@@ -10,6 +10,7 @@ from coord_core.protocol.results import Done, Failed
 from coord_core.protocol.values import ValueSet, ValueWritten
 from coord_core.raft.messages import Append, EntryKind, Heartbeat, TimeoutNow
 from coord_core.raft.refusals import ProposalBusy
+from coord_core.replica import ChangeWaits
 from coord_core.replica import membership as membership_module
 from coord_core.replica.membership import JOIN_TICKS_MAX
 from coord_core.types import LogIndex, NodeId
@@ -298,6 +299,72 @@ def test_removal_safety_check_ignores_peer_responses_from_before_the_leader_stal
     refusal = nodes.outcome()
     assert isinstance(refusal, Failed)
     assert refusal.code == "Unsafe"
+
+
+class StallingCluster(GrowingCluster):
+    """From `start_stalls` on, all nodes stall after every few ticks."""
+
+    _stall_ms = _every = _ticks = 0
+
+    def start_stalls(self, stall_ms: int, every_ticks: int) -> None:
+        self._stall_ms, self._every = stall_ms, every_ticks
+        self.advance(1_000)
+
+    def advance(self, ms: int, *, nodes: tuple[int, ...] = ()) -> None:
+        for _ in range(ms // TICK_MS):
+            self._ticks += 1
+            if self._every and not self._ticks % self._every:
+                self.now_ms += self._stall_ms
+            super().advance(TICK_MS, nodes=nodes)
+
+
+STALLS = pytest.mark.parametrize(("stall_ms", "every_ticks"), [(130, 7), (60, 1), (400, 3)])
+
+
+@STALLS
+def test_leader_that_stalls_again_and_again_replaces_a_lost_node_but_not_one_that_runs(stall_ms: int, every_ticks: int):
+    nodes = StallingCluster()
+    leader, lost = nodes.elect(), nodes.follower()
+    nodes.start_stalls(stall_ms, every_ticks)
+    caller = new_node_identity(f"n{lost}", replaces=True)
+    nodes.replicas[leader].join(caller)
+    nodes.wait(lambda: bool(nodes.turned_away))
+    assert "still runs" in nodes.turned_away[0][1].message
+    assert nodes.facts_of(ChangeWaits) == [ChangeWaits("admit", caller.name)]
+    nodes.crash(lost)
+    nodes.advance(1_000)
+    joined = nodes.add_node(caller)
+    nodes.wait(lambda: joined in nodes.voters())
+    assert lost not in nodes.voters()
+
+
+@STALLS
+def test_leader_that_stalls_again_and_again_removes_a_node_only_if_that_is_safe(stall_ms: int, every_ticks: int):
+    nodes = StallingCluster()
+    leader = nodes.elect()
+    alive, dead = (node for node in nodes.voters() if node != leader)
+    nodes.start_stalls(stall_ms, every_ticks)
+    nodes.crash(dead)
+    nodes.request_change(leader, RemoveMember(NodeId(alive)))
+    nodes.wait(lambda: nodes.outcome() is not None)
+    assert nodes.outcome().code == "Unsafe"
+    assert nodes.facts_of(ChangeWaits) == [ChangeWaits("remove", f"n{alive}")]
+    nodes.request_change(leader, RemoveMember(NodeId(dead)), 2)
+    nodes.wait(lambda: nodes.outcome(2) == Done())
+
+
+def test_long_stall_restarts_the_wait_of_a_removal():
+    nodes = GrowingCluster()
+    leader = nodes.elect()
+    alive, dead = (node for node in nodes.voters() if node != leader)
+    nodes.now_ms += 250
+    nodes.request_change(leader, RemoveMember(NodeId(alive)))
+    nodes.advance((2 * nodes.replicas[leader]._raft.election_timeout_ticks - 1) * TICK_MS)
+    assert nodes.outcome() is None
+    nodes.crash(dead)
+    nodes.now_ms += 60_000
+    nodes.wait(lambda: nodes.outcome() is not None)
+    assert nodes.outcome().code == "Unsafe"
 
 
 def test_leader_to_be_removed_hands_over_and_its_successor_removes_it():

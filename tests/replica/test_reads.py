@@ -66,12 +66,11 @@ def test_expiry_check_does_not_overtake_an_earlier_keep_alive():
 
 
 def test_confirmed_reads_are_served_over_several_loop_iterations_before_the_next_round_starts(monkeypatch):
-    """Sixty thousand keep-alives would delay votes and heartbeats.  A query that lists all locks has a higher cost."""
+    """Sixty thousand keep-alives would delay votes and heartbeats."""
     monkeypatch.setattr(reads_module, "SERVED_PER_TURN", 3)
     reads = Reads(work := Work())
     keep_alives = [Renewal((1, seq), SessionId(5), 1) for seq in range(4)]
-    listing = QueryRead((1, 4), LockList())
-    items: list[WaitingRead] = [*keep_alives, listing, FIRST]
+    items: list[WaitingRead] = [*keep_alives, FIRST]
     for item in items:
         reads.add(item)
     number = reads.begin()
@@ -82,13 +81,21 @@ def test_confirmed_reads_are_served_over_several_loop_iterations_before_the_next
     assert reads.take(LogIndex(1)) == keep_alives[:3]
     assert reads.begin() is None
     assert work.take(Reads)
-    assert reads.take(LogIndex(1)) == [keep_alives[3], listing]
-    assert work.take(Reads)
-    assert reads.take(LogIndex(1)) == [FIRST]
+    assert reads.take(LogIndex(1)) == [keep_alives[3], FIRST]
     assert work.take(Reads), "the next round can begin"
     assert reads.begin() == number + 1
     assert reads.take(LogIndex(1)) == []
     assert Reads not in work, "until a majority has answered"
+
+
+def test_a_turn_answers_only_four_listings():
+    """Each may search thousands of names, even if its answer is small."""
+    queries, answered = Reads(work := Work()).queries, []
+    for seq in range(5):
+        queries.add(QueryRead((1, seq), LockList()))
+    queries.serve(lambda item: answered.append(item.origin[1]) or [])
+    assert answered == [0, 1, 2, 3]
+    assert work.take(Reads)
 
 
 def test_drain_returns_each_waiting_read_once():

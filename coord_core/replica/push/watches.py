@@ -16,8 +16,8 @@ Limits:
   CONNECTION_BYTES_MAX.
 - Members and candidates follow *only their own* changes: a member gets the end of its membership, a candidate its election and what
   comes after that.  Listeners have subscriptions of their own.  Otherwise, n processes that join would cause n * n messages.
-- A turn pushes to FOLLOWERS_PER_TURN subscribers.  It pushes STATES_PER_TURN states, which may be large, and about RECORDS_PER_TURN
-  records.  Records for several subscribers count once.
+- A turn pushes to FOLLOWERS_PER_TURN subscribers.  It pushes STATES_PER_TURN states, about RECORDS_PER_TURN records, and about
+  BYTES_PER_TURN bytes.  Records for several subscribers count once, but their bytes count for each.
 - MESSAGES_PER_TICK messages are sent between two ticks.  If n listeners are each notified of n joins, there are n * n messages:
   without this limit, a large new group would take all of the leader's time.  Subscribers that have to wait get all their changes in
   one message.
@@ -52,21 +52,19 @@ from coord_core.raft.constants import NO_INDEX
 from coord_core.replica.config import PUSHED_RECORDS_MAX
 from coord_core.replica.rights_check import may_follow
 from coord_core.types import AttachmentId, CandidateId, LogIndex, SubscriptionId
+from coord_core.wire.codec import encode
 
 PUSHED_BYTES_MAX = 64 * 1024
 CONNECTION_BYTES_MAX = 4 * 1024 * 1024
 FOLLOWERS_PER_TURN = 500
 STATES_PER_TURN = 32
 RECORDS_PER_TURN = 8_192
+BYTES_PER_TURN = 2 * 1024 * 1024
 #: A message and its acknowledgement take about 10 us, so this many take under half of the time between two ticks.
 MESSAGES_PER_TICK = 2_048
 FOLLOWERS_MAX = 100_000
 
 K = TypeVar("K")
-
-#: The assumed size of a resource's full state, which is pushed instead of its changes.  The real size is not known, and only one
-#: state is in flight at a time.
-_STATE_BYTES = 4_096
 
 
 _ELECTION_STREAM_KIND = "election"
@@ -96,13 +94,15 @@ class PushedBatch:
 class PushedBatches:
     """The batches of one turn."""
 
-    __slots__ = ("_found", "_machine", "count")
+    __slots__ = ("_found", "_machine", "bytes", "count")
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._found: dict[tuple[StreamName, LogIndex, int, int], PushedBatch | None] = {}
         #: Total number of records in all batches.
         self.count = 0
+        #: Total size of what was pushed.
+        self.bytes = 0
 
     def read(self, stream: StreamName, after: LogIndex, records_max: int, bytes_max: int) -> PushedBatch | CurrentState | None:
         """As `Streams.read`.  None: there are no records."""
@@ -339,7 +339,7 @@ class Watches:
         for subscription, follower in list(islice(self._due.items(), min(FOLLOWERS_PER_TURN, self._messages_left))):
             del self._due[subscription]
             states += self._push_records(follower, batches, pushes)
-            if states >= STATES_PER_TURN or batches.count >= RECORDS_PER_TURN:
+            if states >= STATES_PER_TURN or batches.count >= RECORDS_PER_TURN or batches.bytes >= BYTES_PER_TURN:
                 break
         self._messages_left -= len(pushes) - before
 
@@ -411,11 +411,15 @@ class Watches:
         if follower.only_own and isinstance(found, PushedBatch) and found.has_more:
             found = batches.state(follower.stream)  # The subscriber is far behind, and needs only the current state.
         if isinstance(found, CurrentState):
-            self._track_pushed(follower, [(found.revision, _STATE_BYTES)], _STATE_BYTES)
-            pushes.append((follower.connection, Resync(follower.subscription, found.revision, found.state)))
+            resync = Resync(follower.subscription, found.revision, found.state)
+            size = len(encode(resync))
+            self._track_pushed(follower, [(found.revision, size)], size)
+            batches.bytes += size
+            pushes.append((follower.connection, resync))
             self._due[follower.subscription] = follower
             return True
         self._track_pushed(follower, found.sizes, found.size)
+        batches.bytes += found.size
         pushes.append((follower.connection, Records(follower.subscription, found.records)))
         if found.has_more:
             self._due[follower.subscription] = follower

@@ -312,7 +312,7 @@ def _why_waiting(address: str, welcome: Welcome) -> str:
         return f"{address} is not a member of a cluster yet"
     if not welcome.leader:
         return f"{address} belongs to a cluster without a leader, which cannot accept nodes: start more of its nodes"
-    return f"{address} has not accepted this node yet"
+    return f"{address} has not accepted this node yet.  Only the leader can, at {welcome.leader}: see its log"
 
 
 def _decode_join_response(payload: bytes, own: PeerIdentity) -> Bootstrap:
