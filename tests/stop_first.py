@@ -19,7 +19,7 @@ HOLDERS = {
     "client": {"own session": _ALL, "shared session": _ALL, "detached session": _ALL, "detached lease": _ALL},
     "simulator": {"own session": ("lock", "leadership"), "detached lease": ("lock", "permits", "leadership")},
     "http": {"lease": _ALL},
-    "command line": {"command": ("lock", "permits", "leadership")},
+    "command line": {"command": ("lock", "leadership")},
     "celery": {"singleton task": ("lock",), "limited task": ("permits",), "workflow": ("lock",), "beat": ("leadership",)},
     "airflow": {"working task": ("lock", "permits", "leadership"), "deferred task": ("lock", "permits")},
 }
@@ -36,3 +36,10 @@ class Row(NamedTuple):
 
 def rows(part: str) -> list[Row]:
     return [Row(holder, resource, way) for holder, held in HOLDERS[part].items() for resource in held for way in WAYS[resource]]
+
+
+def take_away(operator, way: str, path: str, token: int, session: int):
+    """Let a client take something away, and wait until that is complete.  With an async client, await the result."""
+    if way == BREAK:
+        return operator.lock(path).break_(token, "it hangs", wait=True)
+    return operator.election(path).transfer(epoch=token) if way == TRANSFER else operator.end_session(session)

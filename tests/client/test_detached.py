@@ -232,11 +232,17 @@ async def test_session_that_an_operator_ends_keeps_its_locks_until_its_process_h
     assert await asyncio.wait_for(ending, TIMEOUT_S)
 
 
-async def test_operator_ends_a_handed_off_session_at_once(shell, node):
+async def test_operator_ends_a_handed_off_session_at_once_only_by_force(shell, node):
+    """Work may go on under it, without a process that has it."""
     holder, operator = worker(shell, node, rest="/test?ttl=600s"), shell.connect(node)
     grant = await shell.go(holder.lock("/x").acquire)
     await shell.go(holder.hand_off, 600)
-    assert await shell.go(operator.end_session, grant.session_id)
+    ending = shell.start(operator.end_session, grant.session_id)
+    with pytest.raises(LockLost, match="is being ended"):
+        await until_async(lambda: shell.go(operator.lock("/x").check, grant.token))
+    assert not await shell.go(operator.lock("/x").acquire, 0)
+    assert await shell.go(operator.end_session, grant.session_id, force=True)
+    assert await ending
     assert await shell.go(operator.lock("/x").acquire, 0)
 
 

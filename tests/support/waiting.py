@@ -25,12 +25,14 @@ def until(condition: Callable[[], T], what: str = "the condition", *, timeout_s:
 async def until_async(
     condition: Callable[[], T], what: str = "the condition", *, timeout_s: float = TIMEOUT_S, in_thread: bool = False
 ) -> T:
-    """As `until`, but the event loop keeps running.  `in_thread`: the condition blocks, so another thread evaluates it."""
+    """As `until`, also for a coroutine function.  `in_thread`: the condition blocks, so another thread evaluates it."""
     started_s = time.monotonic()
-    while not (value := await asyncio.to_thread(condition) if in_thread else condition()):
+    while True:
+        value = await asyncio.to_thread(condition) if in_thread else condition()
+        if value := await value if asyncio.iscoroutine(value) else value:
+            return value
         pause_s = _pause_s(started_s, timeout_s, what)
         await asyncio.sleep(max(0.01 if in_thread else 0.004, pause_s))
-    return value
 
 
 def _pause_s(started_s: float, timeout_s: float, what: str) -> float:

@@ -35,6 +35,7 @@ class KeepAlives:
         #: The last keep-alive, until it is answered; and the deadline for that response.
         self.unanswered: Request | None = None
         self._answer_due_ms = 0
+        self._sent_ms = now_ms
         #: When the last message was received.
         self.last_received_ms = now_ms
         #: When the first message was sent that got no answer yet; None: all were answered.
@@ -45,7 +46,7 @@ class KeepAlives:
 
     def sent(self, request: Request, ttl_ms: int, now_ms: int) -> None:
         """Expect the answer to a keep-alive of a session with this TTL."""
-        self.unanswered = request
+        self.unanswered, self._sent_ms = request, now_ms
         self.due_ms = now_ms + self._config.keep_alive_interval_ms(ttl_ms)
         self._answer_due_ms = now_ms + max(1, ttl_ms // 3)
 
@@ -66,15 +67,17 @@ class KeepAlives:
 
         `session`: None if there is none, so that no keep-alive can be sent. `paused_until_ms`: the cluster is busy until then.
         `waits`: the client expects an answer, or changes. Then it sends a keep-alive earlier than a long TTL requires, and so
-        notices a silent node soon. `holds`: it has a lock or a candidacy, so even an attached client asks regularly.
+        notices a silent node soon. `holds`: it has a lock or a candidacy. Then it asks as often, also if it is attached or gets
+        other messages, and so learns of a revocation soon.
         """
         next_ms = None
         if self.unanswered is not None:
             next_ms = self._answer_due_ms
         elif session is not None and (self.are_regular or holds):
             next_ms = self.due_ms
-            if waits:
-                next_ms = min(next_ms, max(self.last_received_ms + self._config.expecting_ms, paused_until_ms))
+            if waits or holds:
+                since_ms = self._sent_ms if holds else self.last_received_ms
+                next_ms = min(next_ms, max(since_ms + self._config.expecting_ms, paused_until_ms))
         if self.unanswered_since_ms is None:
             return next_ms
         can_ask = self.unanswered is None and session is not None

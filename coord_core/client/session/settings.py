@@ -61,7 +61,8 @@ class SessionConfig:
     probe_after_ms: int = 500
     #: If the node does not answer the probe for this long, try another node.  At most a third of the TTL.
     probe_timeout_ms: int = 1_500
-    #: A client that waits for a lock, or for changes, sends a keep-alive after this long without a message.
+    #: A client that waits for a lock, or for changes, sends a keep-alive after this long without a message.  One that holds a
+    #: lock sends one at least this often.
     expecting_ms: int = 5_000
     #: Delays between attempts are drawn from 0 to a bound that grows from min to max (full jitter).
     backoff_ms_min: int = 25

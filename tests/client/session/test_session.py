@@ -15,6 +15,7 @@ from coord_core.errors import (
     Unavailable,
     WrongCluster,
 )
+from coord_core.machine import VERSION_MAX
 from coord_core.protocol.commands import Attempt, CloseAttachment, CloseSession, OpenAttachment
 from coord_core.protocol.locks import Granted, LockInfo, LockState
 from coord_core.protocol.messages import Ask, Hello, KeepAlive, KeptAlive, Redirect, Refused, Reply, Told, Welcome
@@ -180,6 +181,17 @@ def test_keep_alive_is_sent_at_regular_intervals() -> None:
 def test_keep_alive_interval_grows_with_the_ttl_and_is_at_most_a_third_of_it(ttl_ms: int, interval_ms: int) -> None:
     """So two may be lost before the lease is."""
     assert SessionConfig((A,), OWNER).keep_alive_interval_ms(ttl_ms) == interval_ms
+
+
+def test_holder_asks_for_revocations_every_few_seconds_however_long_its_ttl_is() -> None:
+    script = Script(keep_alive_ms=TTL_MS, expecting_ms=1_000)
+    script.opened(machine_version=VERSION_MAX)
+    assert script.sleep(2_000) == [], "it holds nothing"
+    script.acquire()
+    script.answer(script.take()[0], Granted(TOKEN))
+    script.kept_alive(*script.sleep(1))
+    for _ in range(3):
+        script.kept_alive(*script.sleep(1_000))
 
 
 def test_grant_stays_valid_for_nearly_a_whole_ttl_after_the_cluster_fails() -> None:

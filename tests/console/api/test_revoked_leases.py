@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 import coord_core
+from tests import stop_first
 from tests.console.api.calls import in_thread
 from tests.console.api.consoles import Console, console
 from tests.support.cluster.nodes import Nodes
@@ -122,19 +123,26 @@ def test_waiting_request_ends_soon_after_its_timeout_although_no_node_answers():
             assert waiting.result().status == 504
 
 
-@pytest.mark.parametrize(
-    ("kind", "options"),
-    [("locks", {}), ("semaphores", {"limit": 1}), ("read-write-locks", {"mode": "write"}), ("elections", {})],
-    ids=lambda each: each if isinstance(each, str) else "",
-)
-def test_resource_of_an_ended_session_stays_held_until_the_program_releases_it(consoles, name, client, kind, options):
+ENDPOINTS = {
+    "lock": ("locks", {}),
+    "permits": ("semaphores", {"limit": 1}),
+    "read-write lock": ("read-write-locks", {"mode": "write"}),
+    "leadership": ("elections", {}),
+}
+
+
+@pytest.mark.parametrize("row", stop_first.rows("http"), ids=str)
+def test_resource_that_is_taken_away_stays_held_until_the_program_releases_it(consoles, name, client, row):
     """The program learns of it with its next renewal."""
+    kind, options = ENDPOINTS[row.resource]
     place = f"{kind}/{name}"
     held = consoles[0].call_api("POST", place, ttl=600, label=name, **options)
-    (session,) = (row.session for row in client.list_sessions(limit=10_000).rows if row.owner.label == name)
-    ending = in_thread(client.end_session, session)
+    (session,) = (each.session for each in client.list_sessions(limit=10_000).rows if each.owner.label == name)
+    waiting = in_thread(consoles[1].call_api, "POST", place, wait=300, **options)
+    until(lambda: consoles[0].call_api("GET", place)["waiting"], what="a waiter")
+    taking = in_thread(stop_first.take_away, client, row.way, f"/{name}", held["token"], session)
     until(lambda: consoles[0].call_api("PUT", place, lease=held["lease"]).status == 410, what="a refusal")
-    assert consoles[1].call_api("POST", place, **options).status == 423
+    assert consoles[0].call_api("GET", place)["waiting"] == 1, "the refusal may get lost, so the program may still work"
     assert consoles[0].call_api("DELETE", place, lease=held["lease"]).status == 204
-    assert ending.result()
-    assert consoles[1].call_api("POST", place, **options).status == 200
+    taking.result()
+    assert waiting.result().status == 200
