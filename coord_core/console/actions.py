@@ -138,7 +138,7 @@ async def end_session(visit: Visit) -> Proposal:
         raise PermissionDenied(f"Session {wanted} belongs to another token, so only a token for all namespaces can end it")
     who = "No process" if row.owner is None else owner_in_sentence(row.owner)
     others = f" and {row.attachments - 1} more" if row.attachments > 1 else ""
-    ttl = show_duration(row.ttl_ms / 1000)
+    ttl = show_duration(max(row.ttl_ms, row.lease_left_ms or 0) / 1000)
     held = f"The {row.holdings} locks and other things that it holds become free." if row.holdings else "It holds nothing."
 
     async def act(choices: Mapping[str, str], _reason: str) -> None:

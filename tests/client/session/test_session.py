@@ -188,10 +188,11 @@ def test_holder_asks_for_revocations_every_few_seconds_however_long_its_ttl_is()
     script.opened(machine_version=VERSION_MAX)
     assert script.sleep(2_000) == [], "it holds nothing"
     script.acquire()
-    script.answer(script.take()[0], Granted(TOKEN))
-    script.kept_alive(*script.sleep(1))
+    sent = script.take()
+    sent = sent[1:] + script.answer(sent[0], Granted(TOKEN)) + script.sleep(0)
     for _ in range(3):
-        script.kept_alive(*script.sleep(1_000))
+        script.kept_alive(*sent)
+        sent = script.sleep(1_000)
 
 
 def test_grant_stays_valid_for_nearly_a_whole_ttl_after_the_cluster_fails() -> None:
