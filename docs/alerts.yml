@@ -57,6 +57,23 @@ groups:
         annotations:
           summary: "Nobody can get a lock in {{ $labels.job }}, because its database does not answer: check the database"
 
+      - alert: CoordDatabaseUnsafe
+        expr: max by (namespace, job, setting) (coord_findings{kind="unsafe_database"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: >-
+            Nobody can get a lock in {{ $labels.job }}, because a setting of its database is unsafe ({{ $labels.setting }}).
+            `coord status` says how to correct it
+
+      - alert: CoordDatabaseSetting
+        expr: max by (namespace, job, setting) (coord_findings{kind="database_setting"}) > 0
+        for: 30s
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            A setting of the database puts {{ $labels.job }} at risk ({{ $labels.setting }}). `coord status` says why, and how to
+            correct it
+
       - alert: CoordLeaderChanges
         expr: increase(coord_raft_leader_changes_total[15m]) > 3
         labels: { severity: warning }

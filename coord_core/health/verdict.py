@@ -16,7 +16,7 @@ from functools import cached_property
 
 from coord_core.health.report import ClusterReport, NodeReport
 from coord_core.protocol.members import START_EMPTY
-from coord_core.protocol.messages import CHECK_IT, NodeStatus
+from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
 
 #: A node with this share of its maximum number of clients is reported.
@@ -48,6 +48,8 @@ class FindingKind(StrEnum):
     NO_QUORUM = "no_quorum"
     NO_LEADER = "no_leader"
     NO_DATABASE = "no_database"
+    UNSAFE_DATABASE = "unsafe_database"
+    DATABASE_SETTING = "database_setting"
     REFUSES = "refuses_commands"
     FOREIGN = "foreign_node"
     COPY = "copy_of_node"
@@ -76,6 +78,7 @@ CLUSTER_KINDS = (
     FindingKind.NO_QUORUM,
     FindingKind.NO_LEADER,
     FindingKind.NO_DATABASE,
+    FindingKind.UNSAFE_DATABASE,
     FindingKind.REFUSES,
     FindingKind.FOREIGN,
     FindingKind.NO_SPARE,
@@ -95,6 +98,8 @@ class Finding:
     kind: FindingKind = FindingKind.OTHER
     #: The name of the affected node, or its address if it has no name.  Empty: the problem concerns the whole cluster.
     node: str = ""
+    #: The name of the database's setting that is wrong, if there is one.
+    setting: str = ""
 
     @property
     def statement(self) -> str:
@@ -188,6 +193,12 @@ class _ClusterSummary:
         return known | {status.node: status.disk_hangs_ms for status in self.answered if status.disk_hangs_ms}
 
     @cached_property
+    def unsafe(self) -> Sequence[DatabaseProblem]:
+        """The settings of the database that stop grants.  The owner decides that, if there is one."""
+        deciding = self.answered if self.leader is None else (self.leader,)
+        return [*dict.fromkeys(each for status in deciding for each in status.database_problems if each.stops_grants)]
+
+    @cached_property
     def low(self) -> frozenset[str]:
         """The names of the nodes with little disk space."""
         own = {status.node for status in self.answered if status.disk in ("low", "full")}
@@ -253,7 +264,9 @@ def _leader_not_ready(leader: NodeStatus) -> Finding:
 
 def _check_database_availability(facts: _ClusterSummary) -> Iterator[Finding]:
     leads = {facts.leader.node} if facts.leader is not None else {status.node for status in facts.answered}
-    if any(name in facts.hung for name in leads):
+    if facts.unsafe:
+        yield from (database_finding(problem, is_in_force=True) for problem in facts.unsafe)
+    elif any(name in facts.hung for name in leads):
         what = f"{facts.engine} does not answer, so nobody can get a lock"
         to_do = f"Check {facts.engine}, and the network between it and the nodes.  The cluster continues when it answers"
         yield Finding(what, to_do, kind=FindingKind.NO_DATABASE)
@@ -262,6 +275,27 @@ def _check_database_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         yield Finding("no leader at the moment, so nobody can get a lock: a node takes over", to_do, kind=FindingKind.NO_LEADER)
     elif facts.leader is not None and facts.leader.lag:
         yield _leader_not_ready(facts.leader)
+
+
+def _check_database_settings(facts: _ClusterSummary) -> Iterator[Finding]:
+    """Yield the wrong settings with which the cluster goes on.  One that not all nodes see is a finding about those that do."""
+    seen_by: dict[DatabaseProblem, list[str]] = {}
+    for status in facts.answered:
+        for problem in status.database_problems:
+            seen_by.setdefault(problem, []).append(status.node)
+    for problem, names in seen_by.items():
+        if problem not in facts.unsafe:
+            is_common = len(names) == len(facts.answered)
+            yield from (database_finding(problem, node=name) for name in ([""] if is_common else names))
+
+
+def database_finding(problem: DatabaseProblem, *, is_in_force: bool = False, node: str = "") -> Finding:
+    """Return the finding about a wrong setting.  `is_in_force`: it has stopped the grants."""
+    if is_in_force:
+        what, to_do = f"nobody can get a lock, because {problem.text}", "The cluster continues when that is corrected"
+        return Finding(what, to_do, ERROR, FindingKind.UNSAFE_DATABASE, node, problem.setting)
+    level = NOTICE if problem.effect == "notice" else WARNING
+    return Finding(problem.text, "", level, FindingKind.DATABASE_SETTING, node, problem.setting)
 
 
 def _unreachable_leader_name(facts: _ClusterSummary) -> str:
@@ -481,7 +515,7 @@ _LOWER_RETENTION_ADVICE = "To stop the growth, lower the retention of the larges
 
 def _check_disks(facts: _ClusterSummary) -> Iterator[Finding]:
     what = facts.engine or "the volume of its data directory"
-    for name, ms in facts.hung.items():
+    for name, ms in () if facts.unsafe else facts.hung.items():  # writes that wait for a safe setting count as hung, too
         silent = f"has not answered for {show_duration(ms // 1000)}" if ms else "does not answer"
         disk = "its database" if facts.engine else "its disk"
         yield Finding(
@@ -594,6 +628,7 @@ def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
 #: All health checks, in the order in which problems of the same severity are shown.
 _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_availability,
+    _check_database_settings,
     _check_foreign_nodes,
     _check_node_copies,
     _check_nodes_down,

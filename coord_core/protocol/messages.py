@@ -269,6 +269,26 @@ class LostEntries(msgspec.Struct, frozen=True, array_like=True):
     node: str = ""
 
 
+class DatabaseProblem(msgspec.Struct, frozen=True, array_like=True):
+    """A wrong setting of the database that the nodes share."""
+
+    #: A short name that does not change, because it is a label in the metrics.
+    setting: str
+    #: What is wrong, and how to fix it.
+    text: str
+    #: "notice": it may be intended, or is harmless.  "warning": it puts the cluster at risk.  "no new cluster": a warning, and no
+    #: cluster is formed in this database.  "no grants": in addition, an existing cluster writes nothing.
+    effect: str = "warning"
+
+    @property
+    def stops_grants(self) -> bool:
+        return self.effect == "no grants"
+
+    @property
+    def stops_new_cluster(self) -> bool:
+        return self.effect in ("no new cluster", "no grants")
+
+
 class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's measurements over a few seconds, for charts."""
 
@@ -380,6 +400,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     copies: dict[str, str] = {}
     #: The most recently expired sessions that the client may see, the oldest first.  Sent together with the samples.
     expired_sessions: tuple[ExpiredSession, ...] = ()
+    #: The wrong settings that this node has found in the shared database.
+    database_problems: tuple[DatabaseProblem, ...] = ()
 
     @property
     def votes(self) -> bool:

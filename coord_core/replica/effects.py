@@ -7,7 +7,7 @@ import msgspec
 
 from coord_core.errors import CoordError
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import LostEntries, PeerIdentity, ServerMessage
+from coord_core.protocol.messages import DatabaseProblem, LostEntries, PeerIdentity, ServerMessage
 from coord_core.raft.constants import NO_INDEX
 from coord_core.raft.messages import Configuration
 from coord_core.raft.outbox import Persist
@@ -115,6 +115,8 @@ class ReplicaStatus:
     #: one.
     engine: str = ""
     epoch: int = 0
+    #: The wrong settings of that database.
+    database_problems: tuple[DatabaseProblem, ...] = ()
     #: Whether the node's disk is a storage that it shares with other nodes, such as a database.
     shares_storage: bool = False
     #: Acknowledged entries that a majority has lost.

@@ -272,6 +272,7 @@ class MemberNode:
             unreached_ms=self._peers.unreached_ms(),
             engine=known.engine,
             epoch=known.epoch,
+            database_problems=known.database_problems,
             connections_max=self._clients.limits.client_connections_max,
             low_disks=names_of(known.low_disks),
             slow_disks={each.name: known.slow_disks[each.node_id] for each in known.members if each.node_id in known.slow_disks},

@@ -30,6 +30,8 @@ Each takeover raises the *epoch*.  The contract extends that of `api`, and one t
 An owner that stops takes the storage once more, with an empty name and address.  Then nobody owns it, and the next owner need not
 wait for the heartbeat timeout.
 
+A copy of the storage has the name and address of the original's owner.  Only a heartbeat shows that an owner works on this storage.
+
 Clocks only decide when a node tries to take over, never whether it may.
 
 A standby can keep its state up to date, so that a takeover has little to load.  It calls `read_snapshot` once, then `follow` again
@@ -41,6 +43,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.raft.messages import Entry
 from coord_core.storage.api import Batch, Bootstrap, Restored, Storage
 from coord_core.types import LogIndex
@@ -60,6 +63,10 @@ class Ownership:
     beat: int = 0
     #: The id of the cluster in the storage; empty if there is none yet.
     cluster_id: str = ""
+
+    def is_same_owner(self, other: "Ownership") -> bool:
+        """Whether both are of the same takeover.  The epoch alone does not show that after a restore."""
+        return (self.epoch, self.name, self.address) == (other.epoch, other.name, other.address)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +127,21 @@ class SharedStorage(Storage, Protocol):
         This is for an owner that has followed the log up to there.  None if the log does not have this position, or if the owner
         must make a new cluster (6).
         """
+
+
+@runtime_checkable
+class ChecksSettings(Protocol):
+    """A storage whose server has settings that an operator may change at any time.
+
+    While one of them stops grants, the storage counts as unreachable for `load`, `load_after` and `write`.
+    """
+
+    @property
+    def problems(self) -> tuple[DatabaseProblem, ...]:
+        """The result of the last check.  The first one is made when the storage is opened."""
+
+    def check_settings(self) -> None:
+        """Check the settings again.  May be called from a separate thread.  Raises `Unavailable`."""
 
 
 @runtime_checkable

@@ -54,6 +54,10 @@ tests:
       - { series: 'coord_findings{job="coord-c", instance="1", kind="node_behind", level="warning", about="n2"}', values: 1x40 }
       - { series: 'coord_findings{job="coord-f", instance="1", kind="no_database", level="error", about=""}', values: 1x40 }
       - { series: 'coord_findings{job="coord-f", instance="2", kind="no_database", level="error", about=""}', values: 1x40 }
+      - { series: 'coord_findings{job="coord-d", instance="1", kind="unsafe_database", setting="table_engine"}', values: 1x40 }
+      - { series: 'coord_findings{job="coord-e", instance="1", kind="database_setting", setting="fsync"}', values: 1x40 }
+      - { series: 'coord_findings{job="coord-e", instance="2", kind="database_setting", setting="fsync"}', values: 1x40 }
+      - { series: 'coord_findings{job="coord-e", instance="2", kind="database_setting", setting="access"}', values: 1x40 }
       - { series: 'coord_connections{job="coord-b", instance="1"}', values: 9100x40 }
       - { series: 'coord_connections_max{job="coord-b", instance="1"}', values: 10000x40 }
       - { series: 'coord_connections{job="coord-b", instance="2"}', values: 8900x40 }
@@ -79,6 +83,8 @@ tests:
           - { labels: '{alertname="CoordPublishedOnceFull", job="coord-b"}', value: 1 }
           - { labels: '{alertname="CoordClientsNearLimit", job="coord-b"}', value: 1 }
           - { labels: '{alertname="CoordDatabaseDown", job="coord-f"}', value: 1 }
+          - { labels: '{alertname="CoordDatabaseUnsafe", job="coord-d"}', value: 1 }
+          - { labels: '{alertname="CoordDatabaseSetting", job="coord-e"}', value: 2 }
           - { labels: '{alertname="CoordDiskHangs", job="coord-c"}', value: 1 }
           - { labels: '{alertname="CoordNodeBehind", job="coord-c"}', value: 1 }
           - { labels: '{alertname="CoordMessagesMissed", job="coord-c"}', value: 1 }

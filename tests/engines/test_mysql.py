@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from coord_core.errors import InvalidConfig
 from coord_core.storage.engine import open_engine
 from tests.engines.holders import Holders, Writer, nodes_on, start, value
 from tests.engines.mariadb_pair import Address
+from tests.support.databases.ownership import own
 from tests.support.databases.processes import directory_of_servers
 from tests.support.databases.servers import MYSQL, MySQL, new_schema
 from tests.support.waiting import until
@@ -56,7 +58,9 @@ def test_an_asynchronous_replica_is_noticed(pair: tuple[MySQL, MySQL], caplog: p
     primary.execute("GRANT PROCESS ON *.* TO plain")
     with pytest.raises(InvalidConfig, match="replicate asynchronously"):
         open_engine(str(new))
-    assert "replicate asynchronously" in warnings(), "an earlier release may have made this cluster"
+    with closing(open_engine(f"{url}?coord_replication=asynchronous")) as storage:
+        own(storage)
+    assert "replicate asynchronously" in warnings(), "an existing cluster goes on"
     assert "rpl_semi_sync_source_enabled = ON" in warnings("synchronous")
     primary.execute("SET GLOBAL rpl_semi_sync_source_enabled = ON")
     assert not warnings("synchronous")

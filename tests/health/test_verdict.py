@@ -7,7 +7,7 @@ from coord_core.errors import AuthenticationFailed
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
 from coord_core.health.verdict import ERROR, NO_MEMBER, NOTICE, WARNING, FindingKind, Verdict, judge, judge_own
-from coord_core.protocol.messages import CHECK_IT, LostEntries, NodeStatus
+from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, LostEntries, NodeStatus
 from tests.health.answers import FOREIGN, MEMBERS, MIB, ON_DATABASE, node_report, unreachable_report
 
 
@@ -288,6 +288,30 @@ def test_unresponsive_database_is_reported_as_the_cause_of_the_outage(leads: boo
         assert (error.kind, error.level) == (FindingKind.NO_DATABASE, ERROR)
         assert error.what == "PostgreSQL does not answer, so nobody can get a lock"
         assert found.tolerates == 0
+
+
+@pytest.mark.parametrize("effect", ["notice", "warning", "no new cluster", "no grants", "of a later release"])
+@pytest.mark.parametrize("seen_by", ["n1", "n2", "n2 n3", "n1 n2 n3"])
+def test_wrong_setting_of_the_database_is_a_finding_whichever_node_sees_it(effect: str, seen_by: str) -> None:
+    """Only the owner, n1, stops grants.  Its writes then wait, although the database answers."""
+    stops, names = effect == "no grants" and "n1" in seen_by, seen_by.split()
+    seen = {"database_problems": (DatabaseProblem("colour", "the colour is wrong", effect),)}
+    reports = [
+        node_report(name, **ON_DATABASE, **(seen if name in names else {}), disk_hangs_ms=9_000 if stops else 0)
+        for name in ("n1", "n2", "n3")
+    ]
+    found = verdict(*reports)
+    kind = FindingKind.UNSAFE_DATABASE if stops else FindingKind.DATABASE_SETTING
+    level = ERROR if stops else NOTICE if effect == "notice" else WARNING
+    about = [""] if stops or len(names) == 3 else names
+    assert [(each.kind, each.level, each.node, each.setting) for each in found.findings] == [
+        (kind, level, name, "colour") for name in about
+    ]
+    assert ("the colour is wrong" in found.stopped_by) == stops
+    for report in reports:
+        assert [each.setting for each in judge_own(report.status).findings if each.setting] == ["colour"] * (
+            report.status.node in names
+        )
 
 
 def test_standby_that_cannot_reach_the_database_is_reported() -> None:

@@ -44,7 +44,7 @@ class _NodeCollector(Collector):
         self._report = report
 
     def collect(self) -> Iterator[Metric]:
-        is_formed = self._report.activity is not None or self._report.progress.stands_by
+        is_formed = self._report.verdict is not None
         yield _gauge("coord_formed", "1 if the node belongs to a cluster.", is_formed)
         yield _histogram("coord_storage_write_seconds", "Duration of write transactions on the node's disk.", self._report.writes)
         hung_s = self._report.disk_hangs_s
@@ -70,7 +70,14 @@ class _NodeCollector(Collector):
 
 def _health_problem_samples(verdict: Verdict) -> Sequence[tuple[dict[str, str], float]]:
     """Return a sample for each finding.  The texts are in `coord status`: they may change with each scrape."""
-    return [({"kind": each.kind, "level": each.level.name.lower(), "about": each.node}, 1) for each in verdict.findings]
+    samples: list[tuple[dict[str, str], float]] = []
+    for each in verdict.findings:
+        labels = {"kind": each.kind, "level": each.level.name.lower(), "about": each.node}
+        if each.setting:
+            labels["setting"] = each.setting
+        if (labels, 1) not in samples:  # Prometheus refuses two samples with the same labels
+            samples.append((labels, 1))
+    return samples
 
 
 class _TopicCollector(Collector):

@@ -90,7 +90,7 @@ _READINESS_CHECKS: Final[Mapping[str, tuple[FindingKind, ...]]] = {
     "member": (FindingKind.NO_VOTE,),
     "leader": (FindingKind.NO_QUORUM, FindingKind.NO_LEADER),
     "applied": (FindingKind.BEHIND, FindingKind.NO_STATE),
-    "disk": (FindingKind.DISK_HANGS, FindingKind.DISK_FULL),
+    "disk": (FindingKind.DISK_HANGS, FindingKind.DISK_FULL, FindingKind.UNSAFE_DATABASE),
 }
 
 
@@ -106,6 +106,8 @@ def readiness(report: Report) -> Iterator[Check]:
     verdict, activity = report.verdict, report.activity
     if verdict is None or activity is None:
         yield Check("standby", "") if report.progress.stands_by else Check("member", report.progress.line)
+        if verdict is not None and (unsafe := verdict.of_kind(FindingKind.UNSAFE_DATABASE)):
+            yield Check("database", ".  ".join(each.text for each in unsafe))
         return
     status = activity.status
     for name, kinds in _READINESS_CHECKS.items():

@@ -8,6 +8,8 @@ It is in one of two states:
 When another node has taken the storage (`Fenced`), the former owner stops answering at once, forgets its state, and stands by
 again.  The same happens if the database has lost acknowledged writes (`LostTail`).  Clients reconnect and repeat unanswered
 requests, as after any change of the leader.
+
+In both states, the node checks the settings of the database regularly, and has the problems in its status.
 """
 
 import asyncio
@@ -20,10 +22,10 @@ from contextlib import suppress
 from typing import TypeVar
 
 from coord_core.access import Rights
-from coord_core.errors import CoordError, Fenced, InvalidRequest, LostTail, Unavailable
+from coord_core.errors import CoordError, Fenced, InvalidConfig, InvalidRequest, LostTail, Unavailable
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX
-from coord_core.protocol.messages import CLIENT, STANDBY, Hello, NodeStatus, PeerIdentity
+from coord_core.protocol.messages import CLIENT, STANDBY, DatabaseProblem, Hello, NodeStatus, PeerIdentity
 from coord_core.replica import WarmStart
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.log_limiter import LogLimiter
@@ -39,7 +41,8 @@ from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.api import Restored
 from coord_core.storage.engine import is_asynchronous, name_of
 from coord_core.storage.engine.password_file import PasswordFile
-from coord_core.storage.shared import Ownership, RenewableStorage, SharedStorage
+from coord_core.storage.engine.problems import CHECK_EVERY_S, refusal_of_running_node
+from coord_core.storage.shared import ChecksSettings, Ownership, RenewableStorage, SharedStorage
 
 logger = logging.getLogger("coord.server")
 
@@ -76,7 +79,11 @@ class EngineNode:
         self._problems = LogLimiter()
         self._silence = Silence()
         self._running: asyncio.Task[None] | None = None
+        self._checking: asyncio.Task[None] | None = None
         self._opening: asyncio.Task[SharedStorage] | None = None
+        self._has_opened = False
+        # The storage that was opened last, if it has settings.
+        self._settings: ChecksSettings | None = None
 
     @property
     def member_node(self) -> MemberNode | None:
@@ -94,14 +101,33 @@ class EngineNode:
         version = min(parts.config.hold_version or VERSION_MAX, VERSION_MAX)
         addresses = parts.listeners.peer_address, parts.listeners.client_address
         self._own = PeerIdentity(parts.config.name, secrets.token_hex(16), *addresses, 0, False, version, VERSION_MAX)
-        self._standby = Standby(parts, self._own, self.storage, self._engine, self._silence)
+        self._standby = self._create_standby()
         # If the database is unreachable, the node waits for it, and reports that to clients.  Other errors are permanent, and fail
         # the start.
         with suppress(Unavailable, TimeoutError):
             await asyncio.wait_for(self._open_shared_storage(), FIRST_OPEN_S)
         self._running = asyncio.get_running_loop().create_task(self._run(), name="standing by or owning")
         self._running.add_done_callback(parts.stop_if_failed)
+        self._checking = asyncio.get_running_loop().create_task(self._keep_checking_settings(), name="checking the database")
+        self._checking.add_done_callback(parts.stop_if_failed)
         await parts.listeners.serve()
+
+    # --- the database's settings --------------------------------------------------------------------------------------------------
+
+    async def _keep_checking_settings(self) -> None:
+        """Check on a thread of its own, which neither waits for a write nor delays a heartbeat."""
+        checker = StorageThread(asyncio.get_running_loop())
+        try:
+            while True:
+                await asyncio.sleep(CHECK_EVERY_S)
+                if self._settings is not None:
+                    with suppress(CoordError):  # the database is unreachable, or the storage was closed meanwhile
+                        await checker.run(self._settings.check_settings)
+        finally:
+            await checker.close()
+
+    def _database_problems(self) -> tuple[DatabaseProblem, ...]:
+        return () if self._settings is None else self._settings.problems
 
     # --- switching between standby and owner --------------------------------------------------------------------------------------
 
@@ -136,6 +162,9 @@ class EngineNode:
         )
         return self._owner
 
+    def _create_standby(self) -> Standby:
+        return Standby(self._parts, self._own, self.storage, self._engine, self._silence, self._database_problems)
+
     def _create_active_node(self, restored: Restored, warm: WarmStart | None) -> OwnerNode:
         lease_ms_max = ASYNCHRONOUS_LEASE_MS_MAX if is_asynchronous(self._url) else 0
         return OwnerNode(
@@ -147,6 +176,7 @@ class EngineNode:
             engine=self._engine,
             epoch=self._owned.epoch,
             lease_ms_max=lease_ms_max,
+            problems=self._database_problems,
         )
 
     def _on_taken_over(self, by: Ownership) -> None:
@@ -169,7 +199,7 @@ class EngineNode:
         writes, self.storage = self.storage.writes, StorageThread(asyncio.get_running_loop())
         self.storage.writes = writes
         self._shared, self._owned = None, Ownership()
-        self._owner, self._standby = None, Standby(self._parts, self._own, self.storage, self._engine, self._silence)
+        self._owner, self._standby = None, self._create_standby()
         self._fenced.set()
 
     # --- opening and loading the storage ------------------------------------------------------------------------------------------
@@ -192,8 +222,14 @@ class EngineNode:
             opened.append(self._open_engine(self._url, self._passwords))
             return opened[0]
 
-        await self.storage.open(open_engine)
-        self._shared = opened[0]
+        try:
+            await self.storage.open(open_engine)
+        except InvalidConfig as error:
+            if not self._has_opened:
+                raise
+            raise refusal_of_running_node(error, self._passwords) from error.__cause__
+        self._shared, self._has_opened = opened[0], True
+        self._settings = self._shared if isinstance(self._shared, ChecksSettings) else None
         return self._shared
 
     async def _load_or_renew_cluster(self, standby: Standby, shared: SharedStorage) -> tuple[Restored, WarmStart | None]:
@@ -282,7 +318,7 @@ class EngineNode:
             self._standby.stop("the node is shutting down")
 
     async def end_tasks(self) -> None:
-        for task in (self._running, self._opening):
+        for task in (self._running, self._checking, self._opening):
             if task is not None:
                 task.cancel()
                 await asyncio.wait([task])

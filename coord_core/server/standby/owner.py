@@ -7,13 +7,14 @@ not know about its successor yet cannot answer with old values.
 
 import asyncio
 import secrets
+from collections.abc import Callable
 from dataclasses import replace
 
 import msgspec
 
 from coord_core.access import Rights
 from coord_core.config.access import hash_of
-from coord_core.protocol.messages import CLIENT, Hello, PeerIdentity
+from coord_core.protocol.messages import CLIENT, DatabaseProblem, Hello, PeerIdentity
 from coord_core.replica import ReplicaStatus, WarmStart
 from coord_core.server.bootstrap.bootstrapping import Founders
 from coord_core.server.lifecycle import NodeParts
@@ -48,9 +49,10 @@ class OwnerNode:
         engine: str,
         epoch: int,
         lease_ms_max: int,
+        problems: Callable[[], tuple[DatabaseProblem, ...]],
     ) -> None:
-        """`warm`: the state that this node had as a standby, if it can be used.  `engine`, `epoch`: for the status."""
-        self._engine, self._epoch = engine, epoch
+        """`warm`: the state that this node had as a standby, if it can be used.  `engine`, `epoch`, `problems`: for the status."""
+        self._engine, self._epoch, self._problems = engine, epoch, problems
         self._registry = parts.registry
         self._connections: set[AcceptedConnection] = set()
         identity = restored.bootstrap.identity
@@ -96,7 +98,7 @@ class OwnerNode:
             machine_version = max(machine_version, self._standbys.machine_version())
 
     def _complete_status(self, status: ReplicaStatus) -> ReplicaStatus:
-        return replace(self._standbys.complete(status), engine=self._engine, epoch=self._epoch)
+        return replace(self._standbys.complete(status), engine=self._engine, epoch=self._epoch, database_problems=self._problems())
 
     def _standbys_changed(self) -> None:
         self._standbys.broadcast(self.member_node.broadcast_members())

@@ -57,6 +57,7 @@ class OwnerWatch:
         self._limits = limits
         self._events = events
         self._owner = Ownership()
+        self._members: tuple[Member, ...] = ()
         self._task: asyncio.Task[None] | None = None
         self._problems = LogLimiter(REPEAT_S)
         #: Whether the active node's process has exited.
@@ -64,13 +65,17 @@ class OwnerWatch:
 
     def follow(self, owner: Ownership) -> None:
         """Connect to this owner, if there is no connection to it yet."""
-        if owner.epoch == self._owner.epoch:
+        if owner.is_same_owner(self._owner):
             return
         self.stop()
         self._owner, self.has_ended = owner, False
         self._events.owner_unreached("")
         if owner.address:
             self._task = asyncio.get_running_loop().create_task(self._watch_active_node(owner), name="watching the owner")
+
+    def has_listed(self, owner: Ownership) -> bool:
+        """Whether the last owner that this node was connected to has listed this one among its nodes."""
+        return any((member.name, member.client_address) == (owner.name, owner.address) for member in self._members)
 
     def stop(self) -> None:
         """Close the connection.  Idempotent."""
@@ -127,7 +132,7 @@ class OwnerWatch:
         )
         lost = asyncio.Event()
         self._events.owner_unreached("")
-        self._events.members_known(welcome.members)
+        self._on_members(welcome.members)
         try:
             connection.watch(lambda _: lost.set())
             await lost.wait()
@@ -138,9 +143,13 @@ class OwnerWatch:
         """The owner sends the members and hashes of its state, and at the end perhaps why it closes the connection."""
         message = codec.decode_server(payload)
         if isinstance(message, Members):
-            self._events.members_known(message.members)
+            self._on_members(message.members)
         elif isinstance(message, StateHashes):
             self._events.hashes_known(message)
+
+    def _on_members(self, members: tuple[Member, ...]) -> None:
+        self._members = members
+        self._events.members_known(members)
 
 
 def _is_connection_refused(error: CoordError) -> bool:

@@ -1,12 +1,13 @@
 """A node that stands by, because another one owns the shared storage: `Standby`."""
 
 import asyncio
+from collections.abc import Callable
 
 from coord_core.access import Rights
 from coord_core.config.access import hash_of
 from coord_core.errors import Unavailable
 from coord_core.protocol.members import Member
-from coord_core.protocol.messages import CLIENT, Hello, NodeStatus, PeerIdentity, StateHashes
+from coord_core.protocol.messages import CLIENT, DatabaseProblem, Hello, NodeStatus, PeerIdentity, StateHashes
 from coord_core.replica import WarmStart
 from coord_core.replica.health.hung_disk import HANGS_AFTER_MS
 from coord_core.server.lifecycle import NodeParts
@@ -28,10 +29,18 @@ SLOW_S = HANGS_AFTER_MS / 1000
 class Standby:
     """Redirects clients to the owner, and watches the owner."""
 
-    def __init__(self, parts: NodeParts, own: PeerIdentity, storage: StorageThread, engine: str, silence: Silence) -> None:
-        """`engine`: the name of the database, for the status."""
+    def __init__(
+        self,
+        parts: NodeParts,
+        own: PeerIdentity,
+        storage: StorageThread,
+        engine: str,
+        silence: Silence,
+        problems: Callable[[], tuple[DatabaseProblem, ...]],
+    ) -> None:
+        """`engine`, `problems`: the name of the database and its wrong settings, for the status."""
         self._follower = LogFollower(own.name, storage)
-        self._clients = StandbyClients(own, parts.config.limits, parts.credentials, self._follower, engine, self.hangs_s)
+        self._clients = StandbyClients(own, parts.config.limits, parts.credentials, self._follower, engine, self.hangs_s, problems)
         self._watch = OwnerWatch(own, parts.credentials, parts.config.limits, self)
         self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._on_owner_observed, silence)
         self._following: asyncio.Task[None] | None = None
@@ -67,7 +76,7 @@ class Standby:
     def _on_owner_observed(self, owner: Ownership) -> None:
         self._owner = owner
         self._clients.owner = Ownership(owner.epoch, cluster_id=owner.cluster_id) if self._watch.has_ended else owner
-        if owner.cluster_id:
+        if owner.cluster_id and owner.name:
             self._parts.formed.set()
 
     def connection_lost(self) -> None:
@@ -110,7 +119,7 @@ class Standby:
         if owner is None or self.hangs_s():
             return Progress("waits for the database of its cluster", advances=True)
         if not owner.name:
-            return Progress("takes over the storage", advances=True)
+            return Progress("waits for a heartbeat of the owner, or takes over the storage", advances=True)
         if not self._follower.has_caught_up:
             return Progress("reads the state of its cluster", advances=True)
         return Progress(f"stands by; the owner is {owner.name} at {owner.address}", advances=True, stands_by=True)

@@ -16,6 +16,7 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     Acknowledge,
+    DatabaseProblem,
     Follow,
     NodeStatus,
     PeerIdentity,
@@ -47,6 +48,7 @@ class StandbyClients:
         follower: LogFollower,
         engine: str,
         hangs_s: Callable[[], float],
+        problems: Callable[[], tuple[DatabaseProblem, ...]],
     ) -> None:
         """`hangs_s`: for how long the database has not answered, if that is too long; otherwise 0."""
         self._own = own
@@ -61,7 +63,7 @@ class StandbyClients:
         self.nodes: tuple[Member, ...] = ()
         #: Why this standby has no connection to the active node; empty if it has one.
         self.owner_unreached = ""
-        self._hangs_s = hangs_s
+        self._hangs_s, self._problems = hangs_s, problems
 
     # --- connections --------------------------------------------------------------------------------------------------------------
 
@@ -130,6 +132,7 @@ class StandbyClients:
             clock_ms=round(time.time() * 1000),
             engine=self._engine,
             epoch=self.owner.epoch,
+            database_problems=self._problems(),
             connections_max=self._clients.limits.client_connections_max,
         )
 

@@ -3,12 +3,16 @@
 It does so if nobody owns the storage, if the owner's process has ended (`owner_watch`), or if the owner has sent no heartbeat for 2
 s, or longer on a slow database.  Clocks and connections only decide when a node tries.  The storage decides which node succeeds,
 and that the former owner can write nothing more (`storage.shared`).
+
+A copy of a database names the owner of the original, which may be alive.  So a standby neither connects to an owner nor names it to
+clients until it knows that this owner works on the same database (`Takeover._confirmed`).
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import replace
 
 from coord_core.errors import Unavailable
 from coord_core.server.log_limiter import LogLimiter
@@ -84,7 +88,10 @@ class Takeover:
         seen: Callable[[Ownership], None],
         silence: Silence | None = None,
     ) -> None:
-        """`seen` is called after each poll, with the present owner.  `silence`: from the last time that this node stood by."""
+        """`seen` is called after each poll, with the present owner, which has no name or address until it is confirmed.
+
+        `silence`: from the last time that this node stood by.
+        """
         self._name = name
         self._address = address
         self._storage = storage
@@ -93,6 +100,8 @@ class Takeover:
         self._silence = silence or Silence()
         self._problems = LogLimiter()
         self._woken = asyncio.Event()
+        # The result of the last poll, unless that one has failed, and the last owner that was confirmed.
+        self._polled = self._confirmed_owner = Ownership()
         #: When the storage last answered, in seconds of the loop's clock.
         self.answered_at = asyncio.get_running_loop().time()
 
@@ -110,6 +119,7 @@ class Takeover:
                     return owner
             except Unavailable as error:
                 self._silence.missed()
+                self._polled = Ownership()
                 if self._problems.should_log("away"):
                     logger.warning("node %s cannot reach its database, and tries again: %s", self._name, error.message)
             try:
@@ -124,8 +134,9 @@ class Takeover:
         owner = await self._storage.run(shared.observe)
         silent_s = self._silence.record_poll(owner, began, time.monotonic())
         self.answered_at = asyncio.get_running_loop().time()
-        self._seen(owner)
-        self._watch.follow(owner)
+        confirmed = self._confirmed(owner)
+        self._watch.follow(confirmed)
+        self._seen(confirmed)
         if not owner.name:
             reason = "nobody owns the storage"
         elif self._watch.has_ended:
@@ -146,3 +157,13 @@ class Takeover:
         taken = await self._storage.run(shared.observe)
         # Another node may have taken the storage meanwhile.  This node must not release that node's ownership when it stops.
         return taken if (taken.name, taken.address) == (self._name, self._address) else None
+
+    def _confirmed(self, owner: Ownership) -> Ownership:
+        """Return the owner if it works on this database, and otherwise the same ownership without name and address.
+
+        The proof is a heartbeat between two polls.  A node that stood by for a confirmed owner needs none.
+        """
+        before, self._polled = self._polled, owner
+        if (owner.is_same_owner(before) and owner.beat > before.beat) or self._watch.has_listed(owner):
+            self._confirmed_owner = owner
+        return owner if owner.is_same_owner(self._confirmed_owner) else replace(owner, name="", address="")

@@ -6,6 +6,7 @@ open_engine("etcd://etcd1.example.com,etcd2.example.com,etcd3.example.com")
 - `sql`, `etcd`: a storage for each kind of database, with the same parts.
 - `rows`: the rows of the log, and `loading`: how a cluster is loaded from them and verified.
 - `owner_calls`: how a write is retried, and which errors are final.
+- `problems`: what a wrong setting of the database stops.
 - `password_file`: how a node gets a changed password.  `password_source`: what the storages need of it.
 """
 
@@ -45,7 +46,8 @@ def open_engine(url: str, passwords: PasswordFile | None = None) -> SharedStorag
 
     `passwords`: the file of the URL, if its password may change.
 
-    Raises `InvalidConfig` if the URL is wrong or the database cannot be used as it is, and `Unavailable` if it does not answer.
+    Raises `InvalidConfig` if the URL is wrong, if the database refuses this user, or if its settings allow no new cluster and it
+    has none.  Raises `Unavailable` if it does not answer.
     """
     if url.strip().startswith("etcd:"):
         from coord_core.storage.engine.etcd import url as etcd_url

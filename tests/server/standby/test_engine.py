@@ -37,7 +37,10 @@ from tests.support.waiting import until_async
 
 
 @pytest.fixture
-def engine() -> SharedMemory:
+def engine(monkeypatch: pytest.MonkeyPatch) -> SharedMemory:
+    # A new standby waits for a heartbeat.
+    monkeypatch.setattr(engine_node, "BEAT_EVERY_S", 0.05)
+    monkeypatch.setattr(takeover, "POLL_INTERVAL_S", 0.05)
     return SharedMemory()
 
 
@@ -174,6 +177,7 @@ async def test_standby_is_ready_when_it_has_the_state(nodes: Nodes, engine: Shar
         patched.setattr(SharedMemoryStorage, "follow", away)
         standby = await nodes.start("b")
         await until_async(lambda: away.called, "an attempt to read the log")
+        await standby.wait_formed()
         assert standby.progress().line == "reads the state of its cluster"
         assert not standby.progress().stands_by
     await until_async(lambda: standby.progress().stands_by, "a standby")
@@ -232,7 +236,12 @@ async def test_nodes_with_the_same_address_log_which_setting_to_change(
     standby = await nodes.start("b")
     await nodes.owner()
     assert thief.take(thief.observe(), "a", standby.client_address)
-    await until_async(lambda: any("a at" in line and "it has the same address" in line for line in caplog.messages), "the warning")
+
+    def has_warned() -> bool:
+        thief.beat()
+        return any("a at" in line and "it has the same address" in line for line in caplog.messages)
+
+    await until_async(has_warned, "the warning")
     assert "set `advertise` on each node" in standby.status().unreached["a"], "`coord status` and `coord doctor` show it, too"
 
 
@@ -308,7 +317,7 @@ async def test_replaced_active_node_discards_its_state_and_becomes_a_standby(
         # Take over the database while the node's client is idle, so that no failed write reveals the takeover.
         thief = engine.open()
         assert thief.take(thief.observe(), "thief", "127.0.0.1:1")
-        await until_async(lambda: server.progress().stands_by, "the former owner stands by")
+        await until_async(lambda: thief.beat() or server.progress().stands_by, "the former owner stands by")
         assert server.status().role == "standby"
         monkeypatch.setattr(takeover, "SILENCE_S_MAX", 0.1)
         async with client.lock("/x") as after:

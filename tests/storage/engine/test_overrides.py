@@ -221,6 +221,8 @@ def test_mariadb_works_after_any_init_connect(mariadb_server: MariaDB) -> None:
     mariadb_server.execute(f"GRANT ALL ON {url.database}.* TO ordinary")
     with global_setting(mariadb_server, "init_connect", f'"SET {", ".join(MARIADB_SETTINGS[:5])}"'):
         check_takeover(str(url.set(username="ordinary")))
+    url = sa.make_url(new_schema(mariadb_server.url))
+    mariadb_server.execute(f"GRANT ALL ON {url.database}.* TO ordinary")
     with (
         global_setting(mariadb_server, "binlog_format", "STATEMENT"),
         pytest.raises(InvalidConfig, match="needs binlog_format = ROW"),
@@ -273,7 +275,7 @@ def test_setting_that_changes_later_is_reported(
 ) -> None:
     with owned(new_schema(mariadb_server.url)) as owner, global_setting(mariadb_server, setting, value):
         assert setting not in caplog.text
-        owner.beat()
+        owner.check_settings()
     assert f"set {setting} = " in caplog.text
 
 

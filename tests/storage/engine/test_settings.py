@@ -89,7 +89,7 @@ def test_mysql_must_wait_for_every_replica_that_may_take_over(found: dict[str, s
 
 @pytest.mark.more
 def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog: pytest.LogCaptureFixture) -> None:
-    """It is logged only once, and also by an owner that is never idle."""
+    """It is logged only once."""
 
     def set_names(names: str) -> None:
         postgresql_server.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
@@ -102,15 +102,14 @@ def test_a_setting_that_changes_is_noticed(postgresql_server: PostgreSQL, caplog
         try:
             until(lambda: postgresql_server.execute("SHOW synchronous_standby_names") == [("s1, s2",)], what="the setting")
             for _ in range(3):
-                storage._check_at = 0.0  # type: ignore[attr-defined]
-                storage.beat()
+                storage.check_settings()
         finally:
             set_names("")
     assert caplog.text.count("FIRST 2 (s1, s2)") == 1
 
 
 @pytest.mark.more
-def test_database_that_can_lose_writes_is_refused(mariadb_server: MariaDB, caplog: pytest.LogCaptureFixture) -> None:
+def test_database_that_can_lose_writes_is_refused(mariadb_server: MariaDB) -> None:
     """The error lists all problems."""
     url = new_schema(mariadb_server.url)
     with sa.create_engine(mariadb_server.url, isolation_level="AUTOCOMMIT").connect() as other:
@@ -122,7 +121,7 @@ def test_database_that_can_lose_writes_is_refused(mariadb_server: MariaDB, caplo
             other.execute(sa.text("SET GLOBAL sync_binlog = 1, innodb_flush_log_at_trx_commit = 3"))
             open_engine(url).close()
             other.execute(sa.text("SET GLOBAL sync_binlog = 0"))
-            open_engine(url).close()
-            assert "set sync_binlog = 1" in caplog.text, "an earlier release made this cluster"
+            with pytest.raises(InvalidConfig, match="sync_binlog = 1"):
+                open_engine(url)  # the tables exist, but have no cluster yet
         finally:
             other.execute(sa.text("SET GLOBAL sync_binlog = 1, innodb_flush_log_at_trx_commit = 1"))

@@ -36,7 +36,17 @@ from coord_core.config.certificates import shown_by
 from coord_core.config.pem import load_authorities, load_pair
 from coord_core.config.values import is_loopback
 from coord_core.errors import AuthenticationFailed, RetryableError
-from coord_core.health.verdict import CERTIFICATE_DAYS, CLUSTER_KINDS, ERROR, OTHER_TOKEN, WARNING, Finding, FindingKind, Level
+from coord_core.health.verdict import (
+    CERTIFICATE_DAYS,
+    CLUSTER_KINDS,
+    ERROR,
+    OTHER_TOKEN,
+    WARNING,
+    Finding,
+    FindingKind,
+    Level,
+    database_finding,
+)
 from coord_core.text import user_name
 
 #: Clock differences below this many seconds are harmless, and are not reported.
@@ -410,6 +420,11 @@ def _check_database(facts: Facts) -> Iterator[CheckResult]:
     else:
         empty = "; it has no cluster yet: the first node makes one" if found.is_empty else ""
         yield Passed(f"{found.name} answers in {found.answer_ms:.1f} ms{empty}")
+    # Other checks show the problems that running nodes report.
+    reported = {problem for status in facts.cluster.answered for problem in status.database_problems}
+    for problem in () if found is None else found.problems:
+        if problem not in reported:
+            yield database_finding(problem, is_in_force=problem.stops_grants)
 
 
 def _check_open_files(facts: Facts) -> Iterator[CheckResult]:

@@ -24,7 +24,9 @@ from coord_core.config import ServerConfig, file_errors, read_settings
 from coord_core.errors import AuthenticationFailed, CoordError, InvalidConfig, Unavailable
 from coord_core.health.report import ClusterReport
 from coord_core.health.verdict import Verdict, judge
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.storage.engine import name_of, open_engine
+from coord_core.storage.shared import ChecksSettings
 
 #: The timeout for the whole examination, and for each step at one address.
 ALL_S: Final = 9.0
@@ -50,6 +52,8 @@ class Engine:
     answer_ms: float = 0.0
     #: Whether the database has no coord cluster yet.
     is_empty: bool = False
+    #: The wrong settings of the database.
+    problems: tuple[DatabaseProblem, ...] = ()
 
 
 @dataclass(slots=True)
@@ -159,6 +163,7 @@ def examine_engine(url: str) -> Engine:
             began = time.perf_counter()
             found.is_empty = not storage.observe().cluster_id
             found.answer_ms = 1000 * (time.perf_counter() - began)
+            found.problems = storage.problems if isinstance(storage, ChecksSettings) else ()
     except CoordError as error:
         found.error, found.is_unreachable = error.message, isinstance(error, Unavailable)
     return found

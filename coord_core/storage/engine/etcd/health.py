@@ -15,18 +15,17 @@ no more messages when it has 1/32 of the quota, which is 64 MiB by default: mess
 locks.
 """
 
-import logging
 import re
 import time
+from collections.abc import Iterator
 
 import msgspec
 
-from coord_core.errors import InvalidConfig, LostTail
+from coord_core.errors import LostTail
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.storage.disk_space import UNMEASURED, DiskSpace, DiskSpaceLimits
 from coord_core.storage.engine.etcd.client import OUT_OF_RANGE, EtcdHeader, EtcdLink, FoundKeys, Refusal, StatusResponse
 from coord_core.storage.engine.etcd.keys import Keys
-
-logger = logging.getLogger("coord.server")
 
 ADVICE = (
     "Compact the etcd (--auto-compaction-retention does it regularly), run `etcdctl defrag` for each member and then "
@@ -43,7 +42,7 @@ _DEFAULT_QUOTA_BYTES = 2 << 30
 _MARGIN_BYTES = 6 << 20
 #: An etcd with this many changes that were never compacted probably does not compact by itself.
 _UNCOMPACTED_REVISIONS_MAX = 20_000
-#: Interval between checks of the quota and of compaction.
+#: Interval between checks of the quota.
 _POLL_INTERVAL_S = 3600.0
 
 
@@ -77,8 +76,6 @@ class Health:
         self.space = UNMEASURED
         self._limits = DiskSpaceLimits()
         self._quota_bytes = 0
-        # Whether this user lacks the permission to read the status.
-        self._is_status_denied = False
         self._polled_at = -_POLL_INTERVAL_S
 
     def check(self, link: EtcdLink) -> None:
@@ -96,45 +93,19 @@ class Health:
         The read comes first.  After it, the member has everything that was committed before, and so has its status.
         """
         found = link.exchange("kv/range", {"key": self._keys.owner, "keys_only": True}, FoundKeys)
-        status = self._fetch_status(link)
+        status = _fetch_status(link)
         self._measure_space(link, status)
         return EtcdHistory(found.header.cluster_id, found.header.revision, status.raft_index)
 
-    def check_release(self, link: EtcdLink, *, has_cluster: bool) -> None:
-        """Raises `InvalidConfig` if the member may lose acknowledged writes.  If there is a cluster already, this is a warning."""
-        version = self._fetch_status(link).version
-        found = _VERSION.match(version)
-        number = tuple(map(int, found.groups())) if found else (0,)
-        if number in _DATA_LOSS_VERSIONS:
-            message = (
-                f"etcd {version} may lose acknowledged writes if it is killed (github.com/etcd-io/etcd/issues/13766). Use another "
-                "release, such as 3.5.6 or 3.4.22"
-            )
-            if not has_cluster:
-                raise InvalidConfig(message, faults=[message])
-            logger.warning("%s", message)
-
-    def _fetch_status(self, link: EtcdLink) -> StatusResponse:
-        try:
-            found = link.exchange("maintenance/status", {}, StatusResponse)
-            self._is_status_denied = False
-            return found
-        except Refusal as refusal:
-            if not self._is_status_denied:
-                self._is_status_denied = True
-                logger.warning(
-                    "the etcd does not show its status to this user (%s). So coord does not know how much of its quota is left, "
-                    "and may not notice if it is restored from a backup. Use a newer release of etcd, such as 3.5.32",
-                    refusal.message,
-                )
-            return StatusResponse(EtcdHeader())
+    def find_problems(self, link: EtcdLink) -> list[DatabaseProblem]:
+        """Return what is wrong with the etcd, as far as the member at the other end shows it."""
+        return [*_release_problems(link), *self._compaction_problems(link)]
 
     def _measure_space(self, link: EtcdLink, status: StatusResponse) -> None:
         now = time.monotonic()
         if now - self._polled_at >= _POLL_INTERVAL_S:
             self._polled_at = now
             self._find_quota(link.metrics())
-            self._warn_if_never_compacted(link)
         if any("NOSPACE" in error for error in status.errors):
             self.mark_full()
         elif self._quota_bytes > 0 and status.db_size:
@@ -170,8 +141,8 @@ class Health:
         # With the default quota, these limits equal those for a local disk.
         self._limits = DiskSpaceLimits(reserve_bytes=self._quota_bytes // 256, low_bytes=self._quota_bytes // 32)
 
-    def _warn_if_never_compacted(self, link: EtcdLink) -> None:
-        """Warn if the first revision is still not compacted after very many changes."""
+    def _compaction_problems(self, link: EtcdLink) -> Iterator[DatabaseProblem]:
+        """Yield a problem if the first revision is still not compacted after very many changes."""
         request = {"key": self._keys.owner, "keys_only": True, "revision": 1}
         try:
             revision = link.exchange("kv/range", request, FoundKeys).header.revision
@@ -180,8 +151,37 @@ class Health:
                 return
             raise
         if revision > _UNCOMPACTED_REVISIONS_MAX:
-            logger.warning(
-                "nobody has ever compacted the etcd, and it has had %d changes: its quota will be used up, and it will refuse all "
-                "writes. Start its members with --auto-compaction-retention=10m, for example",
-                revision,
+            yield DatabaseProblem(
+                "compaction",
+                f"nobody has ever compacted the etcd, and it has had over {_UNCOMPACTED_REVISIONS_MAX} changes: its quota will be "
+                "used up, and it will refuse all writes. Start its members with --auto-compaction-retention=10m, for example",
+                "notice",
             )
+
+
+def _fetch_status(link: EtcdLink) -> StatusResponse:
+    """Return the member's status, which is empty if this user may not see it."""
+    try:
+        return link.exchange("maintenance/status", {}, StatusResponse)
+    except Refusal:
+        return StatusResponse(EtcdHeader())
+
+
+def _release_problems(link: EtcdLink) -> Iterator[DatabaseProblem]:
+    try:
+        version = link.exchange("maintenance/status", {}, StatusResponse).version
+    except Refusal as refusal:
+        yield DatabaseProblem(
+            "etcd_status",
+            f"the etcd does not show its status to this user ({refusal.message}). So coord does not know how much of its quota is "
+            "left, and may not notice if it is restored from a backup. Use a newer release of etcd, such as 3.5.32",
+        )
+        return
+    found = _VERSION.match(version)
+    if found and tuple(map(int, found.groups())) in _DATA_LOSS_VERSIONS:
+        yield DatabaseProblem(
+            "etcd_release",
+            f"etcd {version} may lose acknowledged writes if it is killed (github.com/etcd-io/etcd/issues/13766). Use another "
+            "release, such as 3.5.6 or 3.4.22",
+            "no new cluster",
+        )

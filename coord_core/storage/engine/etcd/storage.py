@@ -20,11 +20,13 @@ from typing import TypeVar
 import msgspec
 
 from coord_core.errors import CoordError, Fenced, InvalidConfig, LostTail, StorageFailed, Unavailable
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.protocol.topics import TopicRecord
 from coord_core.storage.api import Batch, Bootstrap, Restored
 from coord_core.storage.disk_space import DiskSpace
 from coord_core.storage.engine.etcd import keys as values
 from coord_core.storage.engine.etcd.client import (
+    OUT_OF_RANGE,
     PERMISSION_DENIED,
     EtcdClient,
     EtcdLink,
@@ -43,6 +45,7 @@ from coord_core.storage.engine.etcd.writer import EtcdWriter
 from coord_core.storage.engine.loading import corrupt, follow, load, load_snapshot
 from coord_core.storage.engine.owner_calls import Attempts, OwnerCalls
 from coord_core.storage.engine.password_source import PasswordSource
+from coord_core.storage.engine.problems import Problems
 from coord_core.storage.engine.rows import empty_log, seal
 from coord_core.storage.log_rows import DamagedRow
 from coord_core.storage.shared import FollowedEntries, FollowedSnapshot, LogPosition, Ownership
@@ -68,7 +71,7 @@ class EtcdStorage(OwnerCalls):
     """A cluster's storage in an etcd that several nodes can reach."""
 
     def __init__(self, options: EtcdOptions, passwords: PasswordSource | None = None) -> None:
-        """Raises `InvalidConfig` if the etcd refuses this user or loses data, and `Unavailable` if it does not answer."""
+        """Raises `InvalidConfig` if the etcd refuses this user or allows no new cluster, and `Unavailable` if it is unreachable."""
         self._options, self._keys = options, Keys(options.prefix)
         client = EtcdClient(options, passwords)
         self._health = Health(self._keys)
@@ -85,16 +88,27 @@ class EtcdStorage(OwnerCalls):
         self._renews = False
         self._writer: EtcdWriter | None = None
         self._closing = threading.Event()
+        self._problems = Problems()
         try:
             has_cluster = bool(self._try_once(self._read_ownership).cluster_id)
-            self._try_once(lambda: self._observer.run(lambda link: self._health.check_release(link, has_cluster=has_cluster)))
-        except Unavailable as error:
+            self._problems.at_start(self._find_problems(), lambda: has_cluster)
+        except CoordError as error:
             self.close()
             if isinstance(error.__cause__, Refusal):
                 raise InvalidConfig(error.message, faults=[error.message]) from error
             raise
 
     # --- for every node ----------------------------------------------------------------------------------------------------------
+
+    @property
+    def problems(self) -> tuple[DatabaseProblem, ...]:
+        return self._problems.found
+
+    def check_settings(self) -> None:
+        self._problems.update(self._find_problems())
+
+    def _find_problems(self) -> list[DatabaseProblem]:
+        return self._try_once(lambda: self._observer.run(self._health.find_problems))
 
     def observe(self) -> Ownership:
         return self._try_once(self._read_ownership)
@@ -310,7 +324,10 @@ class EtcdStorage(OwnerCalls):
         try:
             return work()
         except Refusal as refusal:
-            raise Unavailable(self._explain_refusal(refusal)) from refusal
+            why = self._explain_refusal(refusal)
+            if refusal.code != OUT_OF_RANGE:  # a compaction has overtaken a read, and the next one will succeed
+                self._problems.refused(why)
+            raise Unavailable(why) from refusal
         except NoSpace as error:
             self._health.mark_full()
             raise Unavailable(f"the etcd has used up its quota, and refuses all writes. {ADVICE}") from error

@@ -136,6 +136,8 @@ _MYSQL_VERSIONED_SETTINGS = (
     "/*!50708 , max_execution_time = 0 */ /*M!100101 , max_statement_time = 0, skip_replication = 0 */ "
     "/*M!100300 , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"
 )
+#: MySQL expression: whether this connection logs statements instead of rows.  InnoDB then refuses writes at READ COMMITTED.
+LOGS_STATEMENTS = "@@log_bin AND @@binlog_format = 'STATEMENT'"
 
 
 def _set_up_mysql(driver: Any, read_timeout: object) -> None:
@@ -153,12 +155,13 @@ def _set_up_mysql(driver: Any, read_timeout: object) -> None:
         cursor.execute("SET SESSION TRANSACTION READ WRITE")
         driver.set_character_set("utf8mb4")
         # Setting these variables needs a privilege, so set them only if they are wrong.
-        cursor.execute("SELECT @@log_bin AND NOT @@sql_log_bin, @@log_bin AND @@binlog_format = 'STATEMENT'")
+        cursor.execute(f"SELECT @@log_bin AND NOT @@sql_log_bin, {LOGS_STATEMENTS}")
         is_unlogged, logs_statements = cursor.fetchone()
         if is_unlogged:  # without the binary log, no replica would get the writes, and no commit would wait for a replica
             _set_privileged(driver, "sql_log_bin = 1")
-        if logs_statements:  # InnoDB refuses statement-based logging at READ COMMITTED
-            _set_privileged(driver, "binlog_format = ROW")
+        if logs_statements:
+            with suppress(InvalidConfig):  # the connection can still read, and `settings` reports the problem
+                _set_privileged(driver, "binlog_format = ROW")
     if read_timeout is None:
         driver._read_timeout = None  # the login timeout no longer applies: a commit may wait for a replica
 
@@ -173,8 +176,11 @@ def _set_privileged(driver: Any, setting: str) -> None:
     except driver.Error as error:
         if error.args[:1] != (NEEDS_PRIVILEGE,):
             raise
-        message = f"coord needs {setting}, and its database user may not set that: change it in the server's configuration"
-        raise InvalidConfig(message, faults=[message]) from error
+        raise InvalidConfig(may_not_set(setting), faults=[may_not_set(setting)]) from error
+
+
+def may_not_set(setting: str) -> str:
+    return f"coord needs {setting}, and its database user may not set that: change it in the server's configuration"
 
 
 def _count_kills(connection: Connection) -> int:
@@ -216,8 +222,8 @@ class Database:
             message = "the engine's URL names no database; it looks like mysql://user:password@host:3306/database"
             raise InvalidConfig(message, faults=[message])
         self.kind: Kind = kind
-        #: Whether the server exposes its WAL timeline, by which failovers are detected.  Amazon Aurora does not, and does not need
-        #: to.
+        #: Whether failovers are detected by the server's WAL timeline.  False only if the server hides it, as Amazon Aurora does,
+        #: and the replication is declared synchronous.
         self.shows_history = True
         #: The names of the user and the database, for advice in errors.  Behind a pooler they may differ from the URL's, so
         #: `settings` queries the server for them.

@@ -49,9 +49,9 @@ def read_history(connection: Connection, database: Database) -> str:
     It also shows that the tables were copied to another server or database, or restored from a dump.
     """
     columns: list[ColumnElement[Any]] = [_literal("tableoid")] if database.kind == "postgresql" else []
-    if database.kind == "postgresql" and database.shows_history:
-        columns.append(sa.select(_literal("system_identifier FROM pg_control_system()")).scalar_subquery())
     if database.shows_history:
+        if database.kind == "postgresql":
+            columns.append(sa.select(_literal("system_identifier FROM pg_control_system()")).scalar_subquery())
         columns.append(current_history(database.kind))
     found = connection.execute(sa.select(*columns).select_from(database.tables.owner)).one()
     return "/".join(map(str, found))

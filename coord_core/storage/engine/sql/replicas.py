@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.storage.engine.sql.database import NEEDS_PRIVILEGE
 
 #: Programs that stream the log for backups and never take over.  The last two names are those of Barman.
@@ -54,13 +55,16 @@ def count_replicas(connection: Connection) -> int | None:
     return sum(row.Command.startswith("Binlog Dump") for row in connection.execute(sa.text("SHOW PROCESSLIST")))
 
 
-def replication_problems(connection: Connection) -> list[str]:
+def replication_problems(connection: Connection) -> list[DatabaseProblem]:
     """Return what is wrong with a replication that is declared to be synchronous, and what to do."""
     if connection.dialect.name == "postgresql":
         names = str(connection.execute(sa.text("SELECT current_setting('synchronous_standby_names')")).scalar_one())
-        return [*postgresql_replication_problems(names.strip(), standby_names(connection))]
+        texts = postgresql_replication_problems(names.strip(), standby_names(connection))
+        # Only a notice: the servers may be read replicas, or Patroni may choose among them.
+        return [DatabaseProblem("synchronous_standby_names", text, "notice") for text in texts]
     found = [*connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all(), *connection.execute(sa.text("SHOW GLOBAL STATUS")).all()]
-    return [*mysql_replication_problems({str(name).lower(): str(value) for name, value in found}, count_replicas(connection) or 0)]
+    texts = mysql_replication_problems({str(name).lower(): str(value) for name, value in found}, count_replicas(connection) or 0)
+    return [DatabaseProblem("rpl_semi_sync", text, "notice" if _READ_REPLICA_HINT in text else "warning") for text in texts]
 
 
 def postgresql_replication_problems(setting: str, standbys: Sequence[str]) -> Iterator[str]:

@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from coord_core.errors import CoordError, InvalidConfig, StorageFailed, Unavailable
 from coord_core.storage.engine.owner_calls import Attempts
+from coord_core.storage.engine.problems import Problems, refusal_of_running_node
 from coord_core.storage.engine.sql.database import Database, DatabaseLink
 
 logger = logging.getLogger("coord.server")
@@ -29,23 +30,30 @@ class DatabaseTransactions:
         self._links: list[DatabaseLink] = []
         self._closing = threading.Event()
         self._watching = False
-        self._has_logged_in = False
+        #: Set when the storage is open.  From then on, a refused login or right is recorded here, and raises `Unavailable`.
+        self.problems: Problems | None = None
 
     def once(self, link: DatabaseLink, work: Callable[[], T]) -> T:
         """Do the work.  Raises `Unavailable` if the database does not answer."""
         self.check_open()
         self._watch_for_hangs(link)
         try:
-            found = work()
+            return work()
         except self._errors as error:
             self.check_open()
-            raise explain(error, self._database, has_logged_in=self._has_logged_in) from error
-        else:
-            self._has_logged_in = True
-            return found
+            raise self._note_refusal(explain(error, self._database)) from error
+        except InvalidConfig as error:
+            raise self._note_refusal(error) from error.__cause__
         finally:
             if self._closing.is_set():
                 link.close()  # another thread may have called `close` before this connection was opened
+
+    def _note_refusal(self, error: CoordError) -> CoordError:
+        """Record the error if it is a refusal of the database, and return the error to raise."""
+        if self.problems is not None and isinstance(error, InvalidConfig):
+            error = refusal_of_running_node(error, self._database.passwords)
+            self.problems.refused(error.message)
+        return error
 
     def in_transaction(self, link: DatabaseLink, work: Callable[[Connection], T]) -> T:
         """Do the work in a transaction.  Raises `Unavailable` if the database does not answer."""
@@ -118,11 +126,12 @@ _STANDBY_ERROR_TEXTS = ("read-only", "hot standby", "recovery is in progress")
 
 _OPTION_ADVICE = "correct the options in the engine's URL"
 _LOGIN_ADVICE = "check user and password in the engine's URL"
+_NO_PASSWORD_ADVICE = "add the password to the engine's URL"
 #: Maps a fragment of an error message to advice, because libpq's connection errors have no code.  If the server uses another
 #: language, the node keeps retrying and logs the message.
 _ADVICE_BY_ERROR_TEXT = {
     "password authentication failed": _LOGIN_ADVICE,
-    "no password supplied": "add the password to the engine's URL",
+    "no password supplied": _NO_PASSWORD_ADVICE,
     "no pg_hba.conf entry": "let the database accept this machine: see pg_hba.conf on its server",
     "invalid connection option": _OPTION_ADVICE,
     "connection is bad: invalid": _OPTION_ADVICE,
@@ -132,7 +141,7 @@ _ADVICE_BY_ERROR_TEXT = {
 }
 
 
-def explain(error: BaseException, database: Database, *, has_logged_in: bool) -> CoordError:
+def explain(error: BaseException, database: Database) -> CoordError:
     """Convert an error of the driver into one of coord.  `Unavailable` means that a retry may succeed."""
     original = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
     # Cut off libpq's guess at the cause ("This probably means ...").
@@ -142,9 +151,9 @@ def explain(error: BaseException, database: Database, *, has_logged_in: bool) ->
     number = arguments[0] if arguments and isinstance(arguments[0], int) else 0
     for part, advice in _ADVICE_BY_ERROR_TEXT.items():
         if part in text:
-            if advice == _LOGIN_ADVICE and has_logged_in and database.passwords is not None and database.passwords.is_followed:
-                return Unavailable(f"the database refuses the connection ({text}): write the new password into engine_file")
-            return _config_error(f"the database refuses the connection ({text}): {advice}")
+            what = f"the database refuses the connection ({text})"
+            is_password = advice in (_LOGIN_ADVICE, _NO_PASSWORD_ADVICE)
+            return InvalidConfig(f"{what}: {advice}", faults=[f"{what}: {advice}"], wrong_password=what if is_password else "")
     if code == "42501" or number in _MYSQL_ACCESS_DENIED_ERRORS:
         return _config_error(f"the database user may not do what coord needs ({text}). {_grant_statements(database)}")
     if number in _MYSQL_USER_LIMIT_ERRORS:

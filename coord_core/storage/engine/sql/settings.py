@@ -1,20 +1,19 @@
 """Checks the settings that coord relies on and that a connection cannot set.  `database` sets the others."""
 
-import logging
 import os
 import socket
 import ssl
 from collections.abc import Iterator
 from ipaddress import ip_address
-from typing import Any, NamedTuple
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import func
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from coord_core.errors import InvalidConfig
-from coord_core.storage.engine.sql.database import Database
+from coord_core.protocol.messages import DatabaseProblem
+from coord_core.storage.engine.sql.database import LOGS_STATEMENTS, Database, may_not_set
 from coord_core.storage.engine.sql.fence import DOES_NOT_FLUSH, FLUSHES, current_history
 from coord_core.storage.engine.sql.options import EngineOptions, Replication
 from coord_core.storage.engine.sql.primary import fileno_of
@@ -22,70 +21,38 @@ from coord_core.storage.engine.sql.replicas import count_replicas, replication_p
 from coord_core.storage.engine.sql.tables import Tables
 from coord_core.storage.log_rows import ROW_BYTES_MAX
 
-logger = logging.getLogger("coord.server")
-
 _DATA_LOSS_WARNING = "Otherwise a crash loses locks that coord has granted"
 #: The smallest accepted `max_allowed_packet`.  Escaping may double the size of a log row in a statement, and the row may exceed its
 #: own size limit by one large entry.
 _PACKET_BYTES_MIN = 4 * ROW_BYTES_MAX
 
 
-class SettingProblem(NamedTuple):
-    """A problem with the database's settings, and how to fix it."""
-
-    text: str
-    #: Whether the problem prevents a node from starting.
-    is_fatal: bool = False
+def read_names(connection: Connection, database: Database) -> None:
+    """Find out the names of the user and the database, for advice in errors."""
+    if database.kind == "postgresql":
+        database.user, database.name = connection.execute(sa.select(func.current_user(), func.current_database())).one()
 
 
-class SettingsCheck:
-    """Checks the settings when a node starts, and again while it owns the storage: the operator may change them at any time."""
-
-    def __init__(self, database: Database, options: EngineOptions) -> None:
-        self._database, self._options = database, options
-        # The problems that were already logged.
-        self._logged_problems: list[SettingProblem] = []
-
-    def at_start(self, connection: Connection) -> None:
-        """Check the settings at startup.  Raises `InvalidConfig` if a problem is fatal."""
-        database = self._database
-        if database.kind == "postgresql":
-            database.user, database.name = connection.execute(sa.select(func.current_user(), func.current_database())).one()
-            database.shows_history = _exposes_wal_timeline(connection)
-            if not database.shows_history and self._options.replication != "synchronous":
-                raise _config_error(
-                    "the database does not tell whether another server has taken over. If a failover of the database never loses "
-                    "an acknowledged write, as within one region of Amazon Aurora, add coord_replication=synchronous to the "
-                    "engine's URL. After a failover to another region or a restore, see docs/database.md"
-                )
-        found = self._find_problems(connection)
-        if any(problem.is_fatal for problem in found):
-            texts = [problem.text for problem in found]  # report all problems at once
-            raise InvalidConfig(". Also, ".join(texts), faults=texts)
-        self._warn(found)
-
-    def again(self, connection: Connection) -> None:
-        """Check the settings again, and log each new problem."""
-        self._warn(self._find_problems(connection))
-
-    def _find_problems(self, connection: Connection) -> list[SettingProblem]:
-        replication = self._options.replication
-        if self._database.kind == "postgresql":
-            found = [*_postgresql_problems(connection, is_declared=replication is not None)]
-        else:
-            found = [*_mysql_problems(connection, self._database.tables, replication)]
-        if replication == "synchronous":
-            found += map(SettingProblem, replication_problems(connection))
-        return [*found, *_tls_problems(connection, self._options)]
-
-    def _warn(self, found: list[SettingProblem]) -> None:
-        for problem in found:
-            if problem not in self._logged_problems:
-                logger.warning("%s", problem.text)
-        self._logged_problems = found
+def has_cluster(connection: Connection, tables: Tables) -> bool:
+    """Whether a cluster was formed in this database.  The tables may be missing."""
+    founding = tables.founding
+    exists = sa.inspect(connection).has_table(founding.name, schema=founding.schema)
+    return exists and connection.execute(sa.select(func.count()).select_from(founding)).scalar_one() > 0
 
 
-def _tls_problems(connection: Connection, options: EngineOptions) -> Iterator[SettingProblem]:
+def find_problems(connection: Connection, database: Database, options: EngineOptions) -> list[DatabaseProblem]:
+    """Return what is wrong with the settings now.  docs/database.md has the table of all problems."""
+    replication = options.replication
+    if database.kind == "postgresql":
+        found = [*_timeline_problems(connection, database, replication), *_postgresql_problems(connection, replication)]
+    else:
+        found = [*_mysql_problems(connection, database.tables, replication)]
+    if replication == "synchronous":
+        found += replication_problems(connection)
+    return [*found, *_tls_problems(connection, options)]
+
+
+def _tls_problems(connection: Connection, options: EngineOptions) -> Iterator[DatabaseProblem]:
     """By default, the drivers connect without TLS if that fails.  PyMySQL 1.1 does so even if the URL asks for TLS."""
     driver: Any = connection.connection.driver_connection
     query = options.url.query
@@ -96,9 +63,11 @@ def _tls_problems(connection: Connection, options: EngineOptions) -> Iterator[Se
         is_encrypted, is_wanted = isinstance(driver._sock, ssl.SSLSocket), "ssl_disabled" not in query
         on, off = "ssl_ca=FILE", "ssl_disabled=true"
     if is_wanted and not is_encrypted and not _is_local(driver):
-        yield SettingProblem(
+        yield DatabaseProblem(
+            "tls",
             f"the connection to the database is not encrypted. Turn on TLS in the database, and add {on} to the engine's URL. Or "
-            f"add {off} if you trust the network"
+            f"add {off} if you trust the network",
+            "notice",
         )
 
 
@@ -107,17 +76,35 @@ def _is_local(driver: Any) -> bool:
         return copy.family == socket.AF_UNIX or ip_address(copy.getsockname()[0]).is_loopback
 
 
-def _postgresql_problems(connection: Connection, *, is_declared: bool) -> Iterator[SettingProblem]:
-    # This is not fatal, because a managed service with its own storage layer may not need fsync.
+def _timeline_problems(connection: Connection, database: Database, replication: Replication | None) -> Iterator[DatabaseProblem]:
+    is_exposed = _exposes_wal_timeline(connection)
+    if replication == "synchronous":
+        database.shows_history = is_exposed
+    elif not is_exposed:
+        yield DatabaseProblem(
+            "timeline",
+            "the database does not tell whether another server has taken over. Let coord's role run pg_current_wal_lsn, "
+            "pg_walfile_name and pg_control_system. If a failover of the database never loses an acknowledged write, as within one "
+            "region of Amazon Aurora, add coord_replication=synchronous to the engine's URL instead. After a failover to another "
+            "region or a restore, see docs/database.md",
+            "no grants",
+        )
+
+
+def _postgresql_problems(connection: Connection, replication: Replication | None) -> Iterator[DatabaseProblem]:
     if _setting(connection, "fsync") == "off":
-        yield SettingProblem(f"the database does not write each transaction to disk: set fsync = on. {_DATA_LOSS_WARNING}")
-    if is_declared:
+        # Only a notice, because a managed service with its own storage layer may not need fsync.
+        text = f"the database does not write each transaction to disk: set fsync = on. {_DATA_LOSS_WARNING}"
+        yield DatabaseProblem("fsync", text, "notice")
+    if replication is not None:
         return
     if _setting(connection, "synchronous_standby_names"):
-        yield SettingProblem(
+        yield DatabaseProblem(
+            "coord_replication",
             "the database replicates synchronously, but the engine's URL does not say so. So coord must suppose that a failover "
             "of the database loses writes, and ends all sessions then. Add coord_replication=synchronous to the URL if only "
-            "synchronous standby servers can take over"
+            "synchronous standby servers can take over",
+            "notice",
         )
     elif standby_names(connection):
         yield _undeclared_replication_problem("synchronous_standby_names is empty")
@@ -136,32 +123,34 @@ def _exposes_wal_timeline(connection: Connection) -> bool:
     return True
 
 
-def _mysql_problems(connection: Connection, tables: Tables, replication: Replication | None) -> Iterator[SettingProblem]:
+def _mysql_problems(connection: Connection, tables: Tables, replication: Replication | None) -> Iterator[DatabaseProblem]:
     variables = {name: str(value) for name, value in connection.execute(sa.text("SHOW GLOBAL VARIABLES")).all()}
-    engines = _storage_engines(connection, tables)
     if not connection.execute(sa.text(f"SELECT {FLUSHES}")).scalar_one():
-        yield SettingProblem(DOES_NOT_FLUSH, is_fatal=True)
-    for name, engine in engines.items():
+        yield DatabaseProblem("innodb_flush_log_at_trx_commit", DOES_NOT_FLUSH, "no grants")
+    for name, engine in _storage_engines(connection, tables).items():
         if engine != "InnoDB":
-            yield SettingProblem(
-                f"the table {name} has no transactions with {engine}: run ALTER TABLE {name} ENGINE = InnoDB", is_fatal=True
-            )
+            text = f"the table {name} has no transactions with {engine}: run ALTER TABLE {name} ENGINE = InnoDB"
+            yield DatabaseProblem("table_engine", text, "no grants")
     if variables.get("wsrep_on") == "ON" or variables.get("group_replication_single_primary_mode") == "OFF":
-        yield SettingProblem(
+        yield DatabaseProblem(
+            "several_primaries",
             "the database is a cluster in which several servers accept writes. A row lock holds on one of them only, so two nodes "
             "could own coord's data. Use a database with one primary",
-            is_fatal=True,
+            "no grants",
         )
+    if connection.execute(sa.text(f"SELECT {LOGS_STATEMENTS}")).scalar_one():
+        text = f"{may_not_set('binlog_format = ROW')}. Until then, writes on new connections fail, and no node can take over"
+        yield DatabaseProblem("binlog_format", text, "no new cluster")
     if variables.get("log_bin") == "ON" and variables.get("sync_binlog") != "1":
-        # Without sync_binlog = 1, a crash can lose commits: the server rolls back transactions that the binary log lacks.  Only a
-        # new cluster refuses to start because of this, since earlier releases of coord accepted the setting.
+        # Without sync_binlog = 1, a crash can lose commits: the server rolls back transactions that the binary log lacks.
         lossy = (
             f"the database does not write its binary log to disk with each transaction: set sync_binlog = 1. {_DATA_LOSS_WARNING}"
         )
-        yield SettingProblem(lossy, is_fatal=tables.owner.name not in engines)
+        yield DatabaseProblem("sync_binlog", lossy, "no new cluster")
     if int(variables["max_allowed_packet"]) < _PACKET_BYTES_MIN:
-        yield SettingProblem(
-            f"the database refuses large writes, and then the cluster stops: set max_allowed_packet = {_PACKET_BYTES_MIN} or more"
+        yield DatabaseProblem(
+            "max_allowed_packet",
+            f"the database refuses large writes, and then the cluster stops: set max_allowed_packet = {_PACKET_BYTES_MIN} or more",
         )
     is_synchronous = "ON" in (variables.get("rpl_semi_sync_master_enabled"), variables.get("rpl_semi_sync_source_enabled"))
     if replication == "asynchronous" or is_synchronous or variables.get("log_bin") != "ON":
@@ -169,14 +158,14 @@ def _mysql_problems(connection: Connection, tables: Tables, replication: Replica
     replicas = count_replicas(connection)
     if replicas is None:
         user, _, host = connection.execute(sa.select(func.current_user())).scalar_one().rpartition("@")
-        yield SettingProblem(
+        yield DatabaseProblem(
+            "process_privilege",
             "coord cannot see whether the database has asynchronous replicas, which lose locks if they take over. Run: "
-            f"GRANT PROCESS ON *.* TO '{user}'@'{host}'"
+            f"GRANT PROCESS ON *.* TO '{user}'@'{host}'",
+            "notice",
         )
     elif replicas and replication is None:
-        # Earlier releases detected replicas only on MariaDB, so an existing cluster on MySQL only gets a warning.
-        is_fatal = "MariaDB" in variables["version"] or tables.owner.name not in engines
-        yield _undeclared_replication_problem("semi-synchronous replication is off")._replace(is_fatal=is_fatal)
+        yield _undeclared_replication_problem("semi-synchronous replication is off")
 
 
 def _storage_engines(connection: Connection, tables: Tables) -> dict[str, str]:
@@ -188,14 +177,15 @@ def _storage_engines(connection: Connection, tables: Tables) -> dict[str, str]:
     return {name: engine for name, engine in connection.execute(found.bindparams(names))}  # noqa: C416
 
 
-def _undeclared_replication_problem(why: str) -> SettingProblem:
-    return SettingProblem(
+def _undeclared_replication_problem(why: str) -> DatabaseProblem:
+    return DatabaseProblem(
+        "coord_replication",
         f"the database has standby servers that replicate asynchronously ({why}). If one of them takes over, the last writes are "
         "lost, and with them locks that coord has granted. Either make the replication synchronous, and add "
         "coord_replication=synchronous to the engine's URL. Or add coord_replication=asynchronous: after a failover of the "
         "database, coord then ends all sessions, and grants no lock until the old ones are over. If they are read replicas that "
         "never take over, add coord_replication=synchronous",
-        is_fatal=True,
+        "no new cluster",
     )
 
 
@@ -216,7 +206,3 @@ def measure(connection: Connection, tables: Tables) -> int:
 
 def _setting(connection: Connection, name: str) -> Any:
     return connection.execute(sa.select(func.current_setting(name))).scalar_one()
-
-
-def _config_error(message: str) -> InvalidConfig:
-    return InvalidConfig(message, faults=[message])

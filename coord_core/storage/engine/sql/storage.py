@@ -9,13 +9,15 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
-from coord_core.errors import Fenced, LostTail, StorageFailed, Unavailable
+from coord_core.errors import Fenced, InvalidConfig, LostTail, StorageFailed, Unavailable
+from coord_core.protocol.messages import DatabaseProblem
 from coord_core.protocol.topics import TopicRecord
 from coord_core.storage.api import Batch, Bootstrap, Restored
 from coord_core.storage.compiler import Compiler
 from coord_core.storage.engine.loading import LoadedCluster, corrupt, follow, load, load_snapshot
 from coord_core.storage.engine.owner_calls import OwnerCalls
 from coord_core.storage.engine.password_source import PasswordSource
+from coord_core.storage.engine.problems import Problems
 from coord_core.storage.engine.rows import empty_log, founding_row, pack
 from coord_core.storage.engine.sql.database import Database, DatabaseLink, end_stalled
 from coord_core.storage.engine.sql.fence import LOST, OwnerFence, Takeover, clock, enter, need_not_be_durable, read_history
@@ -23,7 +25,7 @@ from coord_core.storage.engine.sql.options import EngineOptions
 from coord_core.storage.engine.sql.reader import SqlReader
 from coord_core.storage.engine.sql.retrying import DatabaseTransactions
 from coord_core.storage.engine.sql.schema import bring_up_to_date
-from coord_core.storage.engine.sql.settings import SettingsCheck, measure
+from coord_core.storage.engine.sql.settings import find_problems, has_cluster, measure, read_names
 from coord_core.storage.engine.sql.writer import FastPath, Writer
 from coord_core.storage.log_rows import DamagedRow
 from coord_core.storage.record_table import RecordStatements, RecordTable, read_records
@@ -37,15 +39,13 @@ T = TypeVar("T")
 IDLE_ROWS = 16
 #: Interval between measurements of the tables' size.
 MEASURE_EVERY_S = 60.0
-#: Interval between checks of the database's settings.
-CHECK_EVERY_S = 10.0
 
 #: After a database failover, takeovers wait this long, so that the active node can replay the writes that the new server lacks.
 REPLAY_GRACE_S = 10.0
 
 
 class SqlStorage(OwnerCalls):
-    """Implements `SharedStorage`, and `RenewableStorage`."""
+    """Implements `SharedStorage`, `RenewableStorage` and `ChecksSettings`."""
 
     def __init__(self, options: EngineOptions, passwords: PasswordSource | None = None, *, portable: bool = False) -> None:
         """Check the database, and create or migrate the tables.  `portable`: do without PostgreSQL's fast path.
@@ -62,6 +62,8 @@ class SqlStorage(OwnerCalls):
         # Connections for reads that need a consistent view across statements: one for use as the active node, one as a standby
         # node.
         self._snapshots, self._follower = (DatabaseLink(database, "REPEATABLE READ") for _ in range(2))
+        # A connection that is open only during a check of the settings.
+        self._checker = DatabaseLink(database)
         self._transactions = DatabaseTransactions(database)
         self._once, self._until_done = self._transactions.in_transaction, self._transactions.until_done
         self._compile = Compiler(database.positional_dialect())
@@ -73,16 +75,47 @@ class SqlStorage(OwnerCalls):
         self._writer: Writer | None = None
         self._fast_path: FastPath | None = None
         self._size_bytes = 0
-        self._measure_at = self._check_at = 0.0
-        self._settings = SettingsCheck(database, options)
+        self._measure_at = 0.0
+        self._options, self._problems = options, Problems()
         # When each timeline id of the database server was first seen, in seconds of the monotonic clock.
         self._history_seen_at: dict[str, float] = {}
         try:
-            self._once(self._link, self._settings.at_start)
+            self._once(self._link, self._check_at_start)
             self._once(self._link, lambda connection: bring_up_to_date(database, connection))
         except BaseException:
             self.close()
             raise
+        self._transactions.problems = self._problems
+
+    # --- the database's settings -------------------------------------------------------------------------------------------------
+
+    @property
+    def problems(self) -> tuple[DatabaseProblem, ...]:
+        return self._problems.found
+
+    def check_settings(self) -> None:
+        # Use a new connection: it shows whether a node could log in now, and with which settings.
+        try:
+            self._once(self._checker, self._check_again)
+        except (InvalidConfig, Unavailable) as error:
+            self._once(self._observer, self._check_again)
+            self._problems.refused(f"the node's open connections work, but a new one fails: {error.message}")
+        finally:
+            self._checker.close()
+
+    def _check_at_start(self, connection: Connection) -> None:
+        read_names(connection, self._database)
+        found = find_problems(connection, self._database, self._options)
+        self._problems.at_start(found, lambda: has_cluster(connection, self._tables))
+
+    def _check_again(self, connection: Connection) -> None:
+        self._problems.update(find_problems(connection, self._database, self._options))
+
+    def _require_safe_settings(self, connection: Connection) -> None:
+        """Raise `Unavailable` if a setting still stops grants."""
+        if self._problems.stop_grants:
+            self._check_again(connection)
+            self._problems.require_safe()
 
     # --- for every node ----------------------------------------------------------------------------------------------------------
 
@@ -141,10 +174,6 @@ class SqlStorage(OwnerCalls):
         work = sa.update(beat).where(*is_own).values(number=beat.c.number + 1, time=now)
         if self._epoch:
             self._transactions.once(self._beater, lambda: self._beater.run_short(work))
-            # Check the database's settings here and not in `idle`, which a busy node never calls.
-            if time.monotonic() >= self._check_at:
-                self._check_at = time.monotonic() + CHECK_EVERY_S
-                self._once(self._beater, self._settings.again)
 
     def read_snapshot(self) -> FollowedSnapshot | None:
         found = self._once(self._follower, lambda connection: load_snapshot(SqlReader(connection, self._tables), has_chunks=True))
@@ -168,6 +197,7 @@ class SqlStorage(OwnerCalls):
         self._check_usable()
 
         def enter_it(connection: Connection) -> OwnerFence:
+            self._require_safe_settings(connection)
             return enter(connection, self._database, self._taken, may_change=self._may_change, renews=renews)
 
         def read(connection: Connection) -> tuple[LoadedCluster, RecordTable] | None:
@@ -223,6 +253,8 @@ class SqlStorage(OwnerCalls):
                 raise self._replay_after_failover(writer, error) from error
 
     def _write_batch(self, writer: Writer, batch: Batch) -> None:
+        if self._problems.stop_grants:
+            self._until_done(self._link, self._require_safe_settings)
         fast = self._fast_path
         if batch.is_empty:
             if fast is None or not self._try_fast_path(lambda: fast.confirm(writer.end)):
