@@ -1,6 +1,5 @@
 """Snapshots on real nodes, with SQLite, sockets and threads.  The decisions are tested in `tests/replica`."""
 
-import asyncio
 import gc
 from collections.abc import Callable
 from pathlib import Path
@@ -205,12 +204,12 @@ def test_gc_freeze_has_an_effect_only_if_gc_tuning_is_enabled(monkeypatch: pytes
 
 
 @pytest.mark.more
-async def test_a_snapshot_is_written_while_the_node_answers(nodes: Nodes) -> None:
+async def test_all_writes_succeed_across_a_snapshot_of_several_megabytes(nodes: Nodes) -> None:
     """Its chunks and the log's writes share a disk, one after the other."""
     [server] = await nodes.cluster("n1", snapshots=SnapshotsConfig(entries=2_000, trailing_entries=100))
     writer = await Writer.of(server.client_address)
     await writer.write(1_500, paths=1_500, size=3_000)
     running = server._member_node
     assert running is not None
-    await asyncio.gather(writer.write(3_000, paths=1_500, size=3_000))
+    await writer.write(3_000, paths=1_500, size=3_000)
     await until_async(lambda: running._loop.status().snapshot_index >= 2_000, "a snapshot")

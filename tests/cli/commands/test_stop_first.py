@@ -11,6 +11,7 @@ from tests.support.dev_cluster import COORD, TIMEOUT_S, coord
 from tests.support.waiting import until
 
 WORDS = {"lock": "lock", "leadership": "elect"}
+KINDS = ("lock", "election")
 
 
 @pytest.mark.slow
@@ -24,8 +25,8 @@ def test_next_command_starts_only_after_the_former_one_has_cleaned_up(cluster, t
         former.stdout.readline()
         with subprocess.Popen([*words, f"test -e {ended}"]) as following:
             try:
-                kinds = ("lock", "election")
-                (listed,) = until(lambda: client.list_locks(path, kinds=kinds, contended=True).rows, what="a waiter")
+                until(lambda: client.list_locks(path, kinds=KINDS).rows[0].waiters_total, what="a waiter")
+                (listed,) = client.list_locks(path, kinds=KINDS).rows
                 command = {
                     stop_first.BREAK: ("locks", "break", path, "--token", str(listed.holder.token), "--reason", "hangs", "--wait"),
                     stop_first.TRANSFER: ("elections", "transfer", path),

@@ -185,7 +185,7 @@ def test_keep_alive_interval_grows_with_the_ttl_and_is_at_most_a_third_of_it(ttl
 
 def test_holder_asks_for_revocations_every_few_seconds_however_long_its_ttl_is() -> None:
     script = Script(keep_alive_ms=TTL_MS, expecting_ms=1_000)
-    script.opened(machine_version=VERSION_MAX)
+    script.opened(known_version=VERSION_MAX)
     assert script.sleep(2_000) == [], "it holds nothing"
     script.acquire()
     sent = script.take()

@@ -209,11 +209,15 @@ def test_retry_keeps_its_queue_position_after_a_console_is_killed(
         killed.kill()
         with pytest.raises((OSError, http.client.HTTPException)):
             lost.result()
+    later = in_thread(consoles[1].call_api, "POST", f"locks/{name}", wait=300, ttl=600)
+    until(lambda: len(lock.waiters()) == 2, what="a later waiter")
     waiting = in_thread(consoles[0].call_api, "POST", f"locks/{name}", headers=key, wait=300, ttl=600)
-    time.sleep(0.5)
-    assert [waiter.session for waiter in lock.waiters()] == [first.session]
+    time.sleep(0.5)  # usually the retry arrives while it still has to wait; the result is the same if it comes later
     lock.release()
-    assert waiting.result().status == 200
+    held = waiting.result()
+    assert (lock.holder().session, lock.holder().token) == (first.session, held["token"])
+    assert consoles[0].call_api("DELETE", f"locks/{name}", lease=held["lease"]).status == 204
+    assert later.result().status == 200
 
 
 @pytest.mark.quick(2)

@@ -254,13 +254,16 @@ os.setsid = before_the_first_step
 
 @pytest.mark.more
 @pytest.mark.parametrize("when", ["before its first step", "later"])
-def test_watchdog_keeps_running_during_a_warm_shutdown(main_with_child, when):
+@pytest.mark.parametrize("shared_state", [60], indirect=True)
+def test_watchdog_keeps_running_during_a_warm_shutdown(shared_state, main_with_child, when):
     """The shutdown signal may reach the watchdog too.  Tasks keep running, so the watchdog must as well."""
-    main, dog, child = main_with_child(3, first=SIGNALLED_BEFORE_ITS_FIRST_STEP if when != "later" else "")
+    main, dog, child = main_with_child(1000, first=SIGNALLED_BEFORE_ITS_FIRST_STEP if when != "later" else "")
     child_started = process_started(child)
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         os.kill(dog, signum)
     os.kill(main.pid, signal.SIGSTOP)
+    assert is_running(child, child_started)
+    shared_state.publish_lease(5, boottime_ns() + 61 * S)
     until(lambda: not is_running(child, child_started), "the watchdog kills the child")
     assert is_running(dog, process_started(dog))
 
