@@ -228,6 +228,19 @@ def test_final_end_without_promises_does_not_delay_a_close(kind):
     assert cluster.rival_has_it()
 
 
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_process_that_steps_down_does_not_speak_for_those_with_a_promise(is_asked):
+    """A client reports by itself that it has stopped, as soon as it learns of a transfer."""
+    cluster = Cluster("leadership")
+    cluster.extend()
+    process = cluster.take_up(b"next")
+    if is_asked:
+        cluster.take_away("transfer")
+    process.call(ElectionTransfer(PATH, cluster.token, 0, force=is_asked))
+    assert cluster.extend().revocation is not None
+    assert cluster.passes_on_after(LEASE_MS)
+
+
 def test_before_version_5_an_operator_ends_a_handed_off_session_at_once():
     cluster = Cluster(version=4)
     cluster.take_away("kill")

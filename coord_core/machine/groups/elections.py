@@ -255,13 +255,17 @@ class Elections:
         to = operation.to or next(iter(election.waiting), None)
         if to == election.leader.id:
             return _DONE
+        holder = election.leader.attachment
+        # A process of a detached session can report its own stop, but not that of the processes with a promise.
+        is_promised = holder.detached is not None and holder.detached.promises.end_ms(operation.epoch) > self._entry.time_ms
+        if is_promised and holder is attachment and election.is_leaving and operation.force:
+            return _DONE
         if operation.force and election.is_leaving and to is None:
             self._force_transfer(election, attachment)
             return _DONE
         if to is None or to not in election.waiting:
             return failures.invalid("to", f"{operation.path} has no {'other candidate' if to is None else f'candidate {to}'}")
-        holder = election.leader.attachment
-        has_stopped = not holder.alive or (holder is attachment and not operation.waits_for_caller)
+        has_stopped = not holder.alive or (holder is attachment and not operation.waits_for_caller and not is_promised)
         waits = not operation.force and not has_stopped and self._entry.version >= VERSION_LEAVING
         if waits and not election.is_leaving and (failure := self._revocations.check_capacity(holder)) is not None:
             return failure
