@@ -25,6 +25,7 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 | attachments                                 | ATTACHMENTS_MAX               |         200,000 |
 | revocations of a session                    | REVOCATIONS_MAX               |           2,000 |
 | subscriptions, members, calls, claims of a detached session | PROCESS_ITEMS_MAX |   1,000 |
+| promises of a detached session              | PROMISES_MAX                  |             256 |
 | bytes of a detached session's name, instance | DETACHED_NAME_, INSTANCE_BYTES_MAX | 512, 128   |
 | unanswered requests of an attachment        | WINDOW_REQUESTS_MAX           |           1,024 |
 | the same, for releases and cancels          | WINDOW_CONTROL_MAX            |           2,048 |

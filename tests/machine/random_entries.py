@@ -19,6 +19,7 @@ from coord_core.protocol.commands import (
     CloseAttachment,
     CloseSession,
     ExpireSession,
+    ExtendDetached,
     HandOff,
     OpenAttachment,
     OpenDetached,
@@ -37,7 +38,7 @@ from coord_core.protocol.revocations import EndRevocation
 from coord_core.protocol.topics import ClaimRefused
 from coord_core.protocol.unions import Call, Command, Operation
 from coord_core.protocol.values import ValueConflict
-from coord_core.types import AttachmentId, LogIndex, NodeId, RequestNumber, SessionId
+from coord_core.types import AttachmentId, FencingToken, LogIndex, NodeId, RequestNumber, SessionId
 from tests.machine.operations import KINDS, OPERATIONS, GeneratedRequest
 
 #: The approximate number of live processes at a time.
@@ -100,6 +101,8 @@ class Everything:
         self._waiting: dict[tuple[int, int], tuple[Process, Operation, LogIndex]] = {}
         # The commands that the leader proposes when the leases of revoked holders have expired.
         self._revoked: deque[EndRevocation] = deque(maxlen=20)
+        # The session, the path and the token of recent grants to detached sessions.
+        self._detached_grants: deque[tuple[SessionId, str, FencingToken]] = deque(maxlen=6)
         # Whether the machine has the newest version; the last log index; and how many of the next entries must have no request.
         self._is_newest, self._last_index, self._reserved = False, 0, 0
         self._time_ms = 0
@@ -135,6 +138,8 @@ class Everything:
             return draw.choice((Tick(), Tick(), Tick(), SetMachineVersion(self.version)))
         if self._revoked and chance > 0.95 - 0.01 * crowd:
             return self._revoked.popleft()
+        if self._is_newest and self._detached_grants and chance > 0.92 - 0.01 * crowd:
+            return self._extend_detached()
         return self._random_call()
 
     def _lose_writes(self) -> Command:
@@ -160,6 +165,12 @@ class Everything:
             return self._take_over_detached()
         process = self.random.choice(detached)
         return HandOff(process.session, process.attachment, self.random.choice((1, 100, 10_000)))
+
+    def _extend_detached(self) -> Command:
+        draw = self.random
+        actor, lease_ms = draw.choice((b"a", b"b", b"c", b"d", b"")), draw.choice((0, 30, 1_000, 10_000))
+        ending = () if lease_ms else (draw.choice((0, 50)), draw.random() < 0.2)
+        return ExtendDetached(*draw.choice(self._detached_grants), actor, draw.choice((0, 100, 10_000)), lease_ms, *ending)
 
     def _take_over_detached(self) -> Command:
         draw = self.random
@@ -253,8 +264,10 @@ class Everything:
             self._receive_call_result(index, command, applied)
         elif not isinstance(result, REFUSALS):
             self.accepted[type(command)] += 1
-            if isinstance(command, HandOff) and command.session in self._leases:
-                self._leases[command.session] = index
+            if isinstance(command, HandOff | ExtendDetached) and command.session in self._leases:
+                # An extension gives a new generation only to a session that is handed off.
+                is_renumbered = isinstance(command, HandOff) or command.session in applied.leased
+                self._leases[command.session] = index if is_renumbered else self._leases[command.session]
         match result:
             case SessionOpened(session=session, attachment=attachment, generation=generation):
                 self._leases[session] = generation
@@ -295,6 +308,9 @@ class Everything:
         if not isinstance(answer, REFUSALS):
             self.accepted[type(operation)] += 1
             self._accepted[type(operation)].append(Accepted(process, operation, answer, index))
+            token = getattr(answer, "token", 0) or getattr(answer, "epoch", 0)
+            if process.is_detached and token and hasattr(operation, "path"):
+                self._detached_grants.append((process.session, operation.path, FencingToken(token)))
 
     def _add_process(self, process: Process) -> None:
         # Add the process only once: the response that created it may be delivered twice.

@@ -42,6 +42,8 @@ SMALL_LIMITS = {
     "parking.key_queues.PARKED_SEGMENT_PIECES": 5,
     "parking.key_queues.POSITIONS_MAX": 2,
     "base.names.NAMES_MAX": 90,
+    "base.promises.OWN_PROMISES_MAX": 2,
+    "base.promises.PROMISES_MAX": 3,
     "parking.parking_tables.PIECES_MAX": 80,
     "groups.remote_calls.CALLS_PER_GROUP_MAX": 20,
     "groups.remote_calls.CALL_BYTES_PER_MEMBER_MAX": 400,

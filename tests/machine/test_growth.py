@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from coord_core.protocol.commands import ExtendDetached
 from coord_core.protocol.elections import ElectionResign
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupUpdate
 from coord_core.protocol.locks import Granted, SessionList
@@ -307,6 +308,16 @@ def one_of_many_counters_is_changed(log: Log, process: Process, count: int) -> C
     for number in range(count):
         process.count(1, f"/n/{number}")
     return lambda: process.count(1)
+
+
+@scenario
+def a_detached_session_with_many_locks_is_extended(log: Log, process: Process, count: int) -> Callable[[], Any]:
+    taker = log.take_up(b"taker")
+    for number in range(count):
+        taker.hold(f"/many/{number}")
+    extension = ExtendDetached(taker.session, "/l", taker.hold(), b"worker", 1_000, 1_000)
+    taker.hand_off()
+    return lambda: log.apply(extension)
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------------------

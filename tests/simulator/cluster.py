@@ -37,6 +37,7 @@ from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
 from tests.simulator.checkers.parking import ParkingChecks
 from tests.simulator.checkers.refusals import RefusalChecks
 from tests.simulator.checkers.stability import StabilityChecks
+from tests.simulator.checkers.stop_first import StopFirstChecks
 from tests.simulator.checkers.streams import StreamChecks
 from tests.simulator.client import ClientProcess
 from tests.simulator.connection import Connection
@@ -53,6 +54,7 @@ from tests.simulator.simulator import MILLISECOND, SECOND, Simulator
 from tests.simulator.upgrades import RollingUpgrade
 from tests.simulator.workloads.attachments import ProcessFamily
 from tests.simulator.workloads.calls import CallOutcomes
+from tests.simulator.workloads.detached_leases import LEASED_PATHS, Contest
 from tests.simulator.workloads.detached_sessions import DetachedJob
 from tests.simulator.workloads.http_leases import HttpLeases
 from tests.simulator.workloads.large_clients import LargeClient
@@ -60,9 +62,11 @@ from tests.simulator.workloads.locks import (
     BARRIERS,
     CLOSING_LOCKS,
     COUNTERS,
+    ELECTIONS,
     LIMITERS,
     LOCKS,
     READ_WRITE,
+    REVOKED_LOCK,
     SEMAPHORES,
     STREAMS,
     SharedRecords,
@@ -99,6 +103,8 @@ class Checkers:
         self.refusals = RefusalChecks(is_enabled=not mix.shared)
         self.announcements = AnnouncementChecks(self.streams)
         self.detached_sessions = DetachedSessionChecks()
+        revoked = {REVOKED_LOCK: "lock", ELECTIONS[0]: "leadership"} if mix.habits.revocations else {}
+        self.stop_first = StopFirstChecks(revoked | {LEASED_PATHS[kind]: kind for kind in mix.habits.leased}, self.beliefs)
         self.stability = StabilityChecks(settling_us=SETTLING_US, ttl_us=mix.habits.ttl_ms * MILLISECOND, is_steady=mix.steady)
         self.liveness = LivenessChecks(nodes, network, mix, lambda: self.consensus.configurations[-1][1])
         #: Number of snapshot events that the nodes have logged, by type.
@@ -110,6 +116,7 @@ class Checkers:
             self.consensus.nodes, int(base.index), int(base.term), [(int(base.index), base.configuration)]
         )
         self.leases = LeaseChecks(expired=self.leases.expired)  # all leases have ended
+        self.detached_sessions = DetachedSessionChecks(seen=self.detached_sessions.seen, first_index=int(base.index))
 
     def booted(self, node: Node) -> None:
         self._consensus[node] = self.consensus
@@ -148,6 +155,7 @@ class Checkers:
         if self._has_barrier_workers:
             self.barrier_checks.applied(machine, index, command, applied)
         self.detached_sessions.applied(index, machine.time_ms, command, applied)
+        self.stop_first.applied(machine, index, command)
         self.deliveries.applied(index, machine.time_ms, command, applied)
         self.refusals.applied(machine)
         if applied.closed or type(command) is CloseAttachment:
@@ -201,6 +209,10 @@ class Cluster:
         self.operator = Operator(simulator, self.network, self) if mix.operator else None
         self.process_families = [self._make_parent_and_children(f"c{number}") for number in range(1, self._rng.randint(2, 4) + 1)]
         self.detached_jobs = [self._make_detached_job(number) for number in range(mix.habits.detached_jobs)]
+        self.contests = [
+            Contest(kind, simulator, self._make_contestant, self.shared_records, all_checks.stop_first)
+            for kind in mix.habits.leased
+        ]
         self.large_clients = [self._make_large_client(number) for number in range(mix.habits.large_clients)]
         self.http_leases = self._make_http_leases()
         for process in (*self.parents(), *(large_client.process for large_client in self.large_clients)):
@@ -211,7 +223,7 @@ class Cluster:
             node.start()
         for process_family in self.process_families:
             process_family.parent.start()
-        for job in self.detached_jobs:
+        for job in (*self.detached_jobs, *self.contests):
             job.start()
         for large_client in self.large_clients:
             large_client.start()
@@ -353,6 +365,11 @@ class Cluster:
             return ClientProcess(self.simulator, self.network, name, self.servers, config, drift=drift)
 
         return DetachedJob(number, start_process, self.shared_records, rng, self.simulator.after)
+
+    def _make_contestant(self, name: str, ttl_ms: int, detached: DetachedConfig | None) -> ClientProcess:
+        process = self._make_client(name, self.simulator.stream(f"clock of {name}").uniform(-1, 1) * self.mix.drift_max)
+        process.config = replace(process.config, ttl_ms=ttl_ms, detached=detached)
+        return process
 
     def _spawn_child(self, parent: ClientProcess, name: str, session_id: SessionId) -> ClientProcess:
         config = replace(parent.config, session_id=session_id)

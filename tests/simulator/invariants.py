@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from coord_core.machine.base.bounds import CALL_BYTES_PER_MEMBER_MAX, SEGMENTS_MAX, SLICE_EVERY_MS, WINDOW_CONTROL_MAX
 from coord_core.machine.base.detached_state import ACTORS_KEPT
+from coord_core.machine.base.promises import PROMISES_MAX
 from coord_core.machine.base.resources import Checked
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.timers import Timer
@@ -116,6 +117,7 @@ def _check_detached_sessions(machine: Machine, attachments: dict[AttachmentId, A
             assert session.generation == attachment.number
             assert session.ttl_ms == detached.ttl_ms
             assert len(detached.replaced) <= ACTORS_KEPT
+            assert len(detached.promises) <= 2 * PROMISES_MAX, "promises and seals are bounded"
             assert list(session.attachments.values()) == [attachment], f"{name} has two processes"
             found.append(detached)
         assert [each.attempt for each in found] == sorted({each.attempt for each in found}), f"{name}: attempts are out of order"

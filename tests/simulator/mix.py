@@ -12,6 +12,7 @@ from coord_core.replica.config import PUSHED_RECORDS_MAX
 from tests.simulator.network import Weather
 from tests.simulator.processor import QUICK, SLOW, SLOWER, Speed
 from tests.simulator.simulator import MILLISECOND, SECOND
+from tests.simulator.workloads.detached_leases import LEASED_PATHS
 from tests.simulator.workloads.locks import Habits, draw_habits
 
 CALM = Weather()
@@ -118,6 +119,7 @@ def draw_mix(rng: random.Random) -> Mix:
     large_clients = 2 if rng.random() < 0.04 and not mix.cramped else 0
     barrier_workers = 1 if rng.random() < 0.15 else 0
     consumers = 1 if rng.random() < 0.1 and not large_clients else 0
+    leased = (rng.choice(list(LEASED_PATHS)),) if rng.random() < 0.25 and not large_clients else ()
     snapshots = mix.snapshots
     if large_clients:
         # Large clients make the snapshots large, so use larger chunks.  With small chunks, sending a snapshot would take so long
@@ -127,7 +129,9 @@ def draw_mix(rng: random.Random) -> Mix:
         mix,
         snapshots=snapshots,
         speed=speed,
-        habits=replace(mix.habits, large_clients=large_clients, barrier_workers=barrier_workers, consumers=consumers),
+        habits=replace(
+            mix.habits, large_clients=large_clients, barrier_workers=barrier_workers, consumers=consumers, leased=leased
+        ),
     )
 
 

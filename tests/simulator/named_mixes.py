@@ -13,6 +13,7 @@ from tests.simulator.mix import CALM, Mix, draw_mix
 from tests.simulator.network import Weather
 from tests.simulator.processor import SLOW
 from tests.simulator.simulator import MILLISECOND, SECOND
+from tests.simulator.workloads.detached_leases import LEASED_PATHS
 from tests.simulator.workloads.locks import Habits
 
 LOSSY = Weather(
@@ -424,6 +425,17 @@ REVOCATIONS = replace(
 #: Like `REVOCATIONS`, but the revocations take seconds to commit.
 SLOW_REVOCATIONS = replace(REVOCATIONS, kinds=("slow commits", *("stalled pushes", "client isolate") * 2))
 
+#: Processes work under the grants of detached sessions, which others take over and operators take away.
+DETACHED_LEASES = replace(
+    SLOW_COMMITS,
+    kinds=("client stop", "client pause", "client kill", "client cut", "client isolate", "leader isolate", "crash", "transfer"),
+    every_us=900 * MILLISECOND,
+    habits=Habits(think_us_max=5 * SECOND, stream_workers=0, claim_workers=0, ttl_ms=1_000, leased=tuple(LEASED_PATHS)),
+    snapshots=SnapshotConfig(entries=40, trailing_entries=3, chunk_bytes=1_000),
+)
+#: Like `DETACHED_LEASES`, on a database that loses acknowledged writes.
+LOST_DETACHED_LEASES = replace(LOST_HTTP_LEASES, habits=replace(DETACHED_LEASES.habits, locks=1.0))
+
 #: The mixes that seeds draw from.  Do not add any: every seed would get another mix, and the seeds of the tests would not find
 #: their bugs any more.
 DRAWN = {
@@ -458,6 +470,8 @@ NAMED_MIXES = {
     "slow database": SLOW_DATABASE,
     "revocations": REVOCATIONS,
     "slow revocations": SLOW_REVOCATIONS,
+    "detached leases": DETACHED_LEASES,
+    "lost detached leases": LOST_DETACHED_LEASES,
     "pauses": PAUSES,
     "copies": COPIES,
     "orders": ORDERS,

@@ -43,6 +43,7 @@ from tests.simulator.workloads.locks import (
     REVOKED_SEMAPHORE,
     SEMAPHORES,
 )
+from tests.stop_first import Row
 
 #: After all faults are healed, a leader must be ready within this number of maximum election timeouts.
 ELECTIONS_MAX = 10
@@ -57,6 +58,9 @@ SLOW_FAILOVER_US_MAX = 600 * SECOND
 #: Time to release everything that the sessions of a large client held.  The cluster releases it in batches, one session after the
 #: other.  Each session takes about 4 s, and a client may have closed several sessions shortly before.
 LARGE_CLIENT_RELEASE_US = 30 * SECOND
+
+#: Time to end each session that holds or waits for a resource of `detached_leases`, one after the other.
+CONTEST_END_US = 20 * SECOND
 
 #: The states of resources that no client uses.
 _UNUSED_STATES = (
@@ -130,6 +134,8 @@ class Report:
     takeovers: dict[str, int] = field(default_factory=dict)
     #: Numbers of outcomes of HTTP requests (`HttpLeases`).
     http: dict[str, int] = field(default_factory=dict)
+    #: How often an operator has taken something from a holder at work, and the next one has got it (`StopFirstChecks`).
+    stop_first: dict[Row, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         kinds = ", ".join(sorted(set(self.mix.kinds))) or "calm"
@@ -211,6 +217,7 @@ class _Run:
             barrier_checks=all_checks.barrier_checks.seen,
             deliveries=dict(all_checks.deliveries.seen),
             http=dict(self._cluster.http_leases.seen),
+            stop_first=dict(+all_checks.stop_first.rows),
             takeovers={} if self._cluster.database is None else dict(self._cluster.database.seen),
         )
 
@@ -221,6 +228,7 @@ class _Run:
         cluster.start()
         disturbed = cluster.all_checks.stability.disturbed
         clients = [*cluster.parents(), *cluster.http_leases.processes]
+        clients += [process for contest in cluster.contests for process in contest.processes]
         self._nemesis = Nemesis(self._simulator, cluster.network, self._mix, cluster.nodes, clients, cluster.may_lose, disturbed)
         self._nemesis.start()
         self._simulator.run_until(self._mix.faults_us)
@@ -271,7 +279,7 @@ class _Run:
 
     def _finish_work(self) -> None:
         """Every call must be answered, and every lock released."""
-        for job in self._cluster.detached_jobs:
+        for job in (*self._cluster.detached_jobs, *self._cluster.contests):
             job.finish_work()
         for large_client in self._cluster.large_clients:
             large_client.finish_work()
@@ -301,7 +309,7 @@ class _Run:
     def _check_released(self) -> None:
         """Check that running clients have released everything, and that the sessions of dead ones have expired."""
         limit_us = (2 * self._cluster.ttl_ms + 1_000) * MILLISECOND + len(self._cluster.large_clients) * LARGE_CLIENT_RELEASE_US
-        limit_us += self._cluster.http_leases.freed_us
+        limit_us += self._cluster.http_leases.freed_us + (CONTEST_END_US if self._cluster.contests else 0)
         self._wait_for(limit_us, lambda: not self._held_resources(), lambda: "; ".join(self._held_resources()))
 
     def _check_nodes(self) -> None:
@@ -350,6 +358,7 @@ class _Run:
             if not isinstance(permits, SemaphoreState) or permits.holders or permits.waiters:
                 held.append(f"{path} is held: {permits}")
         held += self._cluster.http_leases.held(query)
+        held += [line for contest in self._cluster.contests for line in contest.held(query)]
         return held + self._cluster.all_checks.streams.forgotten()
 
     def _time_after(self, delay_us: int) -> int:
@@ -381,7 +390,7 @@ class _Run:
         shared_records.barrier_checks.check_final()
         # With detached sessions, processes are killed and stopped on purpose.
         expired = set(cluster.all_checks.leases.expired) - shared_records.dismissed
-        if self._mix.calm and not cluster.detached_jobs and expired:
+        if self._mix.calm and not cluster.detached_jobs and not cluster.contests and expired:
             raise Violation(f"sessions {sorted(expired)} expired, though nothing went wrong")
         for key, values in shared_records.registers.by_key():
             registers = RegisterModel(values)

@@ -6,8 +6,17 @@ The checker uses only the log, entry by entry, and has its own model of each ses
 from dataclasses import dataclass, field
 
 from coord_core.machine import Applied
-from coord_core.protocol.commands import Attempt, CloseSession, ExpireSession, HandOff, OpenDetached
+from coord_core.protocol.commands import (
+    Attempt,
+    CloseAttachment,
+    CloseSession,
+    ExpireSession,
+    ExtendDetached,
+    HandOff,
+    OpenDetached,
+)
 from coord_core.protocol.results import DetachedOpened, Done, Failed
+from coord_core.protocol.revocations import Extended
 from coord_core.protocol.unions import Call, Command
 from coord_core.types import AttachmentId, SessionId
 from tests.simulator.simulator import Violation
@@ -22,23 +31,33 @@ class Known:
     number: AttachmentId
     #: If no process uses the session: the time until which the cluster keeps it.  None: a process uses it.
     held_until_ms: int | None = None
-    #: A later attempt has started, so the session may end earlier.
-    superseded: bool = False
+    #: A later attempt has started, or an operator is ending the session.  So it may end earlier.
+    is_cut_short: bool = False
 
 
 @dataclass
 class DetachedSessionChecks:
     sessions: dict[SessionId, Known] = field(default_factory=dict)
-    #: Numbers of sessions that were "opened", "taken up", "handed off", "superseded", "refused" and "expired".
+    #: Numbers of events: "opened", "taken up", "handed off", "extended", "outlasted", "superseded", "refused" and "expired".
     seen: dict[str, int] = field(default_factory=dict)
+    #: Earlier entries are of a former cluster, whose database has lost writes.
+    first_index: int = 0
 
     def applied(self, index: int, time_ms: int, command: Command, applied: Applied) -> None:
         """The first node has applied an entry."""
+        if index < self.first_index:
+            return
         match command:
             case OpenDetached():
                 self._check_open(index, command, applied)
             case HandOff() if command.session in self.sessions:
                 self._check_hand_off(index, time_ms, command, applied)
+            case ExtendDetached() if command.session in self.sessions:
+                self._record_extension(index, time_ms, command, applied)
+            case CloseSession(gently=True) if command.session in self.sessions:
+                self.sessions[command.session].is_cut_short = True
+            case ExpireSession() | CloseSession() | CloseAttachment() if applied.leased:
+                self._record_outlasted(index, time_ms, command.session)
             case Call() if command.session in self.sessions:
                 self._check_call(index, command, applied)
             case CloseSession() if command.attachment and command.session in self.sessions:
@@ -63,7 +82,7 @@ class DetachedSessionChecks:
         if known is None:
             self._count_event("opened" if last is None else "superseded")
             for earlier in self.sessions.values():
-                earlier.superseded |= earlier.name == command.name
+                earlier.is_cut_short |= earlier.name == command.name
             self.sessions[result.session] = Known(command.name, command.attempt, result.attachment)
             return
         if (known.name, known.attempt) != (command.name, command.attempt):
@@ -78,6 +97,21 @@ class DetachedSessionChecks:
         if command.attachment == known.number and applied.result == Done():
             self._count_event("handed off")
             known.number, known.held_until_ms = AttachmentId(index), time_ms + command.hold_ms
+        elif applied.leased:
+            self._record_outlasted(index, time_ms, command.session)
+
+    def _record_extension(self, index: int, time_ms: int, command: ExtendDetached, applied: Applied) -> None:
+        known = self.sessions[command.session]
+        if isinstance(applied.result, Extended) and applied.result.revocation is None and known.held_until_ms is not None:
+            self._count_event("extended")
+            until_ms = time_ms + max(command.hold_ms, command.lease_ms)
+            known.number, known.held_until_ms = AttachmentId(index), max(known.held_until_ms, until_ms)
+
+    def _record_outlasted(self, index: int, time_ms: int, session: SessionId) -> None:
+        """The session would have ended, but stays for its promises.  `stop_first` checks for how long."""
+        if (known := self.sessions.get(session)) is not None:
+            self._count_event("outlasted")
+            known.number, known.held_until_ms = AttachmentId(index), time_ms
 
     def _check_call(self, index: int, command: Call, applied: Applied) -> None:
         known = self.sessions[command.session]
@@ -92,7 +126,7 @@ class DetachedSessionChecks:
         self._count_event("expired")
         if command.generation != known.number:
             raise Violation(f"{command} ended at {index} what {known} is by now")
-        if known.held_until_ms is not None and time_ms < known.held_until_ms and not known.superseded:
+        if known.held_until_ms is not None and time_ms < known.held_until_ms and not known.is_cut_short:
             raise Violation(f"session {command.session} was to be held until {known.held_until_ms}, it ended at {time_ms}")
 
     def _count_event(self, what: str) -> None:

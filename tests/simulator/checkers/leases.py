@@ -11,7 +11,7 @@ may have been delayed in a paused process, long after a quorum has confirmed it.
 from dataclasses import dataclass, field
 
 from coord_core.machine import Applied
-from coord_core.protocol.commands import ExpireSession, HandOff, OpenDetached, OpenSession
+from coord_core.protocol.commands import CloseAttachment, CloseSession, ExpireSession, HandOff, OpenDetached, OpenSession
 from coord_core.protocol.messages import ClientMessage, KeepAlive, KeptAlive, Reply, ServerMessage
 from coord_core.protocol.results import DetachedOpened
 from coord_core.protocol.unions import Command
@@ -86,14 +86,15 @@ class LeaseChecks:
             # A process that reopens its session gets its lease only with the answer.
             if type(result) is not DetachedOpened or result.attachment == index:
                 self.promises[opened] = _lease_starting_now(node)
-        elif type(command) is HandOff and applied.leased:
-            del self.ttl_ms[command.session], self.promises[command.session]
         if type(command) is ExpireSession:
-            for session in applied.closed:
-                self.expired.append(session)
-                # A detached session that no process uses has no lease to check.
-                if session in self.promises:
-                    self._check_expiry(node, session, term, index)
+            self.expired += applied.closed
+            # A detached session that no process uses has no lease to check.
+            if (applied.closed or applied.leased) and command.session in self.promises:
+                self._check_expiry(node, command.session, term, index)
+        if applied.leased and isinstance(command, HandOff | ExpireSession | CloseSession | CloseAttachment):
+            # The session has no process any more: it was handed off, or it stays for the processes that have extended it.
+            self.ttl_ms.pop(command.session, None)
+            self.promises.pop(command.session, None)
 
     def _check_expiry(self, node: Node, session: SessionId, term: int, index: int) -> None:
         now_us, ttl_ms = node.simulator.now_us, self.ttl_ms[session]

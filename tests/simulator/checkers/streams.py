@@ -194,7 +194,7 @@ class StreamChecks:
             case _:
                 return  # The request is a duplicate, and got its cached response.
         found = machine.streams.subscription(SubscriptionId(index))
-        if name is None or found is None or found.stream.name != name or found.attachment.id != command.attachment:
+        if name is None or found is None or found.stream.name != name or found.attachment.number != command.attachment:
             raise Violation(f"{command} was answered with {result}, and is not subscribed")
         if name not in self.truths:
             self.others.add(index)

@@ -19,6 +19,7 @@ MIXES_OF_EVERY_BUILD = {
     "parking",
     "relays",
     "revocations",
+    "lost detached leases",
     "pauses",
     "takeovers",
     "lost tails",

@@ -8,5 +8,6 @@
 - `topics`, `consumer_groups`, `parking`: messages and parked work.
 - `calls`: calls between members of a group.
 - `attachments`, `detached_sessions`: sessions that several processes use, at the same time or one after the other.
+- `detached_leases`: processes that work under a grant of a detached session, and extend it.
 - `large_clients`: clients with hundreds of locks or subscriptions, and many idle sessions.
 """

@@ -129,6 +129,8 @@ class Habits:
     parking_workers: int = 0
     #: Number of jobs that pass from process to process (`detached_sessions`).
     detached_jobs: int = 0
+    #: The kinds of resources under which processes work with the leases of a detached session (`detached_leases`).
+    leased: tuple[str, ...] = ()
     #: Threads of a process that call members of a group, and receive calls.
     call_workers: int = 0
     #: Threads of a process that use counters, barriers and read-write locks.

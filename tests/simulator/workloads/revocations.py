@@ -83,6 +83,8 @@ class Revoker(ClaimWorker):
         try:
             if self._shared_records.is_finishing or process.session.state is SessionState.CLOSED:
                 self._schedule_next_action()
+            elif isinstance(state, ElectionState) and state.leader is not None and self._rng.random() < 0.2:
+                self._end_session(state.leader.session)
             elif isinstance(state, ElectionState) and state.leader is not None:
                 process.call(ElectionTransfer(path, state.leader.epoch, CandidateId(0), waits_for_caller=True), self._on_outcome)
             elif isinstance(state, LockState) and state.holder is not None and self._rng.random() < 0.85:
