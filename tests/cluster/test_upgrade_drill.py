@@ -1,4 +1,4 @@
-"""An upgrade from release 0.3.0, node by node and of the console, while operators transfer, kill and break.
+"""An upgrade from release 0.4.0, node by node and of the console, while operators transfer, kill and break.
 
 Clients of both releases and programs that use HTTP compete for four resources, and operators of both releases keep revoking them.
 The clients also hold resources that no operator touches.
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from coord_core import Client, Detached
 from coord_core.machine import VERSION_MAX
 from coord_core.server.ports import reserve
 from tests.cluster.held_intervals import Belief, HttpHolder, conflicts, read_beliefs
@@ -21,7 +22,7 @@ from tests.support.cluster.nodes import TIMEOUT_S, Nodes
 from tests.support.cluster.releases import ROOT, Release, released
 from tests.support.waiting import until
 
-OLD_COMMIT, OLD_VERSION = "88bb08f0", 3
+OLD_COMMIT, OLD_VERSION = "15949e20", 4
 NEW = Release(ROOT)
 #: For each lock or election: the kinds of client that compete for it (old release, new release, HTTP).
 CONTESTED = {
@@ -166,6 +167,38 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         ended = [belief for belief in drill.beliefs() if belief.start < now]
         assert [*conflicts(ended, broken="/broken")] == []
         assert [holder.unexpected_responses for holder in drill.http if holder.unexpected_responses] == []
+
+
+@pytest.mark.slow
+def test_old_release_restores_the_snapshots_that_a_new_node_writes_before_the_version_is_raised(tmp_path: Path) -> None:
+    """One old node gets a snapshot from a new leader, and another one finds it on its disk after a downgrade."""
+    old = released(OLD_COMMIT, tmp_path / "old")
+    flags = ("--snapshots.entries", "50", "--snapshots.trailing-entries", "5")
+    with ExitStack() as stack, Nodes(3, tmp_path, flags=flags, network="proxy") as nodes:
+        nodes.commands = {"n3": old.node()}
+        nodes.start_all()
+        drill = Drill(nodes, stack)
+        until(lambda: drill.versions() == {OLD_VERSION}, "the old version of the machine")
+        nodes.stop("n3")
+        taker = stack.enter_context(Client(nodes.url(), detached=Detached("/job")))
+        grant = taker.lock("/handed-off").acquire()
+        taker.hand_off(hold=3600)
+        with nodes.connect() as client:
+
+            def is_compacted() -> bool:
+                client.counter("/entries").add(1)
+                return all(nodes.log(name).count("took a snapshot") >= 3 for name in ("n1", "n2"))
+
+            until(is_compacted, "snapshots")
+        nodes.start("n3")
+        until(lambda: "installed the leader's snapshot" in nodes.log("n3"), "the leader's snapshot")
+        drill.restart("n2", old)
+        nodes.wait_caught_up()
+        assert "loaded its snapshot" in nodes.log("n2")
+        nodes.stop("n1")
+        with nodes.connect() as client:
+            assert client.lock("/handed-off").holder().token == grant.token
+        assert [name for name in nodes.names if "replaced its state" in nodes.log(name)] == []
 
 
 @pytest.mark.parametrize(
