@@ -169,7 +169,7 @@ def test_resource_that_stays_held_after_lost_writes_is_freed_when_its_session_en
     renew(log)
     commands = {
         "holder": CloseSession(holder.session, holder.attachment),
-        "operator": CloseSession(holder.session, gently=True),
+        "operator": CloseSession(holder.session),
         "time": ExpireSession(holder.session, holder.attachment),
     }
     log.apply(commands[by])
