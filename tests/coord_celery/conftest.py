@@ -47,7 +47,6 @@ SHORT_TIMEOUTS = (
     "running.admission.SAME_TASK_WAIT_S",
     "waiting.task_dispatcher.STOP_S",
     "workflows.holding._ENTER_TIMEOUT_S",
-    "workflows.lease._WAIT_S",
 )
 #: The timeouts of `busy_shop`'s worker.  A test fails if the worker waits out an hour, so no test measures time.
 WORKER_TIMEOUTS = {
@@ -118,6 +117,14 @@ def app(cluster):
     app.conf.update(coord_url=url_of_new_namespace(cluster), task_default_queue=uuid.uuid4().hex)
     yield app
     app.coord_link.close()
+
+
+@pytest.fixture
+def background():
+    """Return a function that makes a call in another thread, such as an operator's that waits, and returns its future."""
+    threads = ThreadPoolExecutor()
+    yield threads.submit
+    threads.shutdown(wait=False)
 
 
 @pytest.fixture

@@ -27,6 +27,7 @@ from coord_celery.publishing.status import TaskStatus
 from coord_celery.tasks.decorator import limited_task, singleton_task
 from coord_celery.tasks.task import Coord, LimitedTask, SingletonTask
 from coord_celery.workflows.starter import singleton_workflow
+from coord_celery.workflows.steps import check_workflow
 from coord_core.text import escape_log
 
 __all__ = [
@@ -43,6 +44,7 @@ __all__ = [
     "SingletonOptions",
     "SingletonTask",
     "TaskStatus",
+    "check_workflow",
     "init_app",
     "limited_task",
     "on_event",

@@ -12,6 +12,9 @@ from typing import Any
 
 from celery.utils.functional import maybe_list
 
+from coord_celery.errors import CoordUnavailable, LockLost
+from coord_core import Client, errors
+
 #: The stamp that names the workflow run of a task (`WorkflowRun.stamp`).  "": the task comes after a workflow, and belongs to none.
 RUN_STAMP = "coord_workflow"
 
@@ -50,6 +53,15 @@ class WorkflowRun:
         """Raises `ValueError` if the stamp is damaged."""
         id, session, token, hold_s, path = str(stamp).split(" ", 4)
         return cls(id, int(session), int(token), float(hold_s), path)
+
+    def check(self, client: Client) -> None:
+        """Raise `LockLost` if the run has lost its lock, or an operator is taking it away; `CoordUnavailable` without an answer."""
+        try:
+            client.lock(self.path).check(self.token)
+        except errors.LockLost as error:
+            raise LockLost(self.path, None, str(error)) from None
+        except errors.RetryableError as error:
+            raise CoordUnavailable(self.path, None, str(error)) from error
 
 
 def stamp_in(facts: Mapping[str, Any], name: str = RUN_STAMP) -> Any:

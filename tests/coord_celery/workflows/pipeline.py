@@ -6,8 +6,8 @@ import os
 import time
 from pathlib import Path
 
+import coord_celery
 from celery import current_app
-from coord_celery import singleton_task
 
 
 def log_event(event, task, call):
@@ -28,6 +28,19 @@ def work(self, call, gate=None, blocks_s=0):
     return call
 
 
+def work_while_allowed(self, call, gate):
+    """Work until the lock is taken away, and then clean up until the gate is open."""
+    log_event("start", self, call)
+    try:
+        while True:
+            coord_celery.check_workflow(self)
+            time.sleep(0.05)
+    except coord_celery.LockLost:
+        work(self, call, gate)
+        raise
+
+
 current_app.task(name="step", bind=True)(work)
 current_app.task(name="safe_step", bind=True, acks_late=True, reject_on_worker_lost=True)(work)
-singleton_task(name="single_step", bind=True, key="all", scope="running")(work)
+current_app.task(name="checking_step", bind=True)(work_while_allowed)
+coord_celery.singleton_task(name="single_step", bind=True, key="all", scope="running")(work)

@@ -135,10 +135,9 @@ def test_chain_needs_no_result_backend(app, request):
     assert_all_under_one_lock(bench)
 
 
-def test_late_renewal_does_not_shorten_the_lease_for_a_step_with_a_countdown(bench, monkeypatch):
+def test_running_step_does_not_shorten_the_hold_for_a_step_with_a_countdown(bench):
     nightly(group(bench.step("a"), bench.step("b").set(countdown=5000)), hold=60).delay()
     bench.handle()
-    monkeypatch.setattr("coord_celery.workflows.lease.RENEWAL_PART", 0)  # as if each response of the cluster were late
     bench.handle()
     assert left_s(bench) > 4000
 

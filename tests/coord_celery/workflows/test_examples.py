@@ -15,9 +15,8 @@ from celery.worker.consumer import Consumer
 from coord_celery import Limit, LockLost, SingletonConflict, limited_task, singleton_task, singleton_workflow
 from coord_celery.testing import without_servers
 from coord_celery.workflows import holding, pending, starter
-from coord_celery.workflows.lease import Lease
 
-from coord_core import errors
+from coord_core import DetachedLease, errors
 from tests.coord_celery.queued import lock_of, parked
 from tests.coord_celery.workflows.examples import assert_all_under_one_lock, left_s, nightly
 from tests.support.waiting import until
@@ -73,7 +72,7 @@ def test_polling_of_a_chord_does_not_keep_the_lock(polling, bench, monkeypatch):
     nightly(chord([bench.step("a"), bench.step("b")], bench.step("c"))).delay()
     bench.handle()
     del bench.fetch()[1:]
-    monkeypatch.setattr(Lease, "renew", lambda *_: pytest.fail("renewed"))
+    monkeypatch.setattr(DetachedLease, "extend", lambda *_, **__: pytest.fail("renewed"))
     bench.handle()
     assert [message.headers["task"] for message in bench.fetch()] == ["celery.chord_unlock"]
 
@@ -345,7 +344,7 @@ def test_step_goes_back_to_the_broker_if_the_cluster_does_not_answer(bench, monk
     result = nightly(bench.step("a", kind)).delay()
     bench.handle()
     with monkeypatch.context() as patch:
-        patch.setattr(Lease, "check", unavailable)
+        patch.setattr(DetachedLease, "extend", unavailable)
         bench.handle()
     assert (bench.ran, bench.hooks, bench.lock.locked()) == ([], [], True)
     bench.work()
@@ -362,14 +361,13 @@ def test_step_that_cannot_be_recorded_keeps_the_lock(bench, monkeypatch):
 
 
 def test_running_step_renews_the_lease(app, bench, monkeypatch):
-    monkeypatch.setattr(holding, "CHECK_S", 0.01)
-    monkeypatch.setattr("coord_celery.workflows.lease.RENEWAL_PART", 0.0001)
+    monkeypatch.setattr(holding, "EXTEND_S_MAX", 0.01)
 
     @app.task(shared=False)
     def long():
-        lease = holding.current.holding.lease
-        before = lease.safe_until_ns
-        return until(lambda: lease.safe_until_ns > before, "the lease is renewed")
+        step = holding.current.holding
+        before = step.stop_at_ns
+        return until(lambda: step.stop_at_ns > before + 5e6, "the lease is renewed")
 
     result = nightly(long.s()).delay()
     bench.work()

@@ -31,6 +31,7 @@ from coord_celery.pool import arrival_order
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_number
+from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.waiting.parking import unpark
 from coord_core import Grant, errors
 from coord_core.protocol.locks import LockBroken
@@ -117,8 +118,8 @@ class RunState:
     #: For an eager call: the locks and permits of `limits` that it borrows from other runs in the same thread.
     borrowed: list[RunLock] = field(default_factory=list)
     connection: ProcessConnection | None = None
-    #: How this run is stopped when the lease ends, as written to the shared state.
-    fence: LeaseFence = LeaseFence.NONE
+    #: How this run is stopped when the lease ends, as written to the shared state.  None: it neither holds nor requests a lock.
+    fence: LeaseFence | None = None
     #: For an eager call: the run in the same thread whose lock it uses.
     caller: "RunState | None" = None
     #: The task's hook, with its arguments.
@@ -264,6 +265,10 @@ class RunState:
         try:
             for grant in grants:
                 grant.check()
+            if stamp := stamp_in(vars(self.request)):
+                WorkflowRun.parse(stamp).check(self.task.coord_link.client())
+        except (LockLost, CoordUnavailable):
+            raise
         except errors.RetryableError as error:
             raise CoordUnavailable(self.key, None, str(error)) from error
         except errors.CoordError as error:
@@ -273,6 +278,7 @@ class RunState:
         """Have this run stopped when the lease ends.  `fence`: how; by default as `on_lost` says."""
         if self.fence:
             return
+        self.remove_fence()
         fence = _FENCES[self.options.on_lost] if fence is None else fence
         self.connection, self.fence = connection, fence
         enforce = connection.add_fence(fence, self.key)
@@ -287,10 +293,10 @@ class RunState:
 
     def remove_fence(self) -> None:
         """Let this run continue when the lease ends."""
-        fence, self.fence = self.fence, LeaseFence.NONE
+        fence, self.fence = self.fence, None
         if self._stop_listening is not None:
             self._stop_listening()
-        if self.connection is not None:
+        if self.connection is not None and fence is not None:
             self.connection.remove_fence(fence)
 
     def withdraw_reservation(self) -> None:

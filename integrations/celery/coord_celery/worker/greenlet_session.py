@@ -105,6 +105,7 @@ class GreenletSession(WorkerSession):
         return self._dispatcher_connection.client()
 
     def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
+        self._fences.append(fence)
         if fence is not LeaseFence.RAISE:
             return None
         run = _Run(key, current_greenlet())
@@ -112,6 +113,7 @@ class GreenletSession(WorkerSession):
         return lambda: self._interrupt_runs([run], "an operator has broken it")
 
     def remove_fence(self, fence: LeaseFence) -> None:
+        super().remove_fence(fence)
         if fence is LeaseFence.RAISE:
             own = current_greenlet()
             run = next((run for run in reversed(self._runs) if run.greenlet is own), None)

@@ -54,6 +54,8 @@ class WorkerSession:
         self._last_logged_error = ("", 0.0)
         #: Whether it was logged that on_lost="raise" has no effect here.
         self._has_warned = False
+        #: An item for each task that holds or requests a lock in this process.
+        self._fences: list[LeaseFence] = []
         self._thread = threading.Thread(target=self._run, name="coord-session", daemon=True)
 
     def start(self) -> None:
@@ -92,6 +94,7 @@ class WorkerSession:
 
     def add_fence(self, fence: LeaseFence, key: str) -> Callable[[], None] | None:
         """Let the task continue: this process does not kill itself.  Its tasks can use `check()` and the fencing token."""
+        self._fences.append(fence)
         if fence is LeaseFence.RAISE and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -102,7 +105,7 @@ class WorkerSession:
         return None
 
     def remove_fence(self, fence: LeaseFence) -> None:
-        """Does nothing: see `add_fence`."""
+        self._fences.remove(fence)
 
     def acknowledge(self, delivery: str) -> None:
         acknowledge_soon(delivery, self._hub)
@@ -125,13 +128,15 @@ class WorkerSession:
             self._last_logged_error = ("", 0.0)
             self.on_open(client)
             logger.info("session %d with coord is open: tasks that need a lock can run", session_id)
-            self._wait_until_session_lost(client)
+            is_lost = self._wait_until_session_lost(client)
             self._client = None
-            if not self._stopping:
+            if is_lost:
                 logger.error("session %d with coord was lost; tasks that held its locks are being stopped", session_id)
                 self._raise_lost()
                 self._wait_until_lock_holders_stopped()
-            self._close(client)
+                threading.Thread(target=self._close_after_tasks, args=(client,), name="coord-close", daemon=True).start()
+            else:
+                self._close(client)
 
     def _adopt_session(self, client: Client) -> bool:
         """Make the client's session that of the worker.  Return False if the children could mistake it for an earlier one."""
@@ -161,12 +166,13 @@ class WorkerSession:
             self._last_logged_error = (reason, time.monotonic())
             logger.error("no session with coord, so singleton and limited tasks wait: %s", reason)
 
-    def _wait_until_session_lost(self, client: Client) -> None:
-        """Return when the session is lost, even if a call of this process has already opened a new one on the same client."""
+    def _wait_until_session_lost(self, client: Client) -> bool:
+        """Return True when the session is lost, even if the client has already opened a new one; False when the worker stops."""
         while not self._stopping and client.session.session_id == self._session_id:
             if not self._changed.wait(self._tick_s):
                 self._check_lease()
             self._changed.clear()
+        return not self._stopping
 
     def _check_lease(self) -> None:
         """Stop the tasks of this process that must not outlast the lease (`greenlet_session.py`)."""
@@ -180,6 +186,16 @@ class WorkerSession:
         except errors.CoordError as error:
             setting = with_real_names("coord_session_ttl")
             logger.warning("the session with coord was not closed; it expires after %s: %s", setting, error)
+
+    def _close_after_tasks(self, client: Client) -> None:
+        """Close the client of a lost session when no task of this process holds a lock, or else when the session has expired.
+
+        If an operator is ending the session, the close tells the cluster that the next holders can start.
+        """
+        deadline_s = time.monotonic() + self.settings.cluster.ttl_ms / 1000
+        while self._fences and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+        self._close(client)
 
     def _wait_until_lock_holders_stopped(self) -> None:
         """Wait until the children of the old session have been stopped, before a new session is opened."""

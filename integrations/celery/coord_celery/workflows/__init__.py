@@ -1,9 +1,8 @@
 """One lock for a whole chain, group or chord (ADR 85).
 
-A *run* is one call of a workflow that has got the lock.  Its *steps* are the messages of its canvas.
+A *run* is one call of a workflow that has got the lock, in a detached session.  Its *steps* are the messages of its canvas.
 
     starter.py    `singleton_workflow`, and the task that takes the lock or waits for it, and then publishes the canvas
-    lease.py      the detached session that has the lock: how it is opened, renewed and closed
     pending.py    which steps are queued or running.  The process that ends the last one releases the lock
     holding.py    keeps the lock while a step runs, and stops the step before the lock can expire
     sending.py    records each step when it is published

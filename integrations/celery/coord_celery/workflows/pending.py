@@ -4,15 +4,17 @@
     /celery/workflows/<run>/running          ReadWriteLock: each running step reads, and the process that releases the lock writes
 
 Celery publishes the successors of a task before the task ends, so there is no moment without a value.  The values only decide how
-soon the lock is released: if one is missing, a later step fails with `LockLost`, and if one is left over, the lease ends.  The
-read-write lock keeps the promise: it also counts the second copy of a message, and a revoked task whose process still lives.
+soon the lock is released: if one is missing, a later step fails with `LockLost`, and if one is left over, the session ends
+after `hold`.  The read-write lock keeps the promise: it also counts the second copy of a message, and a revoked task whose process
+still lives.  So the writer knows that no step runs, and need not wait for the leases of steps that were killed.
 """
 
 from coord_celery.cleanup import CleanupThread
-from coord_celery.link import AppLink
+from coord_celery.errors import LockLost
 from coord_celery.stamps import WorkflowRun
-from coord_celery.workflows.lease import ROOT, Lease
 from coord_core import Client, ReadWriteLock
+
+ROOT = "/celery/workflows"
 
 #: How long a task of a workflow counts as queued after its ETA and `hold` have passed, in seconds.  After that, its message counts
 #: as lost, and the record that the task is pending expires.
@@ -36,24 +38,32 @@ def running(client: Client, run: WorkflowRun, label: str | None = None) -> ReadW
     return client.read_write_lock(f"{ROOT}/{run.id}/running", label=label)
 
 
-def release_if_ended(link: AppLink, run: WorkflowRun, *, timeout: float = 0) -> None:
-    """Release the lock if no step is queued or running.  `timeout`: how long to wait for running ones, which do the same."""
-    client = link.client()
-    if _has_steps(client, run):
+def release_if_ended(client: Client, run: WorkflowRun, *, timeout: float = 0) -> None:
+    """Release the lock if no step runs or will run.  `timeout`: how long to wait for running ones, which do the same."""
+    if _will_continue(client, run):
         return
     alone = running(client, run).write()
     if alone.acquire(timeout) is None:
         return
     try:
-        if not _has_steps(client, run):
-            Lease(link, run).release()
+        holder = client.lock(run.path).holder()
+        # Compare both numbers: a message can outlive its cluster, and the next one has other sessions with the same numbers.
+        if holder is not None and (holder.token, holder.session) == (run.token, run.session) and not _will_continue(client, run):
+            client.end_session(run.session, force=True)
     finally:
         alone.release(wait=False)
 
 
-def _has_steps(client: Client, run: WorkflowRun) -> bool:
+def _will_continue(client: Client, run: WorkflowRun) -> bool:
+    """Return whether the run has a pending step, and no operator is taking its lock away."""
     listing = client.list_locks(_steps_prefix(run), limit=1, kinds=("value",))
-    return bool(listing.rows) or listing.next is not None
+    if not listing.rows and listing.next is None:
+        return False
+    try:
+        run.check(client)
+    except LockLost:
+        return False
+    return True
 
 
 def _steps_prefix(run: WorkflowRun) -> str:

@@ -12,14 +12,13 @@ from typing import Any
 from celery import Celery
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from coord_celery.errors import LockLost
 from coord_celery.messages import new_number
 from coord_celery.stamps import CHORD_UNLOCK, RUN_STAMP, STEP_STAMP, WorkflowRun, stamp_of_call, with_stamps
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding, current
-from coord_celery.workflows.lease import Lease
 from coord_celery.wrapping import method_of_class
 from coord_core import errors
+from coord_core.protocol.commands import HOLD_MS_MAX
 
 logger = logging.getLogger("coord.celery")
 
@@ -58,9 +57,11 @@ class StepSender:
 
         def record() -> None:
             pending.add(link.client(), run, number, delay_s)
-            if renews:
-                with contextlib.suppress(LockLost):
-                    (Lease(link, run) if parent is None else parent.lease).renew(delay_s)
+            # A step with a lease keeps the session for `hold` anyway.
+            if renews and (delay_s or parent is None or not parent.stop_at_ns):
+                with contextlib.suppress(errors.LockLost, errors.RequestError):
+                    lease = link.client().detached_lease(run.path, run.token, run.session)
+                    lease.extend(min(delay_s + run.hold_s, HOLD_MS_MAX / 1000), lease=0)
 
         if link.must_not_block and threading.current_thread() is threading.main_thread():
             # The worker's main process is publishing the retry or an errback of a killed task, and must not block.

@@ -18,18 +18,19 @@ from celery.utils.functional import maybe_list
 
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.link import AppLink
 from coord_celery.messages import new_number
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running import conflict_policy
 from coord_celery.running.results import has_followers, store_waiting
 from coord_celery.running.run_state import RunState
-from coord_celery.stamps import give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
+from coord_celery.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.tasks.task import SingletonTask
 from coord_celery.waiting.parking import park, unpark
-from coord_celery.workflows import lease, pending
+from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding
 from coord_celery.workflows.steps import mark_replacements
-from coord_core import errors
+from coord_core import Client, Detached, errors
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX
@@ -39,7 +40,7 @@ logger = logging.getLogger("coord.celery")
 
 ON_CONFLICT = ("wait", "skip")
 
-#: The bounds of the option `hold`, the workflow's lease, in seconds.  A step is stopped when a fifth of the lease is left.
+#: The bounds of the option `hold`, in seconds.
 HOLD_S_MIN, HOLD_S_MAX = 10.0, SESSION_TTL_MS_MAX / 1000
 
 #: How long a new run of a workflow waits for the lock before it is skipped, in seconds.  The previous run stores its result just
@@ -65,7 +66,8 @@ def singleton_workflow(canvas: Signature, name: str, *, on_conflict: str = "wait
     `hold`: for how many seconds the workflow keeps its lock while none of its tasks runs or waits for its ETA.  A task that starts
     later fails with `LockLost`.
 
-    In a task of the workflow, `self.request.coord_token` is the fencing token.
+    In a task of the workflow, `self.request.coord_token` is the fencing token, and `check_workflow(self)` asks whether it may
+    continue.
 
     Raises `TypeError` or `ValueError` for an invalid argument.
     """
@@ -188,7 +190,7 @@ def _hold_lock(run: RunState, path: str, on_conflict: str, hold_s: float) -> Ite
     try:
         try:
             is_new, waits = run.parked_header is None, on_conflict == "wait"
-            taken = lease.take(link, path, hold_s, run.task_id, after_parked=is_new, timeout=0 if waits else SKIP_S)
+            taken = _take_lock(link, path, hold_s, run.task_id, after_parked=is_new, timeout=0 if waits else SKIP_S)
             if taken is None:
                 holder = link.client().lock(path)
                 found = holder.holder() or holder.closure()
@@ -212,6 +214,21 @@ def _hold_lock(run: RunState, path: str, on_conflict: str, hold_s: float) -> Ite
     finally:
         if holding is not None:
             holding.leave()
+
+
+def _take_lock(link: AppLink, path: str, hold_s: float, label: str, *, after_parked: bool, timeout: float) -> WorkflowRun | None:
+    """Take the lock in a new detached session, and hand that off.  Return None if the lock is not free in time."""
+    id = new_number()
+    client = Client(link.settings.cluster, label=label, detached=Detached(f"{pending.ROOT}/{id}"))
+    try:
+        grant = client.lock(path, label=label, after_parked=after_parked).acquire(timeout)
+        if grant is None:
+            return None
+        client.hand_off(hold_s)
+        return WorkflowRun(id, grant.session_id, grant.token, hold_s, path)
+    finally:
+        with contextlib.suppress(errors.CoordError):
+            client.close()  # releases the lock, unless it was handed off
 
 
 def _wait_for_lock(run: RunState, path: str, holder_task_id: str | None) -> NoReturn:

@@ -79,6 +79,22 @@ def install(task: Task) -> None:
 # --- In the process that runs the task --------------------------------------------------------------------------------------------
 
 
+def check_workflow(task: Task) -> None:
+    """Ask the cluster whether a step of a workflow may continue.  Does nothing in a task that is no step.
+
+        @app.task(bind=True)
+        def load(self, rows):
+            for row in rows:
+                check_workflow(self)
+                write(row, fencing_token=self.request.coord_token)
+
+    Call it in the task's own thread.  Raises `LockLost` if the workflow has lost its lock, or an operator is taking it away: stop
+    working.  Raises `CoordUnavailable` if the cluster does not answer.
+    """
+    if stamp := stamp_in(vars(task.request)):
+        WorkflowRun.parse(stamp).check(task.app.coord_link.client())
+
+
 def _on_process_init(**_: Any) -> None:
     if hasattr(current_app, "coord_link"):
         for task in current_app.tasks.values():
@@ -267,6 +283,6 @@ def _end_step(app: Any, facts: Any) -> None:
     def act() -> None:
         if isinstance(number, str):
             pending.remove(link.client(), run, number)
-        pending.release_if_ended(link, run, timeout=_EXIT_TIMEOUT_S)
+        pending.release_if_ended(link.client(), run, timeout=_EXIT_TIMEOUT_S)
 
     pending.background.put(f"the lock of the workflow {run.path}", act)
