@@ -119,7 +119,7 @@ def running(old: Release, directory: Path) -> Iterator[tuple[Nodes, Drill]]:
 @pytest.mark.parametrize("console", ["first", "last"])
 def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path, console: str) -> None:
     """`console`: whether the console is upgraded before the nodes, or after them."""
-    old = released(OLD_COMMIT, tmp_path / "old")
+    old = released(OLD_COMMIT, tmp_path / "old", "integrations/celery")  # the console loads this plugin
     with running(old, tmp_path) as (nodes, drill):
         drill.start_believer("old", old)
         drill.start_believer("new", NEW)

@@ -84,7 +84,9 @@ class Release:
         return self.python("-m", "coord_core.cli.main", *words)
 
     def python(self, *words: str) -> Sequence[str]:
-        return ["env", f"PYTHONPATH={self.path}", "PYTHONSAFEPATH=1", sys.executable, *words]
+        """Return the command of a Python that imports this release, with the plugins that its directory has."""
+        paths = os.pathsep.join(map(str, (self.path, *sorted(self.path.glob("integrations/*/")))))
+        return ["env", f"PYTHONPATH={paths}", "PYTHONSAFEPATH=1", sys.executable, *words]
 
     def use(self, url: str) -> list[dict[str, Any]]:
         """Call the new operation, an old one with the new field, and an unchanged one, as a client of this release."""
