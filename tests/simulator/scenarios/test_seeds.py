@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -70,7 +71,8 @@ def test_seed_that_once_failed_passes(seed: int) -> None:
     the checker did not count the last write of a stalled disk as a fault. 1688: a client left a group in its next session, while
     the cluster still had the member of the last one.
     """
-    run(seed)
+    mix = draw(Simulator(seed).stream("mix"))
+    run(seed, mix=replace(mix, habits=replace(mix.habits, leased=())))  # the workloads with which they failed
 
 
 @pytest.mark.parametrize(
