@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+import threading
+from collections.abc import AsyncIterator
 from pkgutil import resolve_name
 from typing import Any
 
-from airflow.triggers.base import TriggerEvent
+from airflow.triggers.base import BaseTrigger, TriggerEvent
 from coord_airflow.compat import AIRFLOW
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.sensors.lock import LockSensor
@@ -47,6 +49,27 @@ class Triggerer:
             raise
         finally:
             await self._trigger.cleanup()
+
+
+class Query(BaseTrigger):
+    """Simulates work in another system, which ends when a test sets `is_done`."""
+
+    is_done, is_killed = threading.Event(), threading.Event()
+
+    def __init__(self, answer: int) -> None:
+        super().__init__()
+        self.answer = answer
+
+    def serialize(self) -> tuple[str, dict[str, Any]]:
+        return f"{__name__}.Query", {"answer": self.answer}
+
+    async def run(self) -> AsyncIterator[TriggerEvent]:
+        while not self.is_done.is_set():  # noqa: ASYNC110 - another thread sets it
+            await asyncio.sleep(0.01)
+        yield TriggerEvent({"answer": self.answer})
+
+    async def on_kill(self) -> None:
+        self.is_killed.set()
 
 
 def take_lock(session: TaskSession = TASK, **options: Any) -> dict[str, Any]:

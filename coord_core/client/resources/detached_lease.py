@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_int, text
 from coord_core.client.resources.lock_handle import broken_error
-from coord_core.errors import LockLost, NotHolder, OutcomeUnknown, SessionExpired, Superseded, Unavailable
+from coord_core.errors import LockLost, NotHolder, OutcomeUnknown, SessionExpired, Superseded, Unavailable, UnsupportedVersion
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, ExtendDetached
 from coord_core.protocol.revocations import Extended
 from coord_core.system.clocks import clock_ms
@@ -129,6 +129,8 @@ class AsyncDetachedLease:
             extended: Extended = await self._client.driver().command(command)
         except OutcomeUnknown as error:
             raise Unavailable(f"the lease of {path} was not confirmed: {error.message}") from error
+        except UnsupportedVersion as error:
+            raise UnsupportedVersion(f"{path} cannot be kept: upgrade the nodes first.  {error.message}", **error.details) from None
         except (NotHolder, SessionExpired, Superseded) as error:
             raise LockLost(f"{path} is not held under token {token} any more: {error.message}", token=token) from None
         if extended.revocation is None:

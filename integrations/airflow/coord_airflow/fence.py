@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from airflow.sdk import BaseOperator
 
-from coord_airflow.holding import handle_of
+from coord_airflow.holding import handle_of, name_of, token_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import output
 from coord_airflow.templates import template
-from coord_core.errors import LeadershipLost, LockLost
+from coord_core.errors import LeadershipLost
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
@@ -38,23 +38,21 @@ class Fence:
     def __init__(self, held: Mapping[str, Any]) -> None:
         held = output(held, "a fence", has="coord_conn_id")
         self._held = held
-        self._kind = next(kind for kind in ("lock", "semaphore", "election") if kind in held)
-        self.path: str = held[self._kind]
+        self.path = name_of(held)
         #: The fencing token or epoch: greater than that of every earlier holder or leader.
-        self.token: int = held["epoch" if self._kind == "election" else "token"]
+        self.token = token_of(held)
         self._hook = CoordHook(held["coord_conn_id"])
 
     def check(self) -> None:
         """Return if the token is valid at this moment; otherwise raise `LockLost` or `LeadershipLost`: stop, and write nothing.
 
+        It raises as soon as an operator starts to take the lock or the leadership away.
+
         Raises `Unavailable` if the cluster does not answer: then the token may or may not be valid.  Let the task fail, and
         retry it.
         """
-        if self._kind == "lock":
-            self._hook.check(self.path, self.token)
-        elif self._kind == "semaphore":
-            if not handle_of(self._hook.get_conn(), self._held).is_held(self.token):
-                raise LockLost(f"the permits of {self.path} with token {self.token} were lost", token=self.token)
+        if "election" not in self._held:
+            handle_of(self._hook.get_conn(), self._held).check(self.token)
         elif not self._hook.get_conn().election(self.path).is_leader(self.token):
             raise LeadershipLost(f"the leadership of {self.path} in epoch {self.token} has ended", epoch=self.token)
 

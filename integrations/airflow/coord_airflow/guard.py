@@ -7,8 +7,8 @@ the task starts after a long time.  Then the task first takes the lock again for
 While the task works, its `Watchdog` renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does
 that.
 
-The same applies to the permits of a semaphore.  `coord_airflow.plugins.sections` creates the guard in the process of each task.  So
-the tasks need not know coord.
+The same applies to the permits of a semaphore, and to a run's leadership, except that a task fails if that has ended.
+`coord_airflow.plugins.sections` creates the guard in the process of each task.  So the tasks need not know coord.
 
 Rule: if the guard fails, the task fails, too.
 """
@@ -17,26 +17,24 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
-from coord_airflow.holding import handle_of, locks_of_task, name_of, presence
+from coord_airflow.holding import locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.interception import before_deferral, run_around, run_first, starts_other_run
-from coord_airflow.runs.agreement import is_end_remembered
-from coord_airflow.runs.lease import Lease
+from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.run_lock import RunLock, locks_of, other_locks, retry_during_outage
-from coord_airflow.runs.shape import Section, takes
+from coord_airflow.runs.shape import Section
 from coord_airflow.runs.slots import Slot, waiting_since
 from coord_airflow.runs.states import ENDED
 from coord_airflow.runs.watchdog import Watchdog, handling_termination
 from coord_airflow.sensors.holding import HoldingSensor, Wait
 from coord_airflow.session import TTL_S, TaskSession, label_of
-from coord_core.errors import CoordError, LockLost
+from coord_core.errors import CoordError, LeadershipLost, LockLost
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
@@ -52,9 +50,8 @@ _FAIL_METHOD = "__fail__"
 #: The method name with which Airflow resumes a task that waited for its lock in the triggerer.  The start time of the wait is
 #: appended.  No task has such a method: the guard makes Airflow run the task from the start.
 _START_METHOD = "coord_start"
-#: `_RETRY_DELAY_S` is the pause between tries to renew a lock while another process is renewing it.  `_PRESENCE_TIMEOUT_S` is the
-#: timeout for taking the `presence` lock, which shows other processes that this one is running.
-_RETRY_DELAY_S, _PRESENCE_TIMEOUT_S = 1.0, 10.0
+#: The timeout for taking the `presence` lock, which shows other processes that this one is running.
+_PRESENCE_TIMEOUT_S = 10.0
 #: A DAG run can lose its lock because Airflow starts a task late.  The task's first try then waits at least this many seconds to
 #: reacquire the lock.
 _FIRST_TRY_TIMEOUT_S = 7 * 86_400.0
@@ -66,7 +63,7 @@ class SectionGuard:
     def __init__(self, ti: Any, sections: list[Section]) -> None:
         self._ti = ti
         self._sections = sections
-        #: The leases of the locks that this task needs and that its DAG run holds.
+        #: The leases of the locks and leaderships under which this task works.
         self._leases: dict[RunLock, Lease] = {}
         #: Clients by connection id.  They hold the `presence` locks, which show that this process is running.
         self._clients: dict[str, Client] = {}
@@ -74,6 +71,8 @@ class SectionGuard:
         self._presence_paths: set[str] = set()
         self._slot = Slot({})
         self._watchdog: Watchdog | None = None
+        #: Whether the task's work goes on after this process, under the same leases.
+        self._continues_in_trigger = False
         self._exit_stack = contextlib.ExitStack()
         server = ti._ti_context_from_server
         method, _, since = ((server and server.next_method) or "").partition(" ")
@@ -92,68 +91,66 @@ class SectionGuard:
     def enter(self, context: "Context") -> None:
         """Return when the run has all locks that the task needs."""
         self._slot = Slot(context, must_stay=self._resumes_after_deferral)
-        locks: list[RunLock] = []
-        for section in self._sections:
-            if takes(section.begin) != "election":
-                locks += locks_of(section, context)
-                continue
-            for leads in (each.output() for each in locks_of(section, context)):
-                if leads is not None and leads["session"] is not None:
-                    self._take_presence_lock(leads)
+        needed = [lock for section in self._sections for lock in locks_of(section, context)]
+        locks = [lock for lock in needed if not lock.is_leadership]
         with handling_termination(_exit_on_signal):  # the task's `on_kill` expects no call before the task has started
             # Each iteration checks all locks, because the run may lose one while the task waits for another.
-            while missing := self._find_missing_locks(locks):
+            while missing := self._find_missing_locks(needed):
                 self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor.wanted())), locks, context)
         # Another task may have reacquired a lock after this task's arguments were rendered.
-        if self._since_s is not None or any(lock.is_retaken(lease.held) for lock, lease in self._leases.items()):
+        if self._since_s is not None or any(lock.is_retaken(held) for lock, held in self._held_locks()):
             _render_templates_again(self._ti, context)
         if (limit := self._execution_timeout()) and self._since_s is not None:
             self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
-        locks_of_task.update(
-            (lease.held["coord_conn_id"], lease.held.get("lock", "").strip("/")) for lease in self._leases.values()
-        )
+        locks_of_task.update((held["coord_conn_id"], held.get("lock", "").strip("/")) for _, held in self._held_locks())
         if self._leases:
-            owns_process = not is_dag_test(context["dag_run"])
-            self._watchdog = Watchdog(self._ti.task_id, list(self._leases.values()), self._clients, owns_process=owns_process)
+            self._watchdog = Watchdog(self._ti.task_id, [*self._leases.values()], owns_process=not is_dag_test(context["dag_run"]))
 
     def leave(self) -> None:
         """Keep or release the locks at the end of the task's process."""
         locks_of_task.clear()
         self._exit_stack.close()
-        if self._watchdog is not None:
-            self._watchdog.close()
+        has_stopped = (self._watchdog is None or self._watchdog.close()) and not self._continues_in_trigger
+        for lease in self._leases.values() if has_stopped else ():
+            lease.end()
         for client in self._clients.values():
             client.close()
         # Release locks that no task needs any more.  A retry of this task may have started while this process was still running,
         # and so have left the release to this process.
-        for lock, lease in self._leases.items() if self._watchdog and self._ti.state in ENDED else ():
+        for lock, held in self._held_locks() if self._watchdog and self._ti.state in ENDED else ():
             try:
-                lock.release_if_idle(lease.held)
+                lock.release_if_idle(held)
             except CoordError as error:  # the lock is freed later in any case
                 logger.warning("%s", error)
+
+    def _held_locks(self) -> list[tuple[RunLock, Mapping[str, Any]]]:
+        return [(lock, lease.held) for lock, lease in self._leases.items() if not lock.is_leadership]
 
     # --- before the task's code runs ----------------------------------------------------------------------------------------------
 
     def _find_missing_locks(self, locks: list[RunLock]) -> list[RunLock]:
         """Return the locks that the task needs, and that the run does not have.  If there are none, the task may work."""
-        leases = {lock: lock.lease() for lock in locks}
-        self._leases = {
-            lock: lease
-            for lock, lease in leases.items()
-            if lease and retry_during_outage(partial(self._is_lease_held, lease), self._slot)
-        }
-        missing = [lock for lock in locks if lock not in self._leases and lock.is_needed()]
-        # Renew only if no lock is missing.  Keeping some locks while waiting for another could deadlock
+        self._leases = {lock: lease for lock in locks if (lease := lock.lease())}
+        lost = [lock for lock, lease in self._leases.items() if not self._is_usable(lease.held)]
+        for held in (self._leases[lock].held for lock in lost if lock.is_leadership):
+            raise LeadershipLost(
+                f"{self._ti.task_id} works only while its run leads {name_of(held)}, but epoch {held['epoch']} has ended or is"
+                " ending: clear the LeaderSensor together with the tasks after it",
+                epoch=held["epoch"],
+            )
+        missing = [lock for lock in locks if (lock in lost or lock not in self._leases) and lock.is_needed()]
+        # Extend only if no lock is missing.  Keeping some locks while waiting for another could deadlock
         # (`coord_airflow.runs.deadlock`).
-        for lock, lease in () if missing else self._leases.items():
+        if missing:
+            return missing
+        self._leases = {lock: lease for lock, lease in self._leases.items() if lock not in lost}
+        for lease in self._leases.values():
             self._take_presence_lock(lease.held)
             try:
-                while not lease.until_s:
-                    retry_during_outage(partial(lease.renew, self._get_client(lease.held)), self._slot)
-                    time.sleep(0 if lease.until_s else _RETRY_DELAY_S)
+                retry_during_outage(partial(lease.extend, self._get_client(lease.held)), self._slot)
             except LockLost:
-                return [lock]
-        return missing
+                return self._find_missing_locks(locks)
+        return []
 
     def _execution_timeout(self) -> timedelta | None:
         """Return the task's `execution_timeout` if it covers the wait for a lock.
@@ -164,9 +161,8 @@ class SectionGuard:
         starts_section = any(not task.upstream_task_ids & section.members for section in self._sections)
         return None if starts_section and self._ti.try_number == 1 else task.execution_timeout
 
-    def _is_lease_held(self, lease: Lease) -> bool:
-        client = self._get_client(lease.held)
-        return handle_of(client, lease.held).is_held(lease.held["token"]) and not is_end_remembered(client, lease.held)
+    def _is_usable(self, held: Mapping[str, Any]) -> bool:
+        return retry_during_outage(partial(is_usable, self._get_client(held), held), self._slot)
 
     def _take_presence_lock(self, began: Mapping[str, Any]) -> None:
         working = presence(self._get_client(began), began)
@@ -239,11 +235,12 @@ class SectionGuard:
 
         # Extend each lease to at least `ttl`, even if `hold` is shorter: a triggerer needs time to start the trigger, or to
         # restart.
-        leases = [replace(lease, hold=max(lease.hold, lease.ttl)) for lease in self._leases.values()]
-        for lease in leases:
+        for lease in self._leases.values():
+            lease.hold = max(lease.hold, lease.ttl)
             with contextlib.suppress(CoordError):  # If this renewal fails, the trigger tries again.
-                lease.renew(self._get_client(lease.held))
-        deferral.trigger = RenewingTrigger.around(deferral.trigger, leases)
+                lease.extend(self._get_client(lease.held))
+        deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
+        self._continues_in_trigger = True
 
 
 def _exit_on_signal(number: int, _frame: Any) -> None:

@@ -6,7 +6,7 @@ The output of such a task describes the resource, with the arguments of the clie
     {"semaphore": path, "limit": 3, "permits": 1, ...}
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
@@ -28,12 +28,11 @@ def handle_of(client: "Client", held: Mapping[str, Any]) -> "DistributedLock | D
     return client.lock(held["lock"])
 
 
-def holders_of(client: "Client", held: Mapping[str, Any]) -> Sequence[Any]:
-    """Return the current holders of the lock or semaphore that a task's output describes."""
+def holder_of(client: Any, held: Mapping[str, Any]) -> Any:
+    """Return the holder or the leader that may have what a task's output describes, or None.  With an async client, await it."""
     if "semaphore" in held:
-        return client.semaphore(held["semaphore"], held["limit"]).holders(min(held["limit"], 1_000))
-    holder = client.lock(held["lock"]).holder()
-    return [] if holder is None else [holder]
+        return client.semaphore(held["semaphore"], held["limit"]).holder(held["token"])
+    return client.election(held["election"]).leader() if "election" in held else client.lock(held["lock"]).holder()
 
 
 def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":
@@ -42,9 +41,13 @@ def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":
 
 
 def name_of(held: Mapping[str, Any]) -> str:
-    """Return the path of the lock or semaphore that a task's output describes."""
-    path: str = held["semaphore" if "semaphore" in held else "lock"]
-    return path
+    """Return the path of the lock, semaphore or election that a task's output describes."""
+    return next(str(held[kind]) for kind in ("lock", "semaphore", "election") if kind in held)
+
+
+def token_of(held: Mapping[str, Any]) -> int:
+    """Return the fencing token or the epoch."""
+    return int(held["epoch" if "election" in held else "token"])
 
 
 def held_by_another(lock: "DistributedLock", label: str) -> str | None:

@@ -90,7 +90,7 @@ class LeaderCheck:
         if leader is None:
             report(f"no deployment leads {self.election}; waiting for an agent (coord airflow-agent) to be elected")
             return None, False
-        if not leader.candidate:
+        if not await client.election(self.election).is_leader(leader.epoch):
             report(f"{leader.owner.label} stops leading {self.election}; waiting for the next deployment")
             return None, False
         left_ms = await client.session_lease_left_ms(leader.session) or 0

@@ -5,7 +5,8 @@ file.  Airflow then starts the next tasks at once, although the task's process k
 show that.  So the process of each task in a section holds the read side of the lock `presence`, and the end takes its write side.
 
 Rule: without a proof that all processes have ended, the next holder waits for `quarantine` seconds.  There is no proof after a task
-has failed: a command that it has started may still be running.
+has failed: a command that it has started may still be running.  The end does not wait for the tasks' leases,
+because a killed task never ends its own.
 """
 
 import ctypes
@@ -21,6 +22,7 @@ from airflow.sdk import BaseOperator
 
 from coord_airflow.holding import presence
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.runs.lease import end_leases
 from coord_airflow.runs.shape import sections
 from coord_airflow.runs.states import States, states_beside
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration
@@ -80,6 +82,7 @@ class SectionEnd(BaseOperator):
             try:
                 with hook.open(label=session.label) as observer:
                     quarantine = self._quarantine_s(observer, began, states)
+                    end_leases(observer, began, quarantine)
                     with hook.open(ttl=TTL_S, label=session.label, detached=session.detached()) as client:
                         try:
                             return self.end(client, quarantine)
@@ -87,10 +90,10 @@ class SectionEnd(BaseOperator):
                             client.abandon()  # `close` could free the lock without the safety delay after a release
                             raise
             except LostError as error:
-                why = error.__cause__ or error  # a `LockLost` may be due to another process that took over the session
+                # Another process may release the lock at the same time, and a keeper of release 0.4.0 takes the session over, too.
+                why = error.__cause__ or error
                 if not isinstance(why, Superseded) or why.details.get("by") != "process":
                     raise
-                self.log.info("a keeper or another task uses the session at the moment; trying again")
             except (RetryableError, OutcomeUnknown) as error:
                 if not is_patient:
                     raise

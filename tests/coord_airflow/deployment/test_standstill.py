@@ -243,7 +243,7 @@ def test_run_keeps_renewing_a_used_lock_while_it_waits_for_a_second_lock(client:
 def test_waiting_for_a_permit_that_another_client_can_free_is_not_a_deadlock(client: coord_core.Client):
     wanted = {"semaphore": "/loads", "limit": 2, "permits": 1}
     held = SemaphoreSensor(task_id="t", semaphore="/loads", limit=2).execute(task_context())
-    Lease(held, 1000, 60).renew(client)
+    Lease(held, 1000, 60).extend(client)
     own = OtherLocks({held["session"]["name"]: LIMIT})
     with client.semaphore("/loads", 2):
         own.check(client, wanted)

@@ -11,7 +11,7 @@ from coord_airflow.compat import AirflowRescheduleException, AirflowSensorTimeou
 from coord_airflow.holding import HELD
 from coord_airflow.operators.lock import ReleaseLockOperator
 from coord_airflow.runs.agreement import Agreement, can_be_overtaken
-from coord_airflow.runs.lease import Lease
+from coord_airflow.runs.lease import Lease, is_usable
 from coord_airflow.runs.shape import section_from
 from coord_airflow.sensors.holding import Wait
 from coord_airflow.sensors.lock import LockSensor
@@ -20,6 +20,7 @@ from coord_airflow.session import TaskSession
 import coord_core
 from coord_core.errors import Unavailable
 from tests.coord_airflow.lock_tasks import task_context
+from tests.coord_airflow.locks.interventions import left_s
 from tests.coord_airflow.triggerer import Triggerer
 from tests.support.waiting import until_async
 
@@ -135,7 +136,7 @@ def kill_while_storing_output(sensor: LockSensor, context: Any) -> dict[str, Any
 @MARKED_OR_OVERTAKEN
 def test_task_that_is_killed_while_it_stores_its_output_does_not_delay_the_next_run(client: coord_core.Client, state: str | None):
     held = kill_while_storing_output(*sensor_before(state))
-    Lease(held, 1000, 60).renew(client)
+    Lease(held, 1000, 60).extend(client)
     ReleaseLockOperator(task_id="unlock", held=held).execute(task_context())
     assert client.lock("/orders").acquire(0)
 
@@ -144,7 +145,7 @@ def test_task_that_is_killed_while_it_stores_its_output_does_not_delay_the_next_
 async def test_task_killed_while_acquiring_does_not_delay_its_retry_or_later_tasks(
     client: coord_core.Client, state: str | None, monkeypatch: pytest.MonkeyPatch
 ):
-    """A later task works under the lock.  So the next try must be first in the queue when the killed one's session ends."""
+    """If a later task works under the lock, the next try keeps it.  Otherwise it is first in the queue."""
     monkeypatch.setattr("coord_airflow.sensors.holding._AGREEMENT_TIMEOUT_S", 0)
     sensor, context = sensor_before(state, deferrable=False)
     with monkeypatch.context() as killed:
@@ -155,9 +156,23 @@ async def test_task_killed_while_acquiring_does_not_delay_its_retry_or_later_tas
     lock = client.lock("/orders")
     vars(context["ti"]).update(try_number=2, xcom_push=lambda *_: None)
     next_try = asyncio.create_task(asyncio.to_thread(sensor.execute, context))
+    if state == "running":
+        assert await next_try == held
+        return
     await until_async(lock.waiters, "the next try waits", in_thread=True)
     await asyncio.to_thread(lock.break_, held["token"], "instead of the end of its lease")
     assert (await next_try)["token"] > held["token"]
+
+
+@pytest.mark.parametrize(("state", "is_kept"), [("running", True), ("deferred", True), ("failed", False), (None, False)])
+def test_next_try_of_the_lock_task_keeps_the_lock_if_a_task_works_under_it(client: coord_core.Client, state: str, is_kept: bool):
+    """Otherwise it gets a greater fencing token, and does not wait for the lease of a task that was killed."""
+    sensor, context = sensor_before(state, timeout=0)
+    lease = Lease(sensor.execute(context), 3600, 60, name="load")
+    lease.extend()
+    vars(context["ti"]).update(try_number=2, id="b")
+    assert (sensor.execute(context) == lease.held) is is_kept
+    assert is_usable(client, lease.held) is is_kept
 
 
 def test_run_keeps_its_recorded_lock_if_the_session_hand_off_fails(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
@@ -191,5 +206,5 @@ def test_reacquired_lock_has_a_lease_long_enough_for_its_first_renewal(client: c
     """Otherwise a slow worker would lose it before it starts to work, and take it again and again."""
     monkeypatch.setattr("coord_airflow.sensors.holding.HOLD_S_MIN", 600)
     sensor, context = sensor_before(hold=1)
-    held = sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
-    assert Lease(held, 1, 60).left_s(client) > 300
+    sensor.obtain(TaskSession("/airflow/load", 1, "x"), None, Wait(context, instead_of=TaskSession.of(context).name))
+    assert left_s(client) > 300

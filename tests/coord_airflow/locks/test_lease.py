@@ -1,7 +1,6 @@
 """One rule for renewal: working tasks renew, nothing shortens a lease, and the end of a run releases its locks."""
 
 import asyncio
-import contextlib
 import json
 import random
 import signal
@@ -9,7 +8,6 @@ import subprocess
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -18,11 +16,11 @@ from airflow.models.dagrun import DagRun
 from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
 from airflow.providers.standard.triggers.external_task import DagStateTrigger
 from airflow.sdk import DAG, BaseOperator, task
-from airflow.triggers.base import BaseTrigger, TriggerEvent
+from airflow.triggers.base import TriggerEvent
 from coord_airflow.compat import AIRFLOW
 from coord_airflow.operators.lock import AcquireLockOperator, LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.plugins.sections import SectionListener
-from coord_airflow.runs.lease import Lease, session_of
+from coord_airflow.runs.lease import Lease, keep_all
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.sensors.semaphore import SemaphoreSensor
@@ -33,29 +31,16 @@ import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.locks.interventions import break_lock, left_s, mark
-from tests.coord_airflow.triggerer import TASK, Triggerer, take_lock
+from tests.coord_airflow.triggerer import TASK, Query, Triggerer, take_lock
 from tests.support.waiting import until
 
 
 def test_no_renewal_shortens_a_lease(client: coord_core.Client):
     held, longest_s, draw = take_lock(hold=500), 500, random.Random(1)
     for hold in [draw.choice([100, 1000, 2000, 5000]) for _ in range(8)]:
-        Lease(held, hold, 60).renew(client)
+        Lease(held, hold, 60).extend(client)
         longest_s = max(longest_s, hold)
         assert longest_s * 0.7 < left_s(client) <= longest_s
-
-
-def test_concurrent_renewals_do_not_delay_the_next_holder(client: coord_core.Client):
-    """Each renewal takes the session over.  The cluster would wait for the lease of a process that has silently lost it."""
-    held = take_lock(hold=100)
-    renewing = [threading.Thread(target=Lease(held, 1000 * (1 + number), 60).renew) for number in range(6)]
-    for thread in renewing:
-        thread.start()
-    for thread in renewing:
-        thread.join()
-    assert left_s(client) > 500
-    ReleaseLockOperator(task_id="unlock", held=held).execute(task_context())
-    assert client.lock("/orders").acquire(0)
 
 
 def test_released_permit_is_not_renewed_during_its_safety_delay(client: coord_core.Client):
@@ -63,8 +48,8 @@ def test_released_permit_is_not_renewed_during_its_safety_delay(client: coord_co
 
     held = SemaphoreSensor(task_id="permit", semaphore="/loads", limit=1).execute(task_context())
     _release_or_leave_queue(held)
-    with pytest.raises(coord_core.LockLost, match="has released /loads"):
-        Lease(held, 1000, 60).renew(client)
+    with pytest.raises(coord_core.LockLost, match="has ended the work"):
+        Lease(held, 1000, 60).extend(client)
 
 
 def test_lock_is_freed_if_its_release_races_with_the_end_of_the_run(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
@@ -88,24 +73,14 @@ def test_safety_delay_applies_if_the_scheduler_closes_a_session_during_a_release
 
     held = take_lock(hold=100)
 
-    @contextlib.contextmanager
-    def during_release(*arguments: Any) -> Iterator[coord_core.Client]:
-        with session_of(*arguments) as scheduler:
-            ReleaseLockOperator(task_id="unlock", held=held).execute(task_context())
-            yield scheduler
+    def release_when_connected(scheduler: coord_core.Client, timeout: float) -> None:
+        wait_connected(scheduler, timeout)
+        ReleaseLockOperator(task_id="unlock", held=held).execute(task_context())
 
-    monkeypatch.setattr("coord_airflow.runs.run_end.session_of", during_release)
+    wait_connected = coord_core.Client.wait_connected
+    monkeypatch.setattr(coord_core.Client, "wait_connected", release_when_connected)
     _release_run_locks([{key: held[key] for key in ("session", "coord_conn_id")}])
     assert 0 < client.lock("/orders").closure().left_ms <= QUARANTINE_S * 1000
-
-
-def test_lease_switches_to_the_new_grant_when_the_lock_task_runs_again(client: coord_core.Client):
-    """A user has cleared only `lock`, while a later task works."""
-    lease = Lease(take_lock(hold=100), 1000, 60)
-    later = take_lock(replace(TASK, attempt=2), hold=100)
-    lease.renew(client)
-    assert lease.held == later
-    assert left_s(client) > 500
 
 
 @pytest.mark.more
@@ -126,7 +101,7 @@ def test_running_task_renews_the_lock_even_if_the_dag_has_a_lock_keeper(client: 
 
 
 def test_task_that_loses_its_lock_is_stopped(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.runs.watchdog._RENEW_INTERVAL_S_MAX", 0.1)
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     steps = []
 
     class Load(BaseOperator):
@@ -149,7 +124,7 @@ def test_child_process_of_a_task_that_loses_its_lock_is_killed(
     client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch
 ):
     """The operator of `@task.virtualenv` waits for its child process in the same way."""
-    monkeypatch.setattr("coord_airflow.runs.watchdog._RENEW_INTERVAL_S_MAX", 0.1)
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     children = []
 
     @task
@@ -184,17 +159,17 @@ def test_child_process_ends_if_airflow_signals_only_the_task(client: coord_core.
 def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     is_over, steps = threading.Event(), []
 
-    def hang(lease: Lease, _observer: Any) -> None:
-        lease.until_s = time.monotonic()
-        is_over.wait(240)
+    async def hang(*_: Any, **__: Any) -> None:
+        await asyncio.Event().wait()
 
     @task
     def load() -> None:
-        monkeypatch.setattr(Lease, "renew", hang)
+        monkeypatch.setattr(coord_core.AsyncDetachedLease, "extend", hang)
         is_over.wait(120)
         steps.append("wrote")
 
-    monkeypatch.setattr("coord_airflow.runs.watchdog._RENEW_INTERVAL_S_MAX", 0.1)
+    monkeypatch.setattr("coord_airflow.runs.lease._WORK_FRACTION", 0)
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     with DAG("cut_off", schedule=None) as dag, locked_section("/orders", quarantine=0):
         load()
     assert (run(dag).states["load"], steps) == ("failed", [])
@@ -221,34 +196,17 @@ def test_task_that_starts_late_ignores_timeouts_while_reacquiring_the_lock(clien
     assert run(dag).states["load"] == "success"
 
 
-class Query(BaseTrigger):
-    """Simulates work in another system, which ends when a test sets `is_done`."""
+def when_trigger_extends(monkeypatch: pytest.MonkeyPatch, event: threading.Event) -> None:
+    async def extend_and_keep(leases: list[Lease]) -> None:
+        await asyncio.to_thread(leases[0].extend)
+        event.set()
+        await keep_all(leases)
 
-    is_done, is_killed = threading.Event(), threading.Event()
-
-    def __init__(self, answer: int) -> None:
-        super().__init__()
-        self.answer = answer
-
-    def serialize(self) -> tuple[str, dict[str, Any]]:
-        return f"{__name__}.Query", {"answer": self.answer}
-
-    async def run(self) -> AsyncIterator[TriggerEvent]:
-        while not self.is_done.is_set():  # noqa: ASYNC110 - another thread sets it
-            await asyncio.sleep(0.01)
-        yield TriggerEvent({"answer": self.answer})
-
-    async def on_kill(self) -> None:
-        self.is_killed.set()
+    monkeypatch.setattr("coord_airflow.triggers.renewing.keep_all", extend_and_keep)
 
 
 def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
-    renew = Lease.renew
-
-    def renew_in_trigger(lease: Lease, observer: Any = None) -> None:
-        renew(lease, observer)
-        if observer is None:
-            Query.is_done.set()
+    when_trigger_extends(monkeypatch, Query.is_done)
 
     class Deferring(BaseOperator):
         def execute(self, context: Any) -> None:
@@ -258,7 +216,6 @@ def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Cli
             return event["answer"]
 
     Query.is_done.clear()
-    monkeypatch.setattr(Lease, "renew", renew_in_trigger)
     with DAG("deferring", schedule=None) as dag, locked_section("/orders"):
         Deferring(task_id="query")
     assert run(dag).result("query") == 42
@@ -267,12 +224,8 @@ def test_deferred_task_renews_the_lock_and_gets_its_event(client: coord_core.Cli
 @pytest.mark.more
 def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client, run: Any, monkeypatch: pytest.MonkeyPatch):
     """Airflow defers a `TriggerDagRunOperator` by itself, after the task's code."""
-    renew, renewed = Lease.renew, threading.Event()
-
-    def renew_in_trigger(lease: Lease, observer: Any = None) -> None:
-        renew(lease, observer)
-        if observer is None:
-            renewed.set()
+    renewed = threading.Event()
+    when_trigger_extends(monkeypatch, renewed)
 
     async def wait_for_renewal(trigger: DagStateTrigger) -> AsyncIterator[TriggerEvent]:
         yield TriggerEvent({"renewed": await asyncio.to_thread(renewed.wait, 90), "runs": trigger.run_ids})
@@ -281,7 +234,6 @@ def test_deferred_wait_for_another_dag_renews_the_lock(client: coord_core.Client
         def execute_complete(self, context: Any, event: Any) -> Any:
             return event
 
-    monkeypatch.setattr(Lease, "renew", renew_in_trigger)
     monkeypatch.setattr(DagStateTrigger, "run", wait_for_renewal)
     serialize(DAG("awaited", schedule=None))
     with DAG("awaiting", schedule=None) as dag, locked_section("/orders"):
@@ -296,7 +248,7 @@ def test_wait_for_another_dag_fails_if_the_lock_is_lost(client: coord_core.Clien
         until(lambda: DagRun.find(dag_id="started"), "the other run exists", timeout_s=120)
         break_lock(client, "/orders")
 
-    monkeypatch.setattr("coord_airflow.runs.watchdog._RENEW_INTERVAL_S_MAX", 0.1)
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     serialize(DAG("started", schedule=None))
     errors = []
     with DAG("starting", schedule=None) as dag, locked_section("/orders"):
@@ -351,13 +303,13 @@ async def test_deferred_task_is_killed_if_its_lock_cannot_be_renewed(unused_addr
     Query.is_done.clear()
     held = {"lock": "/orders", "token": 1, "session": TASK.plain(), "coord_conn_id": "nowhere"}
     with pytest.raises(coord_core.LockLost, match="could not be renewed"):
-        await Triggerer(RenewingTrigger.around(Query(42), [Lease(held, 1, 60)])).event()
+        await Triggerer(RenewingTrigger.around(Query(42), [Lease(held, 1, 60, name="query")])).event()
 
 
 async def test_deferred_task_that_loses_its_lock_is_killed(client: coord_core.Client):
     Query.is_done.clear()
     Query.is_killed.clear()
-    lease = Lease(await asyncio.to_thread(take_lock), 1, 60)
+    lease = Lease(await asyncio.to_thread(take_lock), 1, 60, name="query")
     await asyncio.to_thread(break_lock, client, "/orders")
     with pytest.raises(coord_core.LockLost):
         await Triggerer(RenewingTrigger.around(Query(42), [lease])).event()

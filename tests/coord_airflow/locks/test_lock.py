@@ -240,7 +240,7 @@ def test_release_is_retried_after_temporary_errors(client: coord_core.Client, mo
 
 
 @pytest.mark.more
-def test_release_succeeds_while_a_keeper_renews_the_lock(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
+def test_release_succeeds_while_a_keeper_of_0_4_0_renews_the_lock(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """The keeper takes over the session for a moment.  If the release gave up then, the keeper would renew the lock for ever."""
     release, moments = DistributedLock.release, iter(["this one"])
 

@@ -22,7 +22,6 @@ from coord_airflow.triggers.lock import LockKeeperTrigger, LockTrigger
 from coord_airflow.triggers.semaphore import SemaphoreKeeperTrigger
 
 import coord_core
-from coord_core import AsyncWatch
 from coord_core.testing.real_cluster import RealCluster
 from tests.coord_airflow.lock_tasks import task_context
 from tests.coord_airflow.triggerer import TASK, Triggerer, take_lock
@@ -171,8 +170,9 @@ async def test_wait_ends_with_its_deadline_even_if_the_cluster_does_not_answer(t
         three_nodes.heal()
 
 
-async def test_keeper_renews_the_lock_until_it_is_released(client: coord_core.Client):
+async def test_keeper_renews_the_lock_until_it_is_released(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """After the release, the lock is free at once."""
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     held = await asyncio.to_thread(take_lock, replace(TASK, label="kept"), hold=30)
     keeper = Triggerer(LockKeeperTrigger(**held, ttl=120))
     await until_async(lambda: kept_s(client, "kept") > 30, "the lock is kept for longer", in_thread=True)
@@ -183,7 +183,7 @@ async def test_keeper_renews_the_lock_until_it_is_released(client: coord_core.Cl
 
 
 async def test_keeper_renews_permits_until_they_are_released(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("coord_airflow.triggers.semaphore._POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr("coord_airflow.runs.lease._INTERVAL_S", 0.1)
     permit = SemaphoreSensor(task_id="permit", semaphore="/loads", limit=1, hold=30)
     held = await asyncio.to_thread(permit.execute, task_context(run_id="kept"))
     keeper = Triggerer(SemaphoreKeeperTrigger(**held, ttl=120))
@@ -221,26 +221,6 @@ async def test_run_keeps_its_lock_when_a_user_ends_the_lock_keeper_task(client: 
     await asyncio.sleep(0)
     await keeper.stop(by_user=True)
     assert kept_s(client, "not kept") > 3000
-
-
-@pytest.mark.more
-async def test_keeper_survives_the_expiry_of_its_watch_session(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
-    """The lock is held in another session."""
-    start, sessions, is_watching = AsyncWatch.start, iter(["lost"]), asyncio.Event()
-
-    async def fail_once_then_start(watch: AsyncWatch[Any]) -> None:
-        if next(sessions, None) == "lost":
-            raise coord_core.SessionExpired("an outage was longer than the session's TTL")
-        await start(watch)
-        is_watching.set()
-
-    monkeypatch.setattr(AsyncWatch, "start", fail_once_then_start)
-    held = await asyncio.to_thread(take_lock)
-    keeper = Triggerer(LockKeeperTrigger(**held))
-    await until_async(is_watching.is_set, "the keeper watches again")
-    assert keeper.is_pending
-    await asyncio.to_thread(ReleaseLockOperator(task_id="unlock", held=held).execute, {})
-    assert await keeper.event() == {"is_last": False}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ moment may never return.
 
 import asyncio
 import contextlib
-import logging
 import math
 import secrets
 import time
@@ -19,7 +18,7 @@ from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHoo
 from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
-from coord_core.errors import CoordError, InvalidRequest, LockLost, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -92,12 +91,10 @@ class CoordHook(BaseHook):
 
         The caller closes it.  `ttl`: in seconds.  None: that of the connection.
         """
-        _silence_session_logs()
         return coord_core.Client(_with_ttl(self.url, ttl), label=label, detached=detached)
 
     async def aopen(self, *, ttl: Seconds | None = None, label: str = "", detached: "Detached | None" = None) -> "AsyncClient":
         """`open` for triggers."""
-        _silence_session_logs()
         return coord_core.AsyncClient(_with_ttl(await self.aurl(), ttl), label=label, detached=detached)
 
     def close(self) -> None:
@@ -199,14 +196,13 @@ class CoordHook(BaseHook):
         return self.get_conn().election(election).leader()
 
     def check(self, lock: str, token: int) -> None:
-        """Return if the lock is held with `token` at this moment, by any process; otherwise raise `LockLost`.
+        """Return if the lock is held with `token` by any process, and no operator is taking it away; or raise `LockLost`.
 
             CoordHook().check("/warehouse/orders", token)
 
         Raises `Unavailable` if the cluster does not answer: then the lock may or may not be held.
         """
-        if not self.get_conn().lock(lock).is_held(token):
-            raise LockLost(f"the lock {lock} is no longer held with token {token}", token=token)
+        self.get_conn().lock(lock).check(token)
 
     def publish(
         self,
@@ -262,13 +258,6 @@ def _current_task_label() -> str:
         return label_of(get_current_context()["ti"])
     except (RuntimeError, AirflowException):
         return ""
-
-
-def _silence_session_logs() -> None:
-    """Keep session starts and ends out of a task's log, unless the user has set a level.  Each renewal opens a session."""
-    log = logging.getLogger("coord.client")
-    if log.level == logging.NOTSET and log.getEffectiveLevel() == logging.INFO:
-        log.setLevel(logging.WARNING)
 
 
 def _with_ttl(url: "ClientUrl", ttl: Seconds | None) -> "ClientUrl":

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from coord_airflow.compat import AirflowFailException
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
-from coord_airflow.holding import handle_of
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.runs.lease import is_usable
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, duration, output
 from coord_airflow.templates import template
 from coord_core.errors import RetryableError
@@ -75,13 +75,11 @@ class KeeperOperator(HoldLimit):
 
     def _is_resource_held(self) -> bool:
         """Return whether the lock or permits are still held.  If the cluster does not answer, assume that they are."""
-        hook = CoordHook(self.held["coord_conn_id"])
         try:
-            return handle_of(hook.get_conn(), self.held).is_held(self.held["token"])
+            with CoordHook(self.held["coord_conn_id"]).open() as client:
+                return is_usable(client, self.held)
         except RetryableError:
             return True
-        finally:
-            hook.close()
 
     def _defer_to_trigger(self) -> NoReturn:
         trigger = self.trigger(**self.held, keepers=self.keepers, ttl=self.ttl, handoff_ttl=self.hold, deadline=self.times_out)

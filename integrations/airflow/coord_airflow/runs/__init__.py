@@ -2,7 +2,7 @@
 
 - `shape`: determines which tasks of a DAG belong to the section of a lock.  `states`: reads their states from Airflow.
 - `run_lock`: the lock of a run.  `agreement`: lets the tasks of the run agree which of them takes it.
-- `lease`, `watchdog`: renew it, and stop a task that has lost it.
+- `lease`, `watchdog`: extend it, and stop a task that has lost it.
 - `slots`, `deadlock`: keep tasks that wait from blocking the holder.
 - `run_end`: releases the locks of a run that has ended.
 """

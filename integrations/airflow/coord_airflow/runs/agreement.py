@@ -12,7 +12,8 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from coord_airflow.holding import handle_of
+from coord_airflow.holding import token_of
+from coord_airflow.runs.lease import is_usable
 from coord_airflow.runs.states import states_beside
 from coord_airflow.session import TaskSession
 from coord_core.errors import CoordError, LimitExceeded
@@ -71,9 +72,7 @@ class Agreement:
         What an earlier try in the same `session` holds must be acquired again: this try has taken the session over.
         """
         held = self.recorded()
-        if held is None or held["session"]["name"] == session.name or is_end_remembered(self._client, held):
-            return None
-        return held if handle_of(self._client, held).is_held(held["token"]) else None
+        return held if held is not None and held["session"]["name"] != session.name and is_usable(self._client, held) else None
 
 
 def can_be_overtaken(section: "Section", ti: Any) -> bool:
@@ -88,7 +87,7 @@ def can_be_overtaken(section: "Section", ti: Any) -> bool:
 
 
 def remember_end(client: "Client", began: Mapping[str, Any]) -> None:
-    """Record in the cluster that the section still held its lock or leadership at its end.  Nothing renews it afterwards."""
+    """Record in the cluster that the section still held its lock or leadership at its end."""
     # The release must not fail because the cluster has reached its limit on stored values.
     with contextlib.suppress(LimitExceeded):
         _release_record(client, began).set(b"", ttl=_RECORD_TTL_S)
@@ -99,5 +98,4 @@ def is_end_remembered(client: "Client", began: Mapping[str, Any]) -> bool:
 
 
 def _release_record(client: "Client", began: Mapping[str, Any]) -> "DistributedValue":
-    token = began["epoch" if "election" in began else "token"]
-    return client.value(f"{began['session']['name']}/ended/{token}")
+    return client.value(f"{began['session']['name']}/ended/{token_of(began)}")

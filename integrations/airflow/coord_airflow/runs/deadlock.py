@@ -10,11 +10,11 @@ Rules, for a task that waits for one lock while its run has others that the same
 
 import contextlib
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.compat import AirflowFailException
-from coord_airflow.holding import holders_of, name_of
+from coord_airflow.holding import holder_of, name_of
 from coord_airflow.runs.agreement import Agreement
 from coord_airflow.runs.lease import Lease
 from coord_core.errors import CoordError, LimitExceeded, LockLost
@@ -50,11 +50,9 @@ class OtherLocks:
         """Renew the other locks and detect deadlocks.  Call this periodically while waiting for `wanted`.  Raises `Deadlock`."""
         used: dict[int, Lease] = {}
         unused: dict[int, Lease] = {}
-        for name, lease in self._read_leases(client).items():
-            if (session := lease.session_number(client)) is None:
-                continue
+        for name, session, lease in self._read_leases(client):
             short_s = max(lease.ttl, UNUSED_S)
-            if lease.left_s(client) > short_s or self._has_worked(name):
+            if _kept_s(client, session) > short_s or self._has_worked(name):
                 used[session] = lease
                 with contextlib.suppress(LimitExceeded):
                     _wait_record(client, session).set(json.dumps(wanted).encode(), ttl=_RECORD_TTL_S)
@@ -63,7 +61,7 @@ class OtherLocks:
         with_unused = _find_wait_cycle(client, wanted, used.keys() | unused.keys(), frozenset()) if unused else []
         for lease in (*used.values(), *(() if with_unused else unused.values())):
             with contextlib.suppress(LockLost):
-                lease.renew(client)
+                lease.extend(client)
         # A cycle of length 1 means that the run waits for itself.  Giving up an unused lock does not resolve that.
         if cycle := with_unused if len(with_unused) == 1 else used and _find_wait_cycle(client, wanted, used.keys(), frozenset()):
             self.forget(client)
@@ -75,23 +73,30 @@ class OtherLocks:
     def forget(self, client: "Client") -> None:
         """Delete the wait records.  Call this when the task no longer waits."""
         with contextlib.suppress(CoordError):  # If the deletion fails, the records expire by themselves.
-            for lease in self._read_leases(client).values():
-                if (session := lease.session_number(client)) is not None:
-                    _wait_record(client, session).delete()
+            for _, session, _ in self._read_leases(client):
+                _wait_record(client, session).delete()
 
-    def _read_leases(self, client: "Client") -> dict[str, Lease]:
-        return {
-            name: Lease(held, limit.hold, limit.ttl, limit.times_out)
-            for name, limit in self._limits.items()
-            if (held := Agreement(client, name).recorded()) is not None
-        }
+    def _read_leases(self, client: "Client") -> Iterator[tuple[str, int, Lease]]:
+        """Yield each lock that the run has, with the name of its task's session and the number of the session that holds it."""
+        for name, limit in self._limits.items():
+            held = Agreement(client, name).recorded()
+            if held is not None and (holder := holder_of(client, held)) is not None and holder.token == held["token"]:
+                yield name, holder.session, Lease(held, limit.hold, limit.ttl, limit.times_out)
+
+
+def _kept_s(client: "Client", session: int) -> float:
+    """Return for how long the cluster keeps a session that is handed off, or 0."""
+    rows = client.list_sessions(limit=1, after=session - 1).rows
+    return next(((row.detached.held_ms or 0) / 1000 for row in rows if row.session == session and row.detached), 0.0)
 
 
 def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:
     """Return the locks of the wait cycle back to one of the `own` sessions, if `wanted` cannot become free before these end."""
     cycle: list[str] = []
     stuck = 0
-    for party in holders_of(client, wanted):
+    limit = wanted.get("limit")
+    holders = client.semaphore(wanted["semaphore"], limit).holders(min(limit, 1_000)) if limit else [holder_of(client, wanted)]
+    for party in filter(None, holders):
         way = [f"{name_of(wanted)}, held by {'this run' if party.session in own else party.owner.label}"]
         if party.session not in own:
             record = None if party.session in seen else _wait_record(client, party.session).get()
@@ -100,7 +105,7 @@ def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collectio
                 continue
             way += rest
         cycle, stuck = way, stuck + getattr(party, "permits", 1)
-    return cycle if stuck + wanted.get("permits", 1) > wanted.get("limit", 1) else []
+    return cycle if stuck + wanted.get("permits", 1) > (limit or 1) else []
 
 
 def _wait_record(client: "Client", session: int) -> "DistributedValue":

@@ -21,9 +21,9 @@ from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import HELD, WAITS, handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.agreement import is_end_remembered, remember_end
-from coord_airflow.runs.lease import session_of
-from coord_airflow.session import QUARANTINE_S
-from coord_core.errors import LostError, OutcomeUnknown, RetryableError
+from coord_airflow.runs.lease import end_leases
+from coord_airflow.session import QUARANTINE_S, TaskSession
+from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -70,24 +70,28 @@ def _release_run_locks(values: list[Any]) -> None:
 
 
 def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
-    """Release one lock, or leave one queue.
-
-    The session's TTL is short: if a task of the run releases the lock at this moment, the lock stays closed for the TTL of this
-    process.
-    """
-    hook = CoordHook(held["coord_conn_id"])
-    if "token" not in held:  # the session only waits in a queue
-        with session_of(held, hook, QUARANTINE_S) as client:
-            return client.close()
+    """Release one lock, or leave one queue."""
+    hook, session, waits = CoordHook(held["coord_conn_id"]), TaskSession(**held["session"]), "token" not in held
     with hook.open() as observer:
-        if not handle_of(observer, held).is_held(held["token"]):
-            return None
-        if is_end_remembered(observer, held) and "semaphore" in held:
-            return None  # The permits are released already, and become free after a safety delay.
-        with session_of(held, hook, QUARANTINE_S) as client:
+        if not waits:
+            # Permits that are released already become free after a safety delay.
+            if not handle_of(observer, held).is_held(held["token"]) or ("semaphore" in held and is_end_remembered(observer, held)):
+                return None
+            end_leases(observer, held, QUARANTINE_S)  # Airflow may still have to end processes of the run.
+        # The TTL is short: if a task of the run releases the lock at this moment, the lock may stay closed for as long.
+        client = hook.open(ttl=QUARANTINE_S, label=session.label, detached=session.detached())
+        try:
+            client.wait_connected(hook.url.timeout_ms / 1000)
+            if waits:
+                return client.close()
             remember_end(observer, held)
-            client.hand_off(QUARANTINE_S)  # Airflow may still have to end processes of the run.
-    logger.info("%s has ended without releasing %s: it is free in %g s", held["session"]["label"], name_of(held), QUARANTINE_S)
+            client.hand_off(QUARANTINE_S)
+        except Superseded:
+            client.close()  # This releases no lock.  It tells the cluster that it need not wait for this process's lease.
+            raise
+        finally:
+            client.abandon()
+    logger.info("%s has ended without releasing %s: it is free in %g s", session.label, name_of(held), QUARANTINE_S)
     return None
 
 

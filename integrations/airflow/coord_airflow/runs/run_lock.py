@@ -16,7 +16,7 @@ from coord_airflow.hold_limit import HoldLimit
 from coord_airflow.holding import HELD, name_of
 from coord_airflow.runs.deadlock import OtherLocks
 from coord_airflow.runs.lease import Lease
-from coord_airflow.runs.shape import Section, is_in, mapped_group
+from coord_airflow.runs.shape import Section, is_in, mapped_group, takes
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States, blocked_by_past, count, states_beside, states_of
 from coord_airflow.session import TaskSession
@@ -46,6 +46,7 @@ class RunLock:
         self._section = section
         self._taker = section.begin
         self._index = index
+        self.is_leadership = takes(section.begin) == "election"
         #: The lock that this process has reacquired or found in the cluster, in the form of the acquiring task's XCom output.
         self._known_output: Mapping[str, Any] | None = None
 
@@ -58,16 +59,19 @@ class RunLock:
         return self._known_output
 
     def lease(self) -> Lease | None:
-        """Return the lease of `output`, ready for use in any thread."""
-        held = self.output()
-        if held is None:
+        """Return the lease of `output` for this try, for any thread.  None if there is no output, or if an agent leads."""
+        held, ti = self.output(), self._ti
+        if held is None or held["session"] is None:
             return None
-        lease = Lease(held, self.limit.hold, self.limit.ttl, self.limit.times_out)
+        name = f"{ti.id} {ti.try_number} {self._context.get('task_reschedule_count') or 0}"
+        lease = Lease(held, self.limit.hold, self.limit.ttl, self.limit.times_out, name)
         _ = lease.hook.url
         return lease
 
     def is_needed(self) -> bool:
         """Return False if the DAG itself lets the task run although the run does not have the lock."""
+        if self.is_leadership:
+            return False  # Only the sensor can enter the election.
         if self._section.is_wrapped(self._ti.task_id):
             return True
         match next(iter(self._acquiring_task_states().values()), None):

@@ -1,55 +1,57 @@
 """`Watchdog`: renews the leases of a task that works, and stops the task when one is lost.
 
-Rule: the thread that stops the task never waits for the cluster.  So the task stops before its lease ends, also if a renewal hangs.
+Rule: a task has stopped only when its code and the processes that it has started have ended.
 """
 
+import asyncio
 import contextlib
 import logging
 import os
 import signal
+import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import psutil
 
 from coord_airflow.compat import AIRFLOW
-from coord_airflow.holding import name_of
-from coord_airflow.runs.lease import Lease
-from coord_core.errors import CoordError, LockLost
+from coord_airflow.runs.lease import Lease, keep_all
+from coord_core.errors import LostError
 from coord_core.text import escape_log
-
-if TYPE_CHECKING:
-    from coord_core import Client
 
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
-#: Maximum seconds between two renewals of the locks, and the delay after a failed renewal.
-_RENEW_INTERVAL_S_MAX, _RETRY_DELAY_S = 10.0, 1.0
-#: Seconds between two checks whether a lease is about to expire.
-_POLL_INTERVAL_S = 0.2
+#: Seconds between two checks whether the task has to stop, or its processes have ended.
+_POLL_INTERVAL_S = 0.1
 #: When a task is stopped, it has `_ON_KILL_TIMEOUT_S` for its `on_kill` before its child processes are killed.  Then it has
 #: `_EXIT_TIMEOUT_S` to exit by itself.
 _ON_KILL_TIMEOUT_S, _EXIT_TIMEOUT_S = 1.0, 10.0
+#: Seconds in which a killed process ends.
+_KILL_TIMEOUT_S = 5.0
 
 
 class Watchdog:
-    """Guards a running task.  `clients`: by connection id.  `owns_process`: the process runs only this task, so it may be ended."""
+    """Guards a running task.  `owns_process`: the process runs only this task, so it may be ended."""
 
-    def __init__(self, task_id: str, leases: list[Lease], clients: "Mapping[str, Client]", *, owns_process: bool) -> None:
+    def __init__(self, task_id: str, leases: list[Lease], *, owns_process: bool) -> None:
         self._task_id = task_id
         self._leases = leases
-        self._clients = clients
         self._owns_process = owns_process
         #: The reason why the task must stop, once a lease is lost.
         self._stop_reason: str | None = None
+        self._children: set[psutil.Process] = set()
         self._is_over = threading.Event()
-        threading.Thread(target=self._renew_leases, name="coord-lock", daemon=True).start()
+        self._keeper = threading.Thread(target=asyncio.run, args=(self._keep_leases(),), name="coord-lock", daemon=True)
+        self._keeper.start()
 
-    def close(self) -> None:
+    def close(self) -> bool:
+        """Stop renewing.  Return whether all processes that the task has started have ended."""
         self._is_over.set()
+        self._keeper.join(_KILL_TIMEOUT_S)
+        return not any(map(_is_alive, self._children))
 
     @contextlib.contextmanager
     def watching(self, error: Callable[[str], BaseException] = SystemExit) -> Iterator[None]:
@@ -77,37 +79,33 @@ class Watchdog:
                 yield
             finally:
                 has_ended.set()
+                self._children = self._children | (_child_processes() - earlier_children)
+                if self._stop_reason is not None or isinstance(sys.exception(), LostError):  # as from a `Fence`
+                    _kill(self._children)
 
-    def _renew_leases(self) -> None:
-        wait_s = interval_s = min(_RENEW_INTERVAL_S_MAX, *(lease.interval_s() for lease in self._leases))
-        while self._stop_reason is None and not self._is_over.wait(wait_s):
-            wait_s = interval_s
-            for lease in self._leases:
-                try:
-                    lease.renew(self._clients[lease.held["coord_conn_id"]])
-                except LockLost as error:
-                    self._stop_reason = f"{self._task_id} must not work without its lock: {error}"
-                except CoordError as error:
-                    if not self._is_over.is_set():
-                        logger.warning("could not renew %s: %s; trying again", name_of(lease.held), error)
-                    wait_s = _RETRY_DELAY_S
+    async def _keep_leases(self) -> None:
+        keeping = asyncio.create_task(keep_all(self._leases))
+        while not keeping.done() and not self._is_over.is_set():
+            await asyncio.wait([keeping], timeout=_POLL_INTERVAL_S)
+        if keeping.done():
+            self._stop_reason = f"{self._task_id} must not work without its lock: {keeping.exception()}"
 
     def _stop_task_if_lost(self, has_ended: threading.Event, earlier_children: set[psutil.Process]) -> None:
-        while self._stop_reason is None and not has_ended.wait(_POLL_INTERVAL_S):
-            for lease in self._leases:
-                if time.monotonic() >= lease.safe_until_s():
-                    self._stop_reason = (
-                        f"{self._task_id} must not work without its lock: {name_of(lease.held)} could not be renewed"
-                    )
+        while self._stop_reason is None and not has_ended.is_set():
+            has_ended.wait(_POLL_INTERVAL_S)
         if has_ended.is_set():
             return
         logger.error("%s", self._stop_reason)
-        children = _child_processes() - earlier_children
+        self._children = self._children | (_child_processes() - earlier_children)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         has_ended.wait(_ON_KILL_TIMEOUT_S)
         # Operators such as the one behind `@task.virtualenv` would keep waiting for these child processes.
-        _send_signal(children, signal.SIGKILL)
+        _kill(self._children)
         if not has_ended.wait(_EXIT_TIMEOUT_S) and self._owns_process:
+            _kill(_child_processes() - earlier_children)
+            for lease in self._leases:
+                threading.Thread(target=lease.end, args=(_KILL_TIMEOUT_S,), daemon=True).start()
+            time.sleep(_ON_KILL_TIMEOUT_S)
             os._exit(1)
 
 
@@ -124,6 +122,20 @@ def _send_signal(processes: set[psutil.Process], number: int) -> None:
     for process in processes:
         with contextlib.suppress(psutil.Error):
             process.send_signal(number)
+
+
+def _kill(processes: set[psutil.Process]) -> None:
+    """Kill processes and wait for their end.  Leave their exit statuses to the task's code."""
+    _send_signal(processes, signal.SIGKILL)
+    deadline_s = time.monotonic() + _KILL_TIMEOUT_S
+    while any(map(_is_alive, processes)) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return bool(process.is_running() and process.status() != psutil.STATUS_ZOMBIE)
+    return False
 
 
 def _child_processes() -> set[psutil.Process]:

@@ -30,11 +30,11 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.links import show_links
 from coord_airflow.runs.agreement import Agreement, can_be_overtaken
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks
-from coord_airflow.runs.lease import HOLD_S_MIN
+from coord_airflow.runs.lease import HOLD_S_MIN, end_leases, is_usable
 from coord_airflow.runs.run_lock import locks_beside, other_locks
 from coord_airflow.runs.shape import Section, section_from
 from coord_airflow.runs.slots import Slot, has_triggerer, waiting_since
-from coord_airflow.runs.states import blocked_by_past
+from coord_airflow.runs.states import blocked_by_past, states_beside
 from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, duration, one_of
 from coord_airflow.templates import template
@@ -56,6 +56,8 @@ _AGREEMENT_TIMEOUT_S = 5.0
 _RETRY_DELAY_S = 1.0
 #: Seconds between two checks for a deadlock.
 _DEADLOCK_CHECK_INTERVAL_S = 30.0
+#: The states of tasks that work, or are about to.
+_WORKING_STATES = ("scheduled", "queued", "running", "deferred", "awaiting_input")
 
 
 @dataclass
@@ -228,6 +230,8 @@ class HoldingSensor(HoldLimit, Interruptible):
     def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
         wait = self._wait
+        if self._section is not None:  # This changes nothing, but raises if the nodes are too old to keep the lock.
+            client.detached_lease(name_of(self.wanted()), token=1, session_id=1).end()
         agreement = Agreement(client, wait.instead_of or session.name)
         # `agreement.turn` is a helper lock that lets only one task of the run acquire the real lock.  This task may still hold the
         # helper lock from before it was rescheduled.
@@ -268,15 +272,36 @@ class HoldingSensor(HoldLimit, Interruptible):
     def _try_acquire_once(self, session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Try once.  Return None if the lock was not granted, the cluster did not answer, or the session was lost."""
         try:
+            if session.attempt > 1 and (held := self._keep_grant_of_earlier_try(session)) is not None:
+                return held
             # Closing the client releases what was not handed off.
             with CoordHook(self.coord_conn_id).open(ttl=self.ttl, label=session.label, detached=session.detached()) as client:
                 return self.take(client, session, timeout)
-        except Superseded as error:
-            if error.details.get("by") != "process":
-                raise  # a later attempt of this task is running
-            logger.info("another task of the run uses the session at the moment; trying again")
         except (RetryableError, OutcomeUnknown, LostError) as error:
+            if isinstance(error, Superseded) and error.details.get("by") != "process":
+                raise  # a later attempt of this task is running
             logger.warning("%s; trying again", error)
+        return None
+
+    def _keep_grant_of_earlier_try(self, session: TaskSession) -> dict[str, Any] | None:
+        """Return the output of an earlier try if tasks work under its lock: opening the session of this try would stop them.
+
+        If none does, end their leases, so that this try gets the lock at once, with a greater fencing token.
+        """
+        section, wait = self._section, self._wait
+        with CoordHook(self.coord_conn_id).open(label=session.label) as observer:
+            held = Agreement(observer, wait.instead_of or session.name).recorded()
+            if section is None or held is None or held["session"]["name"] != session.name or not is_usable(observer, held):
+                return None
+            self.outlast_cleared_tasks()
+            ti = wait.context["ti"]
+            states = () if wait.instead_of else states_beside(ti, section.members, section.begin, ti.map_index).values()
+            if wait.instead_of or any(state in _WORKING_STATES for state in states):
+                logger.info("the run still has %s, with token %d", name_of(held), held["token"])
+                wait.publish(held)
+                return held
+            if held["session"] != session.plain():
+                end_leases(observer, held, 0)
         return None
 
     def _acquire_in_session(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:

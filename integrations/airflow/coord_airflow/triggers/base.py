@@ -35,8 +35,6 @@ escape_log(__name__)
 
 #: Seconds between two tries while the cluster refuses or does not answer.
 RETRY_DELAY_S = 1.0
-#: Temporary errors, after which a trigger tries again.
-TEMPORARY_ERRORS: tuple[type[CoordError], ...] = (RetryableError, OutcomeUnknown)
 
 
 class ChangeLogger:
@@ -136,14 +134,11 @@ class SessionTrigger(BaseTrigger):
     def _remaining_s(self) -> float | None:
         return None if self.deadline is None else max(0.0, self.deadline - time.time())
 
-    async def _retry_until_answered(
-        self, call: Callable[[], Coroutine[Any, Any, _T]], retry_on: tuple[type[CoordError], ...] = TEMPORARY_ERRORS
-    ) -> _T:
-        """Retry `call` until the cluster answers.  `retry_on`: errors after which to try again."""
+    async def _retry_until_answered(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         change_logger = ChangeLogger()
         while True:
             try:
                 return await call()
-            except retry_on as error:
+            except (RetryableError, OutcomeUnknown) as error:
                 change_logger.report(f"{error}; trying again")
                 await asyncio.sleep(RETRY_DELAY_S)

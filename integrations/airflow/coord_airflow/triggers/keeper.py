@@ -1,6 +1,7 @@
 """`KeeperTrigger`: base class of the triggers that renew a lock or permits for the tasks of a section."""
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
@@ -12,8 +13,8 @@ from coord_airflow.hold_limit import remaining_hold_s
 from coord_airflow.runs.lease import Lease
 from coord_airflow.runs.states import ENDED
 from coord_airflow.session import QUARANTINE_S
-from coord_airflow.triggers.base import RETRY_DELAY_S, TEMPORARY_ERRORS, SessionTrigger
-from coord_core import CoordError, SessionExpired
+from coord_airflow.triggers.base import SessionTrigger
+from coord_core import AsyncClient, CoordError, LockLost
 from coord_core.text import escaped
 
 #: Seconds between two requests to Airflow for the states of the other tasks.
@@ -23,9 +24,9 @@ _IDLE_STATES = (None, "scheduled", "up_for_retry")
 
 
 class KeeperTrigger(SessionTrigger):
-    """Renews a lock or permits until `wait` finds that they are no longer held with `token`, then sends its event.
+    """Renews a lock or permits until they are released, lost or taken away, then sends its event.
 
-    It renews as working tasks do (`coord_airflow.runs.lease`).  `deadline`: when the DAG run times out, in Unix time.
+    `deadline`: when the DAG run times out, in Unix time.
 
     It also ends when all other tasks of the DAG run have ended: then nothing will release them, for example because a user has
     marked the operator that should.  While no task works for `handoff_ttl` seconds, for example because the DAG is paused, it does
@@ -44,30 +45,25 @@ class KeeperTrigger(SessionTrigger):
         return {"token": self.token, **({"keepers": self.keepers} if self.keepers else {})}
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
-        async with await self.hook.aopen() as observer:
-            # The observer's session holds nothing, so it is safe to retry after it has expired.
-            over = asyncio.create_task(
-                self._retry_until_answered(lambda: self.wait(observer, None), (*TEMPORARY_ERRORS, SessionExpired))
-            )
-            ends = [over, asyncio.create_task(self._wait_for_other_tasks())]
-            try:
-                while not any(end.done() for end in ends):
-                    is_renewed = await self._renew_lease(self.ttl)
-                    timeout_s = self.ttl / 3 if is_renewed else RETRY_DELAY_S
-                    await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-                is_last = not over.done()
-                if is_last:
-                    await self._renew_lease(max(self.ttl, QUARANTINE_S))
-                else:
-                    over.result()
-            finally:
-                for end in ends:
-                    end.cancel()
+        ends = over, _ = asyncio.create_task(self.wait(None, None)), asyncio.create_task(self._wait_for_other_tasks())
+        try:
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            is_last = not (over.done() and over.result())
+        finally:
+            for end in ends:
+                end.cancel()
+        if is_last:
+            await self._extend_once(max(self.ttl, QUARANTINE_S))
         yield TriggerEvent({"is_last": is_last})
+
+    async def wait(self, client: AsyncClient | None, timeout: float | None) -> bool:
+        with contextlib.suppress(LockLost):
+            await self._lease(self.ttl).keep()
+        return True
 
     async def on_kill(self) -> None:
         """Keep the lock or permits for as long as without a keeper: a user has ended only the keeper, or the run has timed out."""
-        await self._renew_lease(remaining_hold_s(self.handoff_ttl, self.ttl, self.deadline))
+        await self._extend_once(remaining_hold_s(self.handoff_ttl, self.ttl, self.deadline))
 
     async def _wait_for_other_tasks(self) -> None:
         """Return when no other task of the DAG run needs the lock.  It must not delay the renewals: Airflow may answer late."""
@@ -95,16 +91,16 @@ class KeeperTrigger(SessionTrigger):
             self.log.warning("could not ask Airflow for the other tasks: %s", escaped(str(error)))
             return []
 
-    async def _renew_lease(self, hold: float) -> bool:
-        held = {**self.arguments(), "session": self.session, "coord_conn_id": self.coord_conn_id}
-        lease = Lease(held, hold, self.ttl)
+    def _lease(self, hold: float) -> Lease:
+        return Lease({**self.arguments(), "coord_conn_id": self.coord_conn_id}, hold, self.ttl)
+
+    async def _extend_once(self, hold: float) -> None:
+        lease = self._lease(hold)
         try:
             await lease.hook.aurl()
-            await asyncio.to_thread(lease.renew)
+            await asyncio.to_thread(lease.extend)
         except CoordError as error:
             self.log.warning("could not renew what %s holds: %s", escaped(self.session.get("label", "")), escaped(str(error)))
-            return False
-        return True
 
 
 def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:

@@ -33,10 +33,3 @@ class LockKeeperTrigger(KeeperTrigger):
 
     def arguments(self) -> dict[str, Any]:
         return {"lock": self.lock, **super().arguments()}
-
-    async def wait(self, client: AsyncClient, timeout: float | None) -> bool:
-        async with client.lock(self.lock).watch() as holders:
-            async for holder in holders:
-                if holder is None or holder.token != self.token:
-                    return True
-        return False

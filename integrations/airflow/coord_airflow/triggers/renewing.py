@@ -4,20 +4,14 @@ A deferred task still works, for example in a database.  So its guard puts this 
 """
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from pkgutil import resolve_name
 from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
-from coord_airflow.holding import name_of
-from coord_airflow.runs.lease import Lease
-from coord_airflow.triggers.base import RETRY_DELAY_S, ChangeLogger
-from coord_core.errors import CoordError, LockLost
+from coord_airflow.runs.lease import Lease, keep_all
 
-#: Maximum seconds between two renewals of the locks.
-_RENEW_INTERVAL_S_MAX = 60.0
 #: Attributes that the triggerer sets on a trigger after it has created it.
 _SET_BY_AIRFLOW = ("task_instance", "trigger_id", "triggerer_job_id", "timeout_after")
 
@@ -31,6 +25,7 @@ class RenewingTrigger(BaseTrigger):
         self.arguments = arguments
         self.leases = leases
         self._inner: Any = None
+        self._stopped: list[Lease] = []
 
     @classmethod
     def around(cls, trigger: BaseTrigger, leases: list[Lease]) -> "RenewingTrigger":
@@ -49,7 +44,10 @@ class RenewingTrigger(BaseTrigger):
             setattr(self._inner, name, getattr(self, name))
         task = asyncio.current_task()
         assert task is not None
-        renewing = asyncio.create_task(self._renew_leases())
+        leases = [Lease(**each, name=each["held"].get("lease", "")) for each in self.leases]
+        for lease in leases:
+            await lease.hook.aurl()
+        renewing = asyncio.create_task(keep_all(leases))
         renewing.add_done_callback(lambda _: renewing.cancelled() or task.cancel())
         try:
             # Run the inner trigger in this asyncio task, so that it sees why Airflow cancels it.
@@ -60,6 +58,7 @@ class RenewingTrigger(BaseTrigger):
                 raise
             task.uncancel()
             await self.on_kill()
+            self._stopped = leases
             renewing.result()
         finally:
             renewing.cancel()
@@ -71,24 +70,6 @@ class RenewingTrigger(BaseTrigger):
     async def cleanup(self) -> None:
         if self._inner is not None:
             await self._inner.cleanup()
-
-    async def _renew_leases(self) -> None:
-        """Renew the leases until cancelled.  Raises `LockLost`."""
-        leases, changes = [Lease(**each) for each in self.leases], ChangeLogger()
-        for lease in leases:  # The task has just renewed the leases, unless this trigger was moved here from another triggerer.
-            lease.until_s = time.monotonic() + lease.hold_s()
-            await lease.hook.aurl()
-        while True:
-            wait_s = min(_RENEW_INTERVAL_S_MAX, *(lease.interval_s() for lease in leases))
-            for lease in leases:
-                try:
-                    await asyncio.wait_for(asyncio.to_thread(lease.renew), min(map(Lease.safe_until_s, leases)) - time.monotonic())
-                except LockLost:
-                    raise
-                except CoordError as error:
-                    changes.report(f"{error}; trying again")
-                    wait_s = RETRY_DELAY_S
-                except TimeoutError:
-                    why = f"could not be renewed in {lease.hold_s():.0f} s: the cluster did not answer, or the triggerer is busy"
-                    raise LockLost(f"{name_of(lease.held)} {why}", token=lease.held["token"]) from None
-            await asyncio.sleep(wait_s)
+        # The work goes on when a triggerer shuts down, and when a worker continues the task.  So end the leases only after a loss.
+        for lease in self._stopped:
+            await asyncio.to_thread(lease.end)

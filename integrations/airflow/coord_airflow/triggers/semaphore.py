@@ -1,14 +1,10 @@
 """`SemaphoreTrigger` waits for permits in the triggerer.  `SemaphoreKeeperTrigger` renews permits that a task has taken."""
 
-import asyncio
 from typing import Any
 
 from coord_airflow.triggers.holding import HoldingTrigger
 from coord_airflow.triggers.keeper import KeeperTrigger
 from coord_core import AsyncClient, AsyncDistributedSemaphore
-
-#: Seconds between two checks whether the permits are still held.
-_POLL_INTERVAL_S = 5.0
 
 
 class SemaphoreTrigger(HoldingTrigger):
@@ -38,9 +34,3 @@ class SemaphoreKeeperTrigger(KeeperTrigger):
 
     def arguments(self) -> dict[str, Any]:
         return {"semaphore": self.semaphore, "limit": self.limit, "permits": self.permits, **super().arguments()}
-
-    async def wait(self, client: AsyncClient, timeout: float | None) -> bool:
-        semaphore = client.semaphore(self.semaphore, self.limit, permits=self.permits)
-        while await semaphore.is_held(self.token):  # noqa: ASYNC110 -- no event reports the release of permits
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        return True
