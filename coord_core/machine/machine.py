@@ -294,12 +294,10 @@ class Machine:
         """Yield what was taken away from the processes of a session: see `Revocations.of`."""
         return self._revocations.of(session)
 
-    def promised_until_ms(self, session: SessionId, index: LogIndex) -> int:
-        """Return the cluster time at which the last promise ends for what a revocation takes away.  0: there is none."""
-        holder, revocation = self._revocations.find(session, index) or (None, None)
-        if holder is None or revocation is None or holder.detached is None:
-            return 0
-        return holder.detached.promises.end_ms(revocation.token)
+    def is_promised(self, session: SessionId, index: LogIndex, time_ms: int) -> bool:
+        """Whether a process still has a promise, at this cluster time, for what a revocation takes away."""
+        found = self._revocations.find(session, index)
+        return found is not None and found[0].promised_ms(found[1].token, time_ms) > 0
 
     def is_waiting(self, call: Call) -> bool:
         """Whether this call was applied before, and still waits for its answer: applying it again would change nothing.

@@ -69,7 +69,7 @@ class RevocationTracker:
         """
         commands = []
         for key in self._deadlines.due(lease_ms, limit):
-            if self._machine.promised_until_ms(*key) > time_ms:
+            if self._machine.is_promised(*key, time_ms):
                 self._deadlines.grant(key, _PROMISES_POLL_MS, lease_ms)
             else:
                 commands.append(EndRevocation(*key))

@@ -57,11 +57,11 @@ def check_task(make_shop, background, row):
 
 
 def check_workflow(make_shop, background, row):
-    """Two steps run, and a third waits for its countdown.  Only their own release frees the lock within an hour."""
+    """Two steps run.  Only their own release frees the lock within an hour."""
     shop = make_shop(ttl=str(HOUR_S))
     shop.start_worker("-c", "3", *STEPS)
     never = shop.gate()
-    steps = [step(shop, "old", gate=never), step(shop, "old", "single_step", gate=never), step(shop, "late").set(countdown=HOUR_S)]
+    steps = [step(shop, "old", gate=never), step(shop, "old", "single_step", gate=never)]
     singleton_workflow(group(steps), "nightly", hold=HOUR_S).delay()
     pids = [line["pid"] for line in started(shop, "old", 2)]
     second = singleton_workflow(step(shop, "next"), "nightly").delay()
@@ -111,10 +111,12 @@ def test_work_has_stopped_before_the_next_holder_starts(make_shop, background, r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
-def test_workflow_without_a_running_step_loses_its_lock_after_one_ttl(make_shop, way):
+@pytest.mark.parametrize("runs", [False, True], ids=["idle", "running"])
+def test_workflow_with_a_step_that_is_not_due_loses_its_lock_after_one_ttl(make_shop, way, runs):
     shop = make_shop(ttl="10")
-    shop.start_worker("-c", "1", *STEPS)
-    singleton_workflow(step(shop, "first") | step(shop, "late").set(countdown=HOUR_S), "nightly", hold=HOUR_S).delay()
+    shop.start_worker("-c", "2", *STEPS)
+    first = step(shop, "first", gate=shop.gate()) if runs else step(shop, "first")
+    singleton_workflow(group(first, step(shop, "late").set(countdown=HOUR_S)), "nightly", hold=HOUR_S).delay()
     started(shop, "first")
     second = singleton_workflow(step(shop, "next"), "nightly").delay()
     shop.wait_parked(second)

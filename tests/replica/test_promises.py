@@ -7,10 +7,13 @@ import pytest
 from coord_core.machine import Machine
 from coord_core.machine.base.promises import OWN_PROMISES_MAX, PROMISES_MAX
 from coord_core.protocol.commands import HOLD_MS_MAX, Attempt, CloseSession, ExtendDetached, OpenDetached
-from coord_core.protocol.elections import ElectionEnter, ElectionTransfer
-from coord_core.protocol.locks import Granted, LockBreak, SessionList
-from coord_core.protocol.results import DetachedOpened, Failed
+from coord_core.protocol.elections import ElectionEnter, ElectionResign, ElectionTransfer
+from coord_core.protocol.locks import Granted, LockBreak, LockRelease, SessionList
+from coord_core.protocol.operations import Cancel
+from coord_core.protocol.read_write import ReadWriteRelease
+from coord_core.protocol.results import DetachedOpened, Done, Failed
 from coord_core.protocol.revocations import Extended
+from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.replica.leader_state import LeaderState
 from coord_core.replica.reads import Reads
 from coord_core.replica.work import Work
@@ -154,6 +157,44 @@ def test_released_lock_stays_closed_until_the_promises_end():
     process.exit()
     assert cluster.machine.session(cluster.session) is None
     assert cluster.passes_on_after(LEASE_MS)
+
+
+def give_back(cluster, process, how):
+    """Let the process that has the session ask for the resource again, and then give it back."""
+    answer = ACQUIRE[cluster.kind](process)
+    operation = {
+        "lock": LockRelease(PATH, cluster.token),
+        "permits": SemaphoreRelease(PATH, cluster.token),
+        "writer": ReadWriteRelease(PATH, cluster.token),
+        "leadership": ElectionResign(PATH, getattr(answer, "candidate", 0)),
+    }[cluster.kind]
+    return process.call(operation if how == "release" else Cancel(process.last_request)).result
+
+
+@each_kind
+@pytest.mark.parametrize("how", ["release", "cancel"])
+def test_resource_that_is_given_back_passes_on_when_the_promises_have_ended(kind, how):
+    cluster = Cluster(kind)
+    cluster.extend()
+    process = cluster.take_up(b"next")
+    assert give_back(cluster, process, how) == Done()
+    assert cluster.extend() != Extended(LEASE_MS)
+    process.hand_off(HOLD_MS)
+    cluster.machine = restored(cluster.machine)
+    cluster.fail_over()
+    assert cluster.passes_on_after(LEASE_MS)
+    assert cluster.kind != "leadership" or not cluster.election(PATH).candidates
+
+
+def test_leader_that_resigns_because_of_a_transfer_does_not_speak_for_the_other_processes():
+    cluster = Cluster("leadership")
+    cluster.extend()
+    process = cluster.take_up(b"next")
+    entered = ACQUIRE["leadership"](process)
+    cluster.take_away("transfer")
+    process.call(ElectionResign(PATH, entered.candidate))
+    assert cluster.passes_on_after(LEASE_MS)
+    assert not cluster.election(PATH).candidates
 
 
 @pytest.mark.parametrize("kind", ["lock", "permits", "leadership"])
@@ -346,6 +387,8 @@ def test_rival_never_gets_a_resource_on_which_a_process_may_rely(kind):
                 case 2:
                     opened = cluster.try_take_up(b"%d" % step, ttl_ms=500)
                     process = Process(cluster, opened.session, opened.attachment) if type(opened) is DetachedOpened else process
+                case 3 if process is not None and draw.random() < 0.15:
+                    give_back(cluster, process, draw.choice(("release", "cancel")))
                 case 3 if process is not None:
                     LEAVE[draw.choices(list(LEAVE), (8, 4, 1, 1))[0]](process)
                 case 4:

@@ -185,7 +185,7 @@ def _check_holders_and_waiters(
         if isinstance(place.waiters, SortedWaiters):
             place.waiters.check()
     waiters = [claim for place in places.values() for claim in place.waiters or ()]
-    assert all(claim.timer is None for claim in holders), "who holds waits no more"
+    assert all(claim.timer is None or claim.attachment.detached for claim in holders), "a holder has the timer of a waiter"
     assert all(claim.path == path for path, place in places.items() for claim in place.waiters or ())
     assert all(attachments.get(claim.attachment.id) is claim.attachment for claim in (*holders, *waiters)), "claimed by the dead"
     assert claims.waiters_total == len(waiters)
@@ -430,7 +430,8 @@ def _check_timers(machine: Machine) -> None:
 
 def _timers(machine: Machine) -> Iterator[Timer]:
     for claims in machine._claimed:
-        yield from (claim.timer for of in claims._waiting.values() for claim in of.values() if claim.timer is not None)
+        indexed = (*claims._waiting.values(), *claims._held.values())
+        yield from (claim.timer for of in indexed for claim in of.values() if claim.timer is not None)
     named = (getattr(resource, "timer", None) for shard in machine._names.shards() for resource in shard.values())
     yield from (timer for timer in named if timer is not None)
     yield from (lock.closed.timer for _, lock in machine._locks.all() if lock.closed is not None and lock.closed.timer is not None)

@@ -122,6 +122,10 @@ class Attachment:
         #: The number of the last snapshot that has written this object.
         self.written = 0
 
+    def promised_ms(self, token: int, time_ms: int) -> int:
+        """Return for how long other processes of a detached session may still rely on a grant, by their promises."""
+        return 0 if self.detached is None else max(0, self.detached.promises.end_ms(token) - time_ms)
+
     def row(self) -> tuple[str, AttachmentRow | EndedRow, int]:
         """Return the kind of the snapshot row, the row, and its approximate size in bytes."""
         detached = None if self.detached is None else self.detached.row(self.number)

@@ -9,6 +9,7 @@ Rules:
   an entry leave before another one is elected, and a transfer whose time is over elects after the entry's command (`elect_due`).
 - A leader that an operator replaces is *leaving* until it has stopped its work, or until its lease is over (`revocations`).  It is
   still the leader, so nobody else is, but it is shown with the number LEAVING.  In version 3, a timer of one TTL ends this.
+- A leader that resigns while other processes have promises for its epoch is leaving, too, until these have ended.
 - A waiting candidate can have a timeout (`LimitWait`).  If it is not elected by then, it leaves, and its answer is `NotGranted`.
 - Each candidate is also a subscription with the same number, which ends with it.
 """
@@ -54,6 +55,8 @@ from coord_core.protocol.unions import Result
 from coord_core.types import AttachmentId, CandidateId, Epoch, FencingToken, RequestNumber, SubscriptionId
 
 _NO_EPOCH = Epoch(0)
+#: The request of a leader that has resigned, and is still leaving.
+_RESIGNED = RequestNumber(0)
 _DONE = Done()
 
 
@@ -198,7 +201,7 @@ class Elections:
     ) -> Result | None:
         """Enter for a detached session.  None: neither the session nor a lower attempt is a candidate already."""
         found = _candidacies_of_attempts(election, detached.attempts)
-        inherited = [it for it in found if it.attachment is candidacy.attachment and it.request <= detached.inherited]
+        inherited = [it for it in found if it.attachment is candidacy.attachment and _RESIGNED < it.request <= detached.inherited]
         if inherited:
             own = max(inherited, key=_epoch_sort_key)
             own.request, own.owner = candidacy.request, candidacy.owner
@@ -241,8 +244,17 @@ class Elections:
         if candidacy.attachment is not attachment:
             message = f"candidate {operation.candidate} of {operation.path} is another process's"
             return failures.refuse(errors.NotHolder, message, path=operation.path, candidate=operation.candidate)
-        self._remove_candidate(election, candidacy)
+        self._give_up(election, candidacy)
         return _DONE
+
+    def _give_up(self, election: Election, candidacy: Candidacy) -> None:
+        """Remove a candidate for its own process, which does not speak for those that have a promise."""
+        if election.leader is not candidacy or not candidacy.attachment.promised_ms(candidacy.epoch, self._entry.time_ms):
+            self._remove_candidate(election, candidacy)
+            return
+        candidacy.request = _RESIGNED
+        if not election.is_leaving:
+            self._request_step_down(candidacy.path, election)
 
     def _transfer_leadership(self, attachment: Attachment, request: RequestNumber, operation: ElectionTransfer) -> Result:
         election = self._names.find(operation.path, Election)
@@ -257,7 +269,7 @@ class Elections:
             return _DONE
         holder = election.leader.attachment
         # A process of a detached session can report its own stop, but not that of the processes with a promise.
-        is_promised = holder.detached is not None and holder.detached.promises.end_ms(operation.epoch) > self._entry.time_ms
+        is_promised = holder.promised_ms(operation.epoch, self._entry.time_ms) > 0
         if is_promised and holder is attachment and election.is_leaving and operation.force:
             return _DONE
         if operation.force and election.is_leaving and to is None:
@@ -334,8 +346,8 @@ class Elections:
         """Elect the next candidate, and let the leader wait behind the others.  If it is the only one, it leads in a new epoch."""
         self._clear_transfer(election)
         former = election.leader
-        if not election.waiting and not former.attachment.alive:
-            # This candidate's session has ended, but is still being cleaned up over several log entries.
+        if former.request == _RESIGNED or not (election.waiting or former.attachment.alive):
+            # In the second case, this candidate's session has ended, but is still being cleaned up over several log entries.
             self._entry.effects.work += 1
             self._remove_candidate(election, former)
             return
@@ -488,7 +500,7 @@ class Elections:
         for candidacy in self._candidacies.get(attachment.id, {}).values():
             if candidacy.request == request:
                 attachment.window.settle(request, answer)
-                self._remove_candidate(self._election_of(candidacy), candidacy)
+                self._give_up(self._election_of(candidacy), candidacy)
                 return True
         return False
 

@@ -54,7 +54,7 @@ class Claim(msgspec.Struct, eq=False):  # This is a Struct because a class with 
     #: The fencing token.  A lock request gets it with the grant, and has 0 until then.  A semaphore request has its token while it
     #: still waits.
     token: FencingToken = _NOT_GRANTED
-    #: Set while the request waits with a timeout.
+    #: Set while the request waits with a timeout, or while its released permits wait for promises to end.
     timer: Timer | None = None
 
 
@@ -115,7 +115,7 @@ class Claims(ABC, Generic[R]):
 
     @abstractmethod
     def _handle_timeout(self, resource: R, claim: Claim) -> None:
-        """Handle the timeout of a waiter.  Its timer is removed already."""
+        """Handle the timer of a claim, which is removed already."""
 
     @abstractmethod
     def _after_holders_or_waiters_left(self, gone: Sequence[Claim]) -> None:

@@ -180,6 +180,7 @@ class Semaphores(Claims[Semaphore]):
         held = _find_claim_with_same_permits(min(semaphore.holders, own, key=len).values(), claim)
         if held is not None:
             self._transfer_claim(self._held, held, claim)
+            self._set_timeout(held, None)
             return held
         left = self._find_handed_off_claim(semaphore, claim)
         if left is not None:
@@ -223,7 +224,7 @@ class Semaphores(Claims[Semaphore]):
         if semaphore is None or claim is None or claim.attachment is not attachment:
             message = f"nothing of {operation.path} is held by this attachment under token {operation.token}"
             return failures.refuse(errors.NotHolder, message, path=operation.path, token=operation.token)
-        self._release_claim(semaphore, claim)
+        self._give_back(semaphore, claim)
         self._serve_waiters(claim.path, semaphore)
         return _DONE
 
@@ -257,7 +258,20 @@ class Semaphores(Claims[Semaphore]):
         self._entry.awaited_locks.granted(claim.path)
         return self.granted(claim.token)
 
+    def _give_back(self, semaphore: Semaphore, claim: Claim) -> None:
+        """Release permits for their holder.  If other processes have promises for them, stop these, and wait until they end."""
+        attachment = claim.attachment
+        promised_ms = attachment.promised_ms(claim.token, self._entry.time_ms)
+        if attachment.detached is None or not promised_ms:
+            self._release_claim(semaphore, claim)
+            return
+        if self._entry.snapshot is not None:
+            self._entry.snapshot.before_attachment(attachment)
+        attachment.detached.promises.seal(claim.path, claim.token)
+        self._set_timeout(claim, promised_ms)
+
     def _release_claim(self, semaphore: Semaphore, claim: Claim) -> None:
+        self._set_timeout(claim, None)
         del semaphore.holders[claim.token]
         semaphore.taken -= claim.permits
         take(self._held, claim.attachment.id, claim.request)
@@ -300,8 +314,11 @@ class Semaphores(Claims[Semaphore]):
             semaphore.timer = None
 
     def _handle_timeout(self, semaphore: Semaphore, claim: Claim) -> None:
-        self._stop_waiting(semaphore, claim)
-        self._entry.reply(claim.attachment, claim.request, _not_granted("timeout", semaphore))
+        if semaphore.holders.get(claim.token) is claim:
+            self._give_back(semaphore, claim)
+        else:
+            self._stop_waiting(semaphore, claim)
+            self._entry.reply(claim.attachment, claim.request, _not_granted("timeout", semaphore))
         # If this was the first waiter, the next one may need fewer permits, and can be served now.
         self._serve_waiters(claim.path, semaphore)
 
@@ -341,7 +358,7 @@ class Semaphores(Claims[Semaphore]):
             # The request was answered already, so send no response, and only update the cached one.
             attachment.window.settle(request, answer)
             path, semaphore = claim.path, self._resource_of(claim)
-            self._release_claim(semaphore, claim)
+            self._give_back(semaphore, claim)
         self._serve_waiters(path, semaphore)
         return True
 

@@ -74,6 +74,14 @@ def lease_of_a_task(resource: str, **options: Any) -> Lease:
     return lease
 
 
+@pytest.mark.usefixtures("client")
+def test_run_that_has_resigned_with_a_quarantine_leads_again_in_a_new_epoch(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(SectionEnd, "_quarantine_s", lambda *_: 1)
+    first = lease_of_a_task("leadership").held
+    end("leadership", first).execute(task_context())
+    assert lease_of_a_task("leadership").held["epoch"] > first["epoch"]
+
+
 def test_every_row_has_a_test():
     assert sorted(WORKING + DEFERRED) == sorted(rows("airflow"))
 

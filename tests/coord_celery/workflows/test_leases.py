@@ -44,12 +44,26 @@ def test_step_that_checks_learns_of_a_break_and_keeps_the_lock_until_it_ends(app
             held.append(bench.lock.locked())
 
     declare = singleton_task(app, bind=True, shared=False) if is_guarded else app.task(bind=True, shared=False)
-    result = nightly(group(declare(body).s(), bench.step("later").set(countdown=HOUR_S)), hold=HOUR_S).delay()
+    nightly(declare(body).s() | bench.step("later"), hold=HOUR_S).delay()
     bench.handle()
     message = bench.handle()
-    assert (held, bench.lock.locked(), result.ready()) == ([True], False, False)
+    assert (held, bench.lock.locked()) == ([True], False)
     with pytest.raises(LockLost, match="it hangs"):
         app.AsyncResult(message.headers["id"]).get(timeout=60)
+
+
+def test_break_waits_for_a_step_that_has_lost_its_workers_session(bench, background):
+    """That step has no read lock any more, but it still has its record and its lease."""
+    nightly(group(bench.step("a"), bench.step("b")), hold=HOUR_S).delay()
+    bench.handle()
+    run, client = run_of(bench.fetch()[0]), bench.app.coord_link.client()
+    client.detached_lease(run.path, run.token, run.session).extend(HOUR_S)
+    background(break_lock, bench)
+    with pytest.raises(LockLost):
+        until(lambda: run.check(client), "the break is applied")
+    bench.handle()
+    assert bench.lock.locked()
+    bench.work()
 
 
 def test_check_does_nothing_in_a_task_that_is_no_step(app):
@@ -128,7 +142,7 @@ def test_workflow_waits_for_the_upgrade_of_the_nodes(bench, monkeypatch, caplog,
     assert_all_under_one_lock(bench)
 
 
-def test_step_in_a_chain_takes_six_commits_and_two_reads(app, bench, monkeypatch):
+def test_step_in_a_chain_takes_six_commits_and_one_read(app, bench, monkeypatch):
     monkeypatch.setattr(holding, "EXTEND_S_MIN", HOUR_S)
     monkeypatch.setattr(holding, "EXTEND_S_MAX", HOUR_S)
 
@@ -148,4 +162,4 @@ def test_step_in_a_chain_takes_six_commits_and_two_reads(app, bench, monkeypatch
 
         monkeypatch.setattr(Driver, name, listen)
     bench.handle()
-    assert (sent.count("commit"), sent.count("read")) == (6, 2)
+    assert (sent.count("commit"), sent.count("read")) == (6, 1)

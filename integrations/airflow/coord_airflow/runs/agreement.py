@@ -98,4 +98,8 @@ def is_end_remembered(client: "Client", began: Mapping[str, Any]) -> bool:
 
 
 def _release_record(client: "Client", began: Mapping[str, Any]) -> "DistributedValue":
-    return client.value(f"{began['session']['name']}/ended/{token_of(began)}")
+    return client.value(end_record_path(began["session"]["name"], token_of(began)))
+
+
+def end_record_path(session_name: str, token: int) -> str:
+    return f"{session_name}/ended/{token}"

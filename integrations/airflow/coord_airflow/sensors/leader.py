@@ -35,6 +35,7 @@ from coord_airflow.intervals import claim_name
 from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
+from coord_airflow.runs.agreement import end_record_path
 from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
 from coord_airflow.standby import STARTED, marker_paths, skip_guarded
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from coord_core import AsyncClient
 
 _CLAIM_TTL_S_MIN = 3600
+_QUARANTINE_POLL_S = 0.5
 
 
 class LeaderSensor(HoldLimit, Interruptible):
@@ -371,6 +373,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     async def _check_in_cluster(
         self, hook: CoordHook, check: LeaderCheck, session: TaskSession | None, keep_s: float
     ) -> dict[str, Any] | MustNotRun | None:
+        if session is not None and self.scope == "dag_run":
+            await self._outlast_resigned_epoch(hook, session)
         client = await (hook.aopen(label=check.member) if session is None else self._resume_session(hook, session))
         async with client:
             answer = await self._resolve_epoch(client, await self._with_legacy_claim_path(client, check))
@@ -387,6 +391,14 @@ class LeaderSensor(HoldLimit, Interruptible):
             "session": session and session.plain(),
             "coord_conn_id": self.coord_conn_id,
         }
+
+    async def _outlast_resigned_epoch(self, hook: CoordHook, session: TaskSession) -> None:
+        """Wait for the quarantine of a leadership that this run has resigned.  No task could work in its epoch."""
+        async with await hook.aopen(label=session.label) as observer:
+            while (leader := await observer.election(self.election).leader()) is not None:
+                if await observer.value(end_record_path(session.name, leader.epoch)).get() is None:
+                    return
+                await asyncio.sleep(_QUARANTINE_POLL_S)
 
     async def _finish_session(
         self, client: "AsyncClient", session: TaskSession, answer: int | MustNotRun | None, keep_s: float

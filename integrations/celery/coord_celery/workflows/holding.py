@@ -27,6 +27,9 @@ logger = logging.getLogger("coord.celery")
 #: step that an operator is taking the lock away.
 EXTEND_S_MIN, EXTEND_S_MAX = 1.0, 2.5
 
+#: How long a step that is about to be killed has for reporting that, in seconds.
+_REPORT_S = 1.0
+
 #: How long a task of a workflow waits while another process checks whether the workflow has ended, in seconds.
 _ENTER_TIMEOUT_S = 10.0
 
@@ -140,7 +143,7 @@ class Holding:
                     self._count_as_running()  # the step has outlived the worker's session
                 self._extend()
             except LockLost as error:
-                self._on_lost(error, stop)
+                self._on_lost(error, set_deadline, stop)
                 return
             except errors.CoordError as error:
                 logger.warning("the lock %s of task %s is not renewed, trying again: %s", self.run.path, self.task_id, error)
@@ -148,13 +151,17 @@ class Holding:
                 if not self._ended.is_set():
                     set_deadline(self.stop_at_ns)
 
-    def _on_lost(self, error: LockLost, stop: Callable[[], None] | None) -> None:
+    def _on_lost(self, error: LockLost, set_deadline: Callable[[int], None], stop: Callable[[], None] | None) -> None:
         with self._changing:
             if self._ended.is_set():
                 return
             what = "is stopped" if stop else "continues, because only the prefork pool can stop it"
             logger.error("Task %s %s: %s", self.task_id, what, error)
             if stop is not None:
+                # A killed process cannot end its lease, so do that first.  If the cluster is slow, the watchdog kills this one.
+                set_deadline(min(self.stop_at_ns, boottime_ns() + int(_REPORT_S * 1e9)))
+                with contextlib.suppress(errors.CoordError):
+                    self._lease().end(within=_REPORT_S + self._link.settings.lease_margin_s)
                 stop()
 
 

@@ -10,7 +10,6 @@ still lives.  So the writer knows that no step runs, and need not wait for the l
 """
 
 from coord_celery.cleanup import CleanupThread
-from coord_celery.errors import LockLost
 from coord_celery.stamps import WorkflowRun
 from coord_core import Client, ReadWriteLock
 
@@ -39,8 +38,8 @@ def running(client: Client, run: WorkflowRun, label: str | None = None) -> ReadW
 
 
 def release_if_ended(client: Client, run: WorkflowRun, *, timeout: float = 0) -> None:
-    """Release the lock if no step runs or will run.  `timeout`: how long to wait for running ones, which do the same."""
-    if _will_continue(client, run):
+    """Release the lock if no step is queued or running.  `timeout`: how long to wait for running ones, which do the same."""
+    if _has_steps(client, run):
         return
     alone = running(client, run).write()
     if alone.acquire(timeout) is None:
@@ -48,22 +47,15 @@ def release_if_ended(client: Client, run: WorkflowRun, *, timeout: float = 0) ->
     try:
         holder = client.lock(run.path).holder()
         # Compare both numbers: a message can outlive its cluster, and the next one has other sessions with the same numbers.
-        if holder is not None and (holder.token, holder.session) == (run.token, run.session) and not _will_continue(client, run):
+        if holder is not None and (holder.token, holder.session) == (run.token, run.session) and not _has_steps(client, run):
             client.end_session(run.session, force=True)
     finally:
         alone.release(wait=False)
 
 
-def _will_continue(client: Client, run: WorkflowRun) -> bool:
-    """Return whether the run has a pending step, and no operator is taking its lock away."""
+def _has_steps(client: Client, run: WorkflowRun) -> bool:
     listing = client.list_locks(_steps_prefix(run), limit=1, kinds=("value",))
-    if not listing.rows and listing.next is None:
-        return False
-    try:
-        run.check(client)
-    except LockLost:
-        return False
-    return True
+    return bool(listing.rows) or listing.next is not None
 
 
 def _steps_prefix(run: WorkflowRun) -> str:
