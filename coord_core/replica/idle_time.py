@@ -4,7 +4,7 @@ A new leader continues from the last timestamp in the log, so the time since the
 whenever a tenth of the idle time is not in the log, within PAUSE_MS_MIN and PAUSE_MS_MAX.  Every TTL, hold and age starts with an
 entry.  So a change of the leader makes a short one only a little longer, and a cluster that is idle for hours writes seldom.
 
-Only the leader's monotonic clock advances cluster time, so it never runs ahead (docs/adr/0095-idle-time.md).
+Only the leader's monotonic clock advances cluster time, so it never runs ahead (docs/adr/0092-idle-time.md).
 """
 
 from coord_core.machine import Machine
