@@ -105,11 +105,17 @@ def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> st
     if state.holder is None:
         return f"{name} is free: nobody holds it."
     holder = f"held by {_describe_holder_or_waiter(state.holder)}{_describe_lease(lease_left_ms)}"
-    breaking = ""
+    sentences = [f"{name} is {holder}; {_describe_waiters(state.waiters_total, state.waiters)}."]
+    if state.handed_off:
+        sentences.append("That process has handed its session off, so the work may go on in other processes.")
+    if state.promised_ms:
+        sentences.append(f"Other processes may rely on it for another {show_duration(state.promised_ms / 1000)}.")
     if state.breaking is not None:
         by = owner_in_sentence(state.breaking.by)
-        breaking = f'  An operator has asked the holder to stop: "{state.breaking.reason}".  The request came from {by}.'
-    return f"{name} is {holder}; {_describe_waiters(state.waiters_total, state.waiters)}.{breaking}"
+        sentences.append(f'An operator has asked the holder to stop: "{state.breaking.reason}".  The request came from {by}.')
+    if state.dismissed:
+        sentences.append("The session is being ended, and the cluster waits for its work to stop.")
+    return "  ".join(sentences)
 
 
 def explain_last_holder(last: "LastHolder") -> str:

@@ -167,6 +167,10 @@ class LockState(AnswerStruct, frozen=True, tag=101):
     breaking: LockBroken | None = None
     #: True while the holder's session is being ended, and the cluster waits for its work to stop.
     dismissed: bool = False
+    #: Whether the holder's session is detached and handed off.  Then the holder's owner is the process that took the lock.
+    handed_off: bool = False
+    #: For how long other processes may still rely on the lock, by their promises.
+    promised_ms: int = 0
 
 
 #: Special values of `ListCursor.shard`.  Nodes of the first release treat them as shard 0, and so list everything in their own

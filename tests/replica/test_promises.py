@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from coord_core.health.explain import explain_lock
 from coord_core.machine import Machine
 from coord_core.machine.base.promises import OWN_PROMISES_MAX, PROMISES_MAX
 from coord_core.protocol.commands import HOLD_MS_MAX, Attempt, CloseSession, ExtendDetached, OpenDetached
@@ -280,6 +281,14 @@ def test_process_that_steps_down_does_not_speak_for_those_with_a_promise(is_aske
     process.call(ElectionTransfer(PATH, cluster.token, 0, force=is_asked))
     assert cluster.extend().revocation is not None
     assert cluster.passes_on_after(LEASE_MS)
+
+
+def test_explanation_of_a_lock_says_what_the_operator_waits_for():
+    cluster = Cluster()
+    cluster.extend()
+    cluster.take_away("kill")
+    said = explain_lock(PATH, cluster.lock(PATH), None)
+    assert all(words in said for words in ("has handed its session off", "for another 30 s", "is being ended")), said
 
 
 def test_before_version_5_an_operator_ends_a_handed_off_session_at_once():

@@ -182,7 +182,10 @@ def break_lock(settings: Settings, name: str, token: int, reason: str, wait: boo
     Exit codes: 5 nobody holds the lock; 6 it is held under another fencing token, so look again.
     """
     client = client_of(settings)
-    waits = f"coord: waiting until the holder of {name} has stopped, or its lease has ended; Ctrl-C does not undo the break"
+    waits = (
+        f"coord: waiting until the holder of {name} has stopped, or its lease has ended: see `coord locks why`.  Ctrl-C does not "
+        "undo the break.  If you know that nothing works any more, break it without --wait"
+    )
     breaking = _break_lock(client, name, token, reason, wait=wait)
     broken: LockBroken = run(client, announced(settings, waits, breaking) if wait else breaking)
     if settings.output in ("json", "jsonl"):

@@ -90,7 +90,7 @@ def _format_detached_session(detached: dict[str, Any]) -> str:
     if detached["superseded"]:
         text += ", superseded"
     if detached["held_seconds"] is not None:
-        text += f", handed off, held {show_duration(detached['held_seconds'])}"
+        text += f", handed off, held for another {show_duration(detached['held_seconds'])}"
     return text
 
 
@@ -102,14 +102,18 @@ def kill(settings: Settings, session: int, force: bool) -> None:
     """End the session with the number SESSION, and release everything that it holds.
 
     The processes that use the session learn that they have to stop, when they renew the lease.  The locks are free when the
-    processes have stopped, or when the lease has ended.  If you know that they do not run any more, use --force.
+    processes have stopped, or when the lease has ended.  A session that was handed off is kept for one TTL, and until the
+    detached leases of its processes have ended.  If you know that they do not run any more, use --force.
 
     This affects all namespaces, so a token with namespaces can only end sessions that were opened with a token of the same name.
 
     Exit code 5: there is no such session.
     """
     client = client_of(settings)
-    waits = f"coord: waiting until the processes of session {session} have stopped, or its lease has ended"
+    waits = (
+        f"coord: waiting until the processes of session {session} have stopped, or its lease has ended: see `coord sessions ls`.  "
+        "If you know that nothing works any more, use --force"
+    )
     if not run(client, announced(settings, waits, client.end_session(session, force=force))):
         raise CommandFailed(Exit.NOT_FOUND, f"there is no session {session}")
     settings.note(f"session {session} has ended")

@@ -132,7 +132,7 @@ class AsyncDetachedLease:
         except UnsupportedVersion as error:
             raise UnsupportedVersion(f"{path} cannot be kept: upgrade the nodes first.  {error.message}", **error.details) from None
         except (NotHolder, SessionExpired, Superseded) as error:
-            raise LockLost(f"{path} is not held under token {token} any more: {error.message}", token=token) from None
+            raise LockLost(f"{path} is not held under token {token}: {error.message}", token=token) from None
         if extended.revocation is None:
             return extended.lease_ms
         if (broken := extended.revocation.broken) is not None:

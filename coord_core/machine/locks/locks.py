@@ -476,8 +476,15 @@ class Locks(Claims[Lock]):
         named = first(queue(lock), min(waiters_max, WAITERS_NAMED_MAX))
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(lock, claim)) for claim in named)
         holder = None if lock.holder is None else self._describe_holder_or_waiter(lock.holder)
-        dismissed = holder is not None and self._sessions.is_dismissed(holder.session)
-        return LockState(holder, waiters, len(queue(lock)), self._describe_closure(lock), last, lock.breaking, dismissed)
+        session = (False, False, 0) if lock.holder is None else self._describe_session(lock.holder)
+        return LockState(holder, waiters, len(queue(lock)), self._describe_closure(lock), last, lock.breaking, *session)
+
+    def _describe_session(self, holder: Claim) -> tuple[bool, bool, int]:
+        """Return the last fields of `LockState`."""
+        attachment = holder.attachment
+        is_handed_off = attachment.detached is not None and not attachment.detached.is_attended
+        promised_ms = attachment.promised_ms(holder.token, self._entry.time_ms)
+        return self._sessions.is_dismissed(attachment.session), is_handed_off, promised_ms
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> LockParty:
         since_ms = self._entry.time_ms - claim.since_ms
