@@ -364,12 +364,13 @@ class RunState:
         `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
         """
         self.remove_fence()
-        lock, shared, self.lock, self.shared, self.borrowed = self.lock, self.shared, None, {}, []
+        lock, shared = self.lock, self.shared
         with ExitStack() as releases:  # ExitStack releases the locks in reverse order, and continues if one release is interrupted.
             releases.callback(self._release_if_held, lock, done_for, wait=wait, cooldown=self.cooldown_s)
             for each in shared.values():
                 # The cluster responds in order, so wait only for the response to the last release.
                 releases.callback(self._release_if_held, each, wait=wait and lock is None)
+        self.lock, self.shared, self.borrowed = None, {}, []  # only now, so that an interrupted release can be repeated
 
     def _release_if_held(
         self, lock: RunLock | None, done_for: float | None = None, *, wait: bool = True, cooldown: float = 0

@@ -191,6 +191,8 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
 
 def _new_run(task: Guarded, task_id: str) -> RunState:
     run = RunState.of_request(task, task_id)
+    if _runs.late_ends is not None and not _runs.stack:
+        _runs.late_ends.callback(_release_if_interrupted, run)
     _runs.push(run)
     if run.options.on_lost == "raise" and task.coord_link.main is None:
         _install_lost_handler()
@@ -326,6 +328,13 @@ def _end_run(run: RunState, state: str | None, result: Any = None) -> None:
 def _end_run_after_tracer(run: RunState, state: str, error: Exception) -> None:
     with _in_this_thread(run):
         _end_run(run, state, error)
+
+
+def _release_if_interrupted(run: RunState) -> None:
+    """Release what a run still holds after the tracer.  A soft time limit can strike anywhere in `end`, but only once."""
+    if run in _runs.stack:
+        _runs.stack.remove(run)
+    run.release_lock(wait=False)
 
 
 def _acknowledge(run: RunState) -> None:
