@@ -1,6 +1,6 @@
 """The table of "stop first": each kind of holder, with each way in which an operator can take away what it holds.
 
-For each row, the holder is told without waiting for the end of its lease, and its work has stopped before the next holder starts.
+For each row, the holder learns of the command long before its lease ends, and its work stops before the next holder starts.
 The tests of each part take their rows from here.
 """
 

@@ -26,7 +26,7 @@ HANDLES = {
 
 
 class Work:
-    """Works under a resource until it is told to stop.  Then it takes as long to stop as the test wants."""
+    """Works under a resource until it learns of the revocation.  Then it stops when the test sets `may_stop`."""
 
     def __init__(self, resource):
         self.resource = resource

@@ -1,4 +1,4 @@
-"""An operator takes away what a real worker or beat holds: the work is told, and has stopped before the next holder starts."""
+"""An operator takes away what a real worker or beat holds: the work learns of it, and stops before the next holder starts."""
 
 import os
 import signal
