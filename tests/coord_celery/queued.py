@@ -43,7 +43,7 @@ def waiting_at_the_broker(shop):
 def take(task):
     """Take the next message from the queue of the task's app."""
     with task.app.connection_for_read() as connection:
-        message = connection.SimpleQueue(task.app.conf.task_default_queue).get(timeout=60)
+        message = connection.SimpleQueue(task.app.amqp.queues[task.app.conf.task_default_queue]).get(timeout=60)
         message.ack()
         return message
 

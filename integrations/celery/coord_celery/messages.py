@@ -320,7 +320,7 @@ def own_headers(headers: dict[str, Any]) -> dict[str, Any]:
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """The original values of what coord had to change in a message, to delay it or to store it in the cluster."""
+    """The original values of what coord had to change in a message, to delay it, to store it in the cluster, or for its turn."""
 
     headers: dict[str, Any] = {}
     options: dict[str, Any] = {}
@@ -356,13 +356,22 @@ def receive(request: Any) -> None:
     if PUBLISHED_HEADER in message.headers:
         changes = Changes.from_headers(message.headers)
         facts.update(changes.headers)
-        place = {name: changes.options[name] for name in ("exchange", "routing_key") if name in changes.options}
+        place = {name: changes.options[name] for name in ("exchange", "routing_key", "priority") if name in changes.options}
         facts["delivery_info"] = {**facts["delivery_info"], **place}
+        if "priority" in place:
+            facts["properties"]["priority"] = place["priority"]
     seen = facts.get("headers")
     # A tracing tool such as Datadog has set the field `headers`.  Celery then shows the task only the headers in that field, so add
     # ours to it.
     if isinstance(seen, dict):
         facts["headers"] = seen | own_headers(facts)
+
+
+def forget_waiting(facts: dict[str, Any]) -> None:
+    """Remove the fields that apply to one message from the request of a plain task, whose retry would inherit them."""
+    for fields in (facts, facts.get("headers")):
+        for name in _PER_MESSAGE_HEADERS if isinstance(fields, dict) else ():
+            fields.pop(name, None)
 
 
 def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
@@ -482,17 +491,22 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
             raise ValueError("its body cannot be unpacked")
         return json.loads(body)
 
-    def with_turn(self, *, expired: bool) -> "TaskMessage":
-        """Return a message that was parked, and whose turn it is.  `expired`: it has waited for `wait_timeout`."""
+    def with_turn(self, *, expired: bool, priority: int | None = None) -> "TaskMessage":
+        """Return a message that was parked, and whose turn it is.
+
+        `expired`: it has waited for `wait_timeout`.  `priority`: the one that the broker sees, instead of the published one.
+        """
         parked_header = ParkedHeader.from_headers(self.headers)
         assert parked_header is not None, "checked by `decode_message`"
         headers = {**self.headers, PARKED_HEADER: replace(parked_header, expired=expired).header()}
-        if not (self.headers.get("expires") and self.options.get("expiration") is not None):
-            return TaskMessage(self.body, headers, self.options)
+        changed: dict[str, Any] = {} if priority in (None, self.options.get("priority") or 0) else {"priority": priority}
         # Remove the expiration, or RabbitMQ would silently drop the expired message.  Without the expiration, a worker gets the
         # message, revokes the task, and lets the next waiting task run.
-        headers[PUBLISHED_HEADER] = Changes(options={"expiration": self.options["expiration"]}).header()
-        return TaskMessage(self.body, headers, {**self.options, "expiration": None})
+        if self.headers.get("expires") and self.options.get("expiration") is not None:
+            changed["expiration"] = None
+        if changed:
+            headers[PUBLISHED_HEADER] = Changes(options={name: self.options.get(name) for name in changed}).header()
+        return TaskMessage(self.body, headers, self.options | changed)
 
     def publish(self, app: Celery, producer: Any, **how: Any) -> None:
         """Publish it.  `how`: options of this publish, such as `retry`."""
@@ -558,6 +572,18 @@ def queue_of(app: Celery, place: dict[str, Any] | None) -> str | None:
         if queue.exchange and queue.routing_key == routing_key and exchange in (queue.exchange.name, DELAY_EXIT_EXCHANGE):
             return str(queue.name)
     return None
+
+
+def top_priority(app: Celery, driver_type: str) -> int | None:
+    """Return the priority that the broker delivers first; None if it has no priorities.
+
+    For RabbitMQ, this is the highest one of any queue: a queue treats a higher priority than its maximum as the maximum.
+    """
+    if driver_type != "amqp":
+        return 0 if driver_type == "redis" else None
+    queues = list(app.amqp.queues.values())
+    found = [queue.max_priority or (queue.queue_arguments or {}).get("x-max-priority") for queue in queues]
+    return max((int(each) for each in (app.conf.task_queue_max_priority, *found) if each), default=None)
 
 
 def _exchange(app: Celery, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Lets the beat write messages to Redis with its own script (`beat/published_once.py`)."""
+"""Lets the beat and the dispatcher write messages to Redis with their own scripts (`beat/published_once.py`, `redis_front.py`)."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

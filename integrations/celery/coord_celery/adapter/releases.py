@@ -51,17 +51,18 @@ OF_WORKERS = (
     "celery.worker.state:reserved_requests",
     "celery.worker.state:task_ready",
 )
-#: A worker needs these if its broker is Redis.  `redis_fetching.py` checks its own, which only `coord_safe_redis` needs.
-OF_WORKERS_WITH_REDIS = (
-    "kombu.transport.redis:QoS._remove_from_indices",
-    "kombu.transport.redis:QoS.restore_by_tag",
-    "kombu.transport.redis:QoS.restore_unacked",
-)
 #: A beat needs these if its broker is Redis.
 OF_BEATS_WITH_REDIS = (
     "kombu.transport.redis:Channel._put",
     "kombu.transport.redis:Channel._put_fanout",
     "kombu.transport.redis:Channel.conn_or_acquire",
+)
+#: A worker needs these if its broker is Redis.  `redis_fetching.py` checks its own, which only `coord_safe_redis` needs.
+OF_WORKERS_WITH_REDIS = (
+    *OF_BEATS_WITH_REDIS,
+    "kombu.transport.redis:QoS._remove_from_indices",
+    "kombu.transport.redis:QoS.restore_by_tag",
+    "kombu.transport.redis:QoS.restore_unacked",
 )
 #: `without_servers` needs these.
 OF_TESTS = ("app:_backend_cache", "app:_local", "app:_pool", "app:amqp._producer_pool")

@@ -22,7 +22,9 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
-from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, producer_for
+from coord_celery.adapter.redis_front import FrontWriter
+from coord_celery.adapter.redis_writing import write_messages_with
+from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, producer_for, top_priority
 from coord_celery.paths import app_path
 from coord_celery.project import Project
 from coord_celery.signing import Keyring, KeysUnusable
@@ -68,6 +70,7 @@ class TaskDispatcher:
         self._session = session
         #: The dispatcher has its own broker connection, because the worker's belongs to the event loop.
         self._producer: Producer | None = None
+        self._front = FrontWriter()
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
@@ -209,8 +212,10 @@ class TaskDispatcher:
 
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
         producer = self._connected_producer()
+        self._front.is_wanted = not expired
+        priority = None if expired else top_priority(self._app, producer.connection.transport.driver_type)
         try:
-            message.with_turn(expired=expired).publish(self._app, producer, mandatory=True)
+            message.with_turn(expired=expired, priority=priority).publish(self._app, producer, mandatory=True)
         except Exception as error:
             if self._is_transient(error):
                 raise
@@ -219,6 +224,8 @@ class TaskDispatcher:
     def _connected_producer(self) -> Producer:
         if self._producer is None:
             self._producer = producer_for(self._app)
+            if self._producer.connection.get_transport_cls().driver_type == "redis":
+                write_messages_with(self._producer.connection, self._front)
             self._producer.connection.ensure_connection(max_retries=1)
         return self._producer
 
