@@ -17,6 +17,7 @@ from coord_core.protocol import (
     commands,
     elections,
     groups,
+    jobs,
     locks,
     operations,
     parking,
@@ -44,6 +45,11 @@ class Need(NamedTuple):
 
 def _no_paths(request: Request) -> Iterable[str]:
     return ()
+
+
+def _paths_of_job(job: jobs.AcquireAll) -> Iterable[str]:
+    of_needs = (path for need in job.needs for path in (need.path, *need.pauses))
+    return job.path, job.own_lock, job.done, job.wait.done if job.wait else "", job.queued[0] if job.queued else "", *of_needs
 
 
 def _require_role(role: Role, *kinds: type, paths: Callable[[Any], Iterable[str]] | None = None) -> dict[type, Need]:
@@ -76,6 +82,7 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, values.ValueSet, paths=lambda it: (it.path, it.unless_held)),
     **_require_role(Role.USE, topics.TopicPublish, paths=lambda it: (it.path, it.once, it.fence.path if it.fence else "")),
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
+    **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),
     # These requests need the operator role.
     **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove, parking.CallNext),
 }

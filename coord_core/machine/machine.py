@@ -57,7 +57,9 @@ from coord_core.machine.locks.limiters import Limiters
 from coord_core.machine.locks.locks import Locks
 from coord_core.machine.locks.read_write import ReadWriteLocks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores
+from coord_core.machine.parking.admission import Admission
 from coord_core.machine.parking.parking import KeyQueues, Parking
+from coord_core.machine.parking.scheduler import JobQueues
 from coord_core.machine.session_cleanup import SessionCleanup
 from coord_core.machine.topics.topics import Topics
 from coord_core.machine.values.counters import Counter, Counters
@@ -120,6 +122,8 @@ class Machine:
         self._topics = Topics(context, self._values, self._published)
         self._parking = Parking(context)
         self._semaphores = Semaphores(context)
+        limiters = Limiters(context)
+        self._admission = Admission(context, self._parking, self._locks, self._semaphores, limiters, self._values)
         self._read_write_locks = ReadWriteLocks(context)
         # All resource types, in the order in which they clean up after an ended client process.  The order must never change: add
         # new ones at the end.  Streams are first, so that an ending session is not notified of the entry's other changes.
@@ -130,7 +134,7 @@ class Machine:
             self._elections,
             self._groups,
             self._semaphores,
-            Limiters(context),
+            limiters,
             self._topics,
             self._parking,
             KeyQueues(self._parking),
@@ -138,6 +142,9 @@ class Machine:
             self._read_write_locks,
             Barriers(context),
             self._published,
+            self._parking.rooms,
+            self._parking.scheduler,
+            JobQueues(context, self._parking.tables),
         )
         self._registry = ResourceRegistry(resources)
         # The resource types that have wait queues.
@@ -149,7 +156,8 @@ class Machine:
         # The handlers of all operations: those of the resources, and those that can affect several of them.
         self._operations: dict[type[Any], OperationHandler] = {
             **self._registry.operations,
-            **Transactions(self._registry.operations, self._values).operations,
+            **Transactions(self._registry.operations, self._values, self._parking.scheduler.granted_for).operations,
+            **self._admission.operations,
             Cancel: self._cancel_request,
             LimitWait: self._change_wait_timeout,
         }
@@ -597,6 +605,7 @@ class Machine:
         if not window.is_unseen(target):
             looked_through = (self._streams, self._elections, self._groups)
             self._entry.effects.effort += sum(resource.load(attachment) for resource in looked_through) // _SCANS_PER_CHANGE
+            self._admission.withdraw(attachment, target, _CANCELLED)
             self._registry.withdraw(attachment, target, _CANCELLED)
             return _DONE
         if len(window.answers) >= WINDOW_CONTROL_MAX - 1:

@@ -31,14 +31,15 @@ def tear_down(machine: Machine, budget: int) -> bool:
     for claims in machine._claimed:
         for index in (claims._held, claims._waiting):
             budget -= _drop_claims(index, budget)
-    budget -= _drop_parked(machine._parking._tables, budget)
+    budget -= _drop_parked(machine._parking.tables, budget)
     streams = machine._streams
     for table in (
         machine._elections._candidacies,
         machine._groups._members,
         machine._topics._consumer_groups._claims,
         machine._parking._consumer_groups._claims,
-        machine._parking._tables.by_path,
+        machine._parking.tables.by_path,
+        machine._parking.rooms.by_path,
         machine._locks._last_holders.newer,
         machine._locks._last_holders.older,
         machine.logs,

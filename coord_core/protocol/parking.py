@@ -170,6 +170,9 @@ class ParkedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     called: int
     #: Milliseconds since the first waiting message was parked.  0: none waits.
     oldest_ms: int
+    #: For jobs (`jobs`): why the first one waits for `gate`.  "full", "rate" or "paused"; "route": turns do not reach the workers;
+    #: "turn": other jobs go first, or none waits.  Empty for other pieces.
+    reason: str = ""
 
 
 class ParkingState(AnswerStruct, frozen=True, tag=140):

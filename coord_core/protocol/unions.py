@@ -17,6 +17,7 @@ from coord_core.protocol import (
     counters,
     elections,
     groups,
+    jobs,
     limiters,
     locks,
     operations,
@@ -79,6 +80,9 @@ Operation: TypeAlias = (
     | parking.ParkingCommit
     | parking.ParkingRelease
     | parking.CallNext
+    | jobs.AcquireAll
+    | jobs.Recheck
+    | jobs.Pause
     | streams.Subscribe
     | streams.Unsubscribe
     | operations.AcquireFor
@@ -111,6 +115,10 @@ Result: TypeAlias = (
     | parking.Unparked
     | parking.ParkingFull
     | parking.CalledNext
+    | jobs.AllGranted
+    | jobs.Blocked
+    | jobs.Rechecked
+    | jobs.Paused
     | streams.Subscribed
     | streams.Joined
     | streams.Updated
@@ -143,6 +151,7 @@ Query: TypeAlias = (
     | parking.ParkingInfo
     | parking.ParkedList
     | parking.ParkingFetch
+    | jobs.PauseInfo
     | queries.PathInfo
     | queries.SessionInfo
 )
@@ -167,6 +176,7 @@ Answer: TypeAlias = (
     | parking.ParkingState
     | parking.ParkedListing
     | parking.ParkingFetched
+    | jobs.PauseState
     | queries.PathState
     | queries.SessionState
     | results.Failed

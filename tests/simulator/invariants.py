@@ -317,7 +317,7 @@ def _check_parking(machine: Machine, attachments: dict[AttachmentId, Attachment]
     parking, lots, queues = machine._parking, machine._parking.lots, machine._parking.queues()
     assert lots == dict(machine._names.of_type(Lot))
     assert not machine._entry.awaited_locks.changed
-    _check_waiting_queues(parking._tables.by_lock, [queue for _, queue in queues])
+    _check_waiting_queues(parking.tables.by_lock, [queue for _, queue in queues])
     calling = {queue.lock_path for _, queue in queues if queue.called}
     claims = {}
     for path, lot in lots.items():
@@ -333,7 +333,7 @@ def _check_parking(machine: Machine, attachments: dict[AttachmentId, Attachment]
         assert queue.name == name
         _check_parked_queue(machine, queue, calls_later=machine.version >= VERSION_SLICED and queue.lock_path in calling)
     pieces = [piece for _, queue in queues for piece in queue.pieces.values() if not piece.committed]
-    assert (parking._tables.pieces, parking._tables.bytes) == (len(pieces), sum(piece.size for piece in pieces))
+    assert (parking.tables.pieces, parking.tables.bytes) == (len(pieces), sum(piece.size for piece in pieces))
 
 
 def _check_waiting_queues(found: Mapping[str, Mapping[str, WaitingQueues]], queues: list[KeyQueue]) -> None:

@@ -73,7 +73,7 @@ class AsyncRateLimiter:
         self.path = path
         self._client = client
         self._full_path = client.url.namespace + path
-        self._permits, self._per_ms, self.burst = _parse_rate(rate, burst)
+        self._permits, self._per_ms, self.burst = parse_rate(rate, burst)
         # The calls of `acquire` that may wait, and have no answer yet.
         self._waiting: set[CallId] = set()
 
@@ -155,7 +155,7 @@ class AsyncRateLimiter:
             self._waiting.discard(call)
 
 
-def _parse_rate(rate: SupportsFloat, burst: IntLike | None) -> tuple[int, int, int]:
+def parse_rate(rate: SupportsFloat, burst: IntLike | None) -> tuple[int, int, int]:
     """Return permits, milliseconds and burst.  Raises `InvalidRequest`."""
     per_s = fraction(rate)
     if per_s <= 0:

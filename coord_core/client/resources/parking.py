@@ -133,6 +133,8 @@ class ParkedKeyStatus:
     called: int
     #: Seconds since the oldest waiting message was parked.
     oldest: float
+    #: For Celery's tasks: why the first one waits for `lock` (`ParkedKey.reason`). Empty for other work.
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -481,4 +483,4 @@ def _to_piece(found: Delivery) -> Piece:
 
 
 def _to_key_status(found: ParkedKey) -> ParkedKeyStatus:
-    return ParkedKeyStatus(found.key, found.gate, found.waiting, found.called, found.oldest_ms / 1000)
+    return ParkedKeyStatus(found.key, found.gate, found.waiting, found.called, found.oldest_ms / 1000, found.reason)

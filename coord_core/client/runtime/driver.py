@@ -250,8 +250,11 @@ class Driver:
         self.session.cancel(call, clock_ms())
         self._flush_soon()
 
-    def withdraw(self, call: CallId, future: "asyncio.Future[Any]", path: str, release: ReleaseOf | None = None) -> None:
-        """Clean up after a cancelled caller: leave the queue, or release a grant that has arrived. `release`: see `ReleaseOf`."""
+    def withdraw(self, call: CallId, future: "asyncio.Future[Any]", path: str, release: ReleaseOf | None = None) -> object:
+        """Clean up after a cancelled caller: leave the queue, or release a grant that has arrived. `release`: see `ReleaseOf`.
+
+        Returns the outcome that the caller has missed, if any.
+        """
         got = self._unclaimed.pop(call, None)
         if self._futures.pop(call, None) is not None:
             self.session.cancel(call, clock_ms())
@@ -263,6 +266,7 @@ class Driver:
         if back is not None:
             self.session.call(back, clock_ms())
         self._flush_soon()
+        return got
 
     def turn(self) -> Turn:
         """Return the turn of the last call, which is complete after the next flush.

@@ -25,6 +25,7 @@ from coord_core.errors import Busy, CoordError, LostError, OutcomeUnknown, Unava
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.elections import ElectionEnter
+from coord_core.protocol.jobs import AcquireAll
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import KeptAlive
 from coord_core.protocol.operations import AcquireFor, Cancel
@@ -136,6 +137,8 @@ class Calls:
         for request in self._open.values():
             if isinstance(request.body, LockAcquire | AcquireFor | ElectionEnter):
                 yield request.body.path
+            elif isinstance(request.body, AcquireAll):
+                yield from request.body.held_paths
 
     # --- sending ------------------------------------------------------------------------------------------------------------------
 

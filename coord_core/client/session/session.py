@@ -74,6 +74,7 @@ from coord_core.errors import (
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.commands import WINDOW_FULL, CloseAttachment, CloseSession, OpenAttachment, OpenDetached, OpenSession
 from coord_core.protocol.elections import ElectionResign, Entered
+from coord_core.protocol.jobs import AllGranted
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     ATTACHED,
@@ -474,6 +475,11 @@ class ClientSession:
                     self._held[key] = request.caller
                     if self._revocations.latest:
                         self._revocations.check(key, self._held)
+                elif type(result) is AllGranted and not request.withdrawn:
+                    for path in request.body.held_paths:  # type: ignore[union-attr]
+                        self._held[path, result.token] = request.caller
+                        if self._revocations.latest:
+                            self._revocations.check((path, result.token), self._held)
                 elif type(result) is Entered and not request.withdrawn:
                     self._revocations.candidates[result.candidate] = request.body.path  # type: ignore[union-attr]
                 self._calls.answered(request, result)

@@ -97,6 +97,20 @@ KEYS_CALLED_MAX = 1_000
 #: Number of delivered messages per key whose queue position is remembered, so that they get it back if they are parked again.
 POSITIONS_MAX = 64
 
+#: Maximum size of the needs of all parked jobs.  They are kept in memory.
+NEEDS_BYTES_MAX = 256 * 1024 * 1024
+#: Maximum number of keys that one `Recheck` handles.
+KEYS_RECHECKED_MAX = 100
+#: A job gets its turn this long before its rates allow its start, because the turn takes time to reach a worker.
+CALL_AHEAD_MS = 50
+#: A job that has moved between lines this often claims its needs one after the other, for a time within these bounds.
+MOVES_MAX = 2
+COLLECT_MS_MIN, COLLECT_MS_MAX = 10_000, 3_600_000
+#: A job that has come back this often without finding room gets firm claims.
+MISSES_MAX = 2
+#: The longest time for which a route gets no turns because its turns are late.
+ROUTE_PAUSE_MS_MAX = 30_000
+
 #: Maximum for timeouts and for TTLs of values, in cluster time: ten years.
 DURATION_MS_MAX = 10 * 365 * 24 * 3600 * 1000
 

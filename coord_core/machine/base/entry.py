@@ -4,8 +4,8 @@ There is one such record for each machine, and each entry resets it.  All code t
 here.
 """
 
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -98,6 +98,11 @@ class Applied(msgspec.Struct, gc=False):
         return (self.effects or _NO_EFFECTS).trimmed
 
 
+class Room(Protocol):
+    @property
+    def is_wanted(self) -> bool: ...
+
+
 class AwaitedLocks:
     """Locks and semaphores that parked work is waiting for.
 
@@ -105,11 +110,13 @@ class AwaitedLocks:
     decides which pieces of work can continue.  If no work is parked, this costs one check of an empty dict.
     """
 
-    __slots__ = ("changed", "watched")
+    __slots__ = ("changed", "rooms", "watched")
 
     def __init__(self) -> None:
         #: The paths of the locks that parked messages are waiting for.  `parking_tables` maintains this table.
         self.watched: Collection[str] = ()
+        #: The rooms of the paths that jobs wait for or claim, or that are paused.  `rooms` maintains this table.
+        self.rooms: Mapping[str, Room] = {}
         #: Maps the path of each lock that changed in the current log entry to the number of times that the entry granted the lock.
         self.changed: dict[str, int] = {}
 
@@ -119,8 +126,12 @@ class AwaitedLocks:
 
     def may_have_capacity(self, path: str) -> None:
         """Report that a lock or semaphore may have free capacity."""
-        if path in self.watched:
+        if path in self.watched or path in self.rooms:
             self.changed.setdefault(path, 0)
+
+    def is_awaited(self, path: str) -> bool:
+        """Return whether parked work waits for a lock or semaphore, or is about to take it."""
+        return path in self.watched or (path in self.rooms and self.rooms[path].is_wanted)
 
     def take(self) -> dict[str, int]:
         """Return the changes, and forget them."""

@@ -220,16 +220,27 @@ class Names:
     def bind(self, path: str, resource: Named) -> Failed | None:
         """Bind a path, which is free and valid.  Return the failure if a limit is reached."""
         shard, size = _cached_shard_and_size(path)
-        if self._count >= NAMES_MAX:
-            return failures.over_limit("names in use", NAMES_MAX, self._count + 1)
-        if self._bytes + size > NAMES_BYTES_MAX:
-            return failures.over_limit("bytes of all names in use", NAMES_BYTES_MAX, self._bytes + size)
+        if self._count >= NAMES_MAX or self._bytes + size > NAMES_BYTES_MAX:
+            return self.check_capacity(1, size)
         resource.written = 0 if self.snapshot is None else self.snapshot.number
         self._shards[shard][path] = resource
         self.by_kind[resource.kind].add(path)
         self._count += 1
         self._bytes += size
         return None
+
+    def check_capacity(self, count: int, size: int) -> Failed | None:
+        """Return the failure if this many names with this many bytes cannot be bound."""
+        if self._count + count > NAMES_MAX:
+            return failures.over_limit("names in use", NAMES_MAX, self._count + count)
+        if self._bytes + size > NAMES_BYTES_MAX:
+            return failures.over_limit("bytes of all names in use", NAMES_BYTES_MAX, self._bytes + size)
+        return None
+
+    def add(self, name: str, resource: Named) -> None:
+        """Bind a name without checking limits."""
+        self.restore(name, resource)
+        resource.written = 0 if self.snapshot is None else self.snapshot.number
 
     def drop(self, path: str) -> None:
         """Free a path."""

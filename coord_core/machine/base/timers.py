@@ -49,10 +49,13 @@ class Timers:
     def next_deadline_ms(self) -> int | None:
         return self.ordered.blocks[0][0][0] if self.ordered else None
 
-    def set(self, deadline_ms: int, on_due: Callable[[], None]) -> Timer:
-        number = self.next_id
+    def new_number(self) -> int:
+        """Return a number above all earlier ones.  Unlike the log index, it also orders what happens within one entry."""
         self.next_id += 1
-        return self.restore((deadline_ms, number), on_due)
+        return self.next_id - 1
+
+    def set(self, deadline_ms: int, on_due: Callable[[], None]) -> Timer:
+        return self.restore((deadline_ms, self.new_number()), on_due)
 
     def restore(self, row: TimerRow, on_due: Callable[[], None]) -> Timer:
         """Set a timer from a snapshot, with the number that it had."""

@@ -35,6 +35,7 @@ What each version added:
         a waiter or a candidate can get a new timeout, and keep its place (`machine._change_wait_timeout`)
     5   processes can extend a detached session that they don't have, and it outlasts what they were promised (`promises`)
         an operator who ends a handed-off session waits for its work, as for any other (`detached_sessions`)
+        a job takes several locks, permits and rates at once, or is parked until it can; paths can be paused (`admission`)
 """
 
 from coord_core.errors import ReleaseTooOld

@@ -83,6 +83,16 @@ class Limiter(Queued):
         """The number of permits in a full bucket."""
         return self.widest or self.burst
 
+    @property
+    def settings(self) -> tuple[int, int, int]:
+        return self.permits, self.per_ms, self.burst
+
+    def copy(self) -> "Limiter":
+        """Return a bucket with the same level, which holds at most the latest burst, and has no queue and no timer."""
+        copy = Limiter(*self.settings, self.as_of_ms)
+        copy.level, copy.wanted = self.level, self.wanted
+        return copy
+
     def fill(self, now_ms: int) -> None:
         """Add the units for the time until now."""
         self.level = min(self.capacity * self.per_ms, self.level + (now_ms - self.as_of_ms) * self.permits)
@@ -152,7 +162,7 @@ class Limiters(Claims[Limiter]):
     # --- operations --------------------------------------------------------------------------------------------------------------
 
     def _acquire(self, attachment: Attachment, request: RequestNumber, operation: RateAcquire) -> Result | None:
-        failure = check_wait(operation.wait_ms) or _check_acquire(operation)
+        failure = check_wait(operation.wait_ms) or check_rate(operation)
         if failure is not None:
             return failure
         path, now_ms = operation.path, self._entry.time_ms
@@ -167,7 +177,7 @@ class Limiters(Claims[Limiter]):
                 return failure
         else:
             limiter.fill(now_ms)
-            if rate != _rate_settings(limiter):
+            if rate != limiter.settings:
                 is_new = self._entry.version >= VERSION_WIDEST_BURST
                 (limiter.change if is_new else limiter.change_in_first_version)(*rate)
                 self._serve_waiters(limiter)
@@ -178,6 +188,26 @@ class Limiters(Claims[Limiter]):
         )
         self._schedule_or_remove(path, limiter)
         return answer
+
+    def adjust(self, path: str, settings: tuple[int, int, int]) -> bool:
+        """Change the rate and the burst of a limiter if it exists; return whether they were others."""
+        limiter = self._names.find(path, Limiter)
+        if not isinstance(limiter, Limiter) or limiter.settings == settings:
+            return False
+        limiter.fill(self._entry.time_ms)
+        limiter.change(*settings)
+        self._refill_and_serve(path, limiter)
+        return True
+
+    def charge(self, path: str, bucket: Limiter, amount: int, delay_ms: int) -> None:
+        """Take permits that are used after `delay_ms`.  `bucket`: a copy of the limiter as it counts now, which then has them."""
+        limiter = self._names.find(path, Limiter)
+        if not isinstance(limiter, Limiter):
+            self._names.add(path, limiter := bucket)
+        refill = delay_ms * bucket.permits
+        limiter.level = min(bucket.burst * bucket.per_ms, bucket.level + refill) - amount * bucket.per_ms - refill
+        limiter.as_of_ms = self._entry.time_ms
+        self._schedule_or_remove(path, limiter)
 
     def _take_or_wait(self, limiter: Limiter, claim: Claim, wait_ms: int | None) -> Result | None:
         units = claim.permits * limiter.per_ms
@@ -275,15 +305,13 @@ class Limiters(Claims[Limiter]):
 
     def state(self) -> list[Any]:
         return [
-            (path, *_rate_settings(it), it.level, it.as_of_ms, _timer_row(it), list(map(claim_state, queue(it))), it.widest)
+            (path, *it.settings, it.level, it.as_of_ms, _timer_row(it), list(map(claim_state, queue(it))), it.widest)
             for path, it in self.all()
         ]
 
     def row(self, path: str, limiter: Limiter) -> tuple[LimiterRow, int]:
         waiters = list(map(claim_row, queue(limiter)))
-        row = LimiterRow(
-            path, *_rate_settings(limiter), limiter.level, limiter.as_of_ms, _timer_row(limiter), waiters, limiter.widest
-        )
+        row = LimiterRow(path, *limiter.settings, limiter.level, limiter.as_of_ms, _timer_row(limiter), waiters, limiter.widest)
         return row, len(path) + CLAIM_ROW_BYTES * (1 + len(waiters))
 
     def restore(self, rows: msgspec.Raw) -> int:
@@ -311,7 +339,7 @@ class Limiters(Claims[Limiter]):
         return LimiterState(limiter.permits // common, limiter.per_ms // common, limiter.burst, whole, len(queue(limiter)))
 
 
-def _check_acquire(operation: RateAcquire) -> Failed | None:
+def check_rate(operation: RateAcquire) -> Failed | None:
     bounds = (
         ("permits", operation.permits, RATE_PERMITS_MAX),
         ("per_ms", operation.per_ms, RATE_PER_MS_MAX),
@@ -322,10 +350,6 @@ def _check_acquire(operation: RateAcquire) -> Failed | None:
         if not 1 <= value <= limit:
             return failures.invalid(field, f"must be between 1 and {limit}")
     return None
-
-
-def _rate_settings(limiter: Limiter) -> tuple[int, int, int]:
-    return limiter.permits, limiter.per_ms, limiter.burst
 
 
 def _units_needed(limiter: Limiter, claim: Claim) -> int:

@@ -185,7 +185,7 @@ class Locks(Claims[Lock]):
         lock = self._names.find(operation.path, Lock)
         claim = Claim(operation.path, attachment, request, owner, self._entry.time_ms, delay_ms=operation.delay_ms)
         if lock is None:
-            if operation.after_parked and claim.path in self._entry.awaited_locks.watched:
+            if operation.after_parked and self._entry.awaited_locks.is_awaited(claim.path):
                 return NotGranted("parked")
             return self._names.bind(claim.path, Lock(claim)) or self._grant(claim)
         if type(lock) is Failed:
@@ -386,8 +386,7 @@ class Locks(Claims[Lock]):
 
     def _remove_lock(self, path: str) -> None:
         self._names.drop(path)
-        if self._entry.awaited_locks.watched:
-            self._entry.awaited_locks.may_have_capacity(path)
+        self._entry.awaited_locks.may_have_capacity(path)
         if self._streams.by_name:
             self._streams.emit((Lock.kind, path), LockChanged(None))
 
@@ -466,7 +465,7 @@ class Locks(Claims[Lock]):
 
     def _query_info(self, query: LockInfo) -> LockState | Failed:
         state = self._current_state(query.path, query.waiters_max, self._last_holders.of(query.path, self._entry.time_ms))
-        if isinstance(state, LockState) and query.path in self._entry.awaited_locks.watched:
+        if isinstance(state, LockState) and self._entry.awaited_locks.is_awaited(query.path):
             return msgspec.structs.replace(state, has_parked=True)
         return state
 

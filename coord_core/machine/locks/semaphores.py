@@ -136,20 +136,17 @@ class Semaphores(Claims[Semaphore]):
         owner = owner_of(attachment, operation.owner)
         if isinstance(owner, Failed):
             return owner
-        failure = check_wait(operation.wait_ms, operation.order) or _check_permits(operation)
+        failure = check_wait(operation.wait_ms, operation.order) or check_permits(operation)
         if failure is not None:
             return failure
+        if operation.adjusts:
+            self.adjust(operation.path, operation.limit)
         semaphore = self._names.find(operation.path, self.named)
-        if isinstance(semaphore, Semaphore) and operation.adjusts and not semaphore.is_set and operation.limit != semaphore.limit:
-            semaphore.limit = operation.limit
-            self._serve_waiters(operation.path, semaphore)
-            # Look it up again: the semaphore was removed if only waiters of ended sessions were left.
-            semaphore = self._names.find(operation.path, self.named)
         if isinstance(semaphore, Failed):
             return semaphore
         claim = Claim(operation.path, attachment, request, owner, self._entry.time_ms, operation.permits)
         claim.token = FencingToken(self._entry.index)
-        is_behind_parked = operation.after_parked and claim.path in self._entry.awaited_locks.watched
+        is_behind_parked = operation.after_parked and self._entry.awaited_locks.is_awaited(claim.path)
         if semaphore is None:
             if is_behind_parked:
                 return NotGranted("parked")
@@ -173,6 +170,13 @@ class Semaphores(Claims[Semaphore]):
             self._dequeue_served(semaphore, claim)
             return NotGranted("parked") if is_behind_parked else self._grant(semaphore, claim)
         return failure
+
+    def adjust(self, path: str, limit: int) -> None:
+        """Change the limit of a semaphore, if it exists and no operator has set it."""
+        semaphore = self._names.find(path, self.named)
+        if isinstance(semaphore, Semaphore) and not semaphore.is_set and limit != semaphore.limit:
+            semaphore.limit = limit
+            self._serve_waiters(path, semaphore)
 
     def _inherit_permits(self, semaphore: Semaphore, claim: Claim, wait_ms: int | None) -> Claim | None:
         """Transfer the claim of an earlier process to this request, and return it.  None: there is none with as many permits."""
@@ -410,7 +414,7 @@ class Semaphores(Claims[Semaphore]):
         waiting = first(queue(semaphore), min(query.waiters_max, PARTIES_NAMED_MAX))
         waiters = tuple(self._describe_holder_or_waiter(claim, order_of(semaphore, claim)) for claim in waiting)
         counts = len(semaphore.holders), len(queue(semaphore))
-        has_parked = query.path in self._entry.awaited_locks.watched
+        has_parked = self._entry.awaited_locks.is_awaited(query.path)
         return SemaphoreState(semaphore.limit, semaphore.is_set, semaphore.taken, named, counts[0], waiters, counts[1], has_parked)
 
     def _describe_holder_or_waiter(self, claim: Claim, order: float | None = None) -> SemaphoreParty:
@@ -419,7 +423,7 @@ class Semaphores(Claims[Semaphore]):
         return SemaphoreParty(attachment.session, attachment.number, claim.owner, since_ms, *terms)
 
 
-def _check_permits(operation: SemaphoreAcquire) -> Failed | None:
+def check_permits(operation: SemaphoreAcquire) -> Failed | None:
     if not 1 <= operation.limit <= PERMITS_MAX:
         return failures.invalid("limit", f"must be between 1 and {PERMITS_MAX}")
     if not 1 <= operation.permits <= operation.limit:

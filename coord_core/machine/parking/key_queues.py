@@ -65,7 +65,7 @@ class MessageSegment:
         return self.number, self.end, self.bytes, self.left
 
 
-class Piece:
+class Piece(Named):
     __slots__ = (
         "committed",
         "delivery",
@@ -261,7 +261,7 @@ def lot_row(path: str, lot: Lot, groups: list[ConsumerGroupRow]) -> tuple[LotRow
 
 def queue_row(queue: KeyQueue) -> tuple[KeyQueueRow, int]:
     expired = sorted((piece for piece in queue.pieces.values() if piece.expired), key=attrgetter("delivery"))
-    pieces = [_parked_message_row(piece) for piece in (*queue.waiting, *queue.called.values(), *expired)]
+    pieces = [piece_row(piece) for piece in (*queue.waiting, *queue.called.values(), *expired)]
     size = sum(_PIECE_BYTES + len(piece.id) for piece in pieces) + sum(_POSITION_BYTES + len(name) for name in queue.positions)
     row = KeyQueueRow(queue.path, queue.key, queue.lock_path, queue.permits, pieces, list(queue.positions.items()))
     return row, _QUEUE_BYTES + len(queue.path) + len(queue.key) + len(queue.lock_path) + size
@@ -272,7 +272,8 @@ def restored_queue(row: KeyQueueRow) -> KeyQueue:
     queue = KeyQueue(row.path, row.key, row.lock_path, row.permits)
     queue.positions = dict(row.positions)
     for each in row.pieces:
-        piece = _restore_parked_message(each)
+        piece = Piece(each.id, each.position, each.since_ms, each.grace_ms)
+        restore_piece(piece, each)
         queue.pieces[piece.id] = piece
         if piece.delivery is None:
             queue.waiting.append(piece)
@@ -290,16 +291,16 @@ def state(row: msgspec.Struct) -> Any:
     return msgspec.to_builtins(row)
 
 
-def _parked_message_row(piece: Piece) -> PieceRow:
+def piece_row(piece: Piece) -> PieceRow:
     timer = None if piece.timer is None else piece.timer.row()
     ahead_of = (piece.segment, piece.offset, piece.size)
     flags = (piece.expired, piece.committed, piece.granted)
     return PieceRow(piece.id, piece.position, piece.since_ms, piece.grace_ms, *ahead_of, timer, piece.delivery, *flags)
 
 
-def _restore_parked_message(row: PieceRow) -> Piece:
-    piece = Piece(row.id, row.position, row.since_ms, row.grace_ms)
+def restore_piece(piece: Piece, row: PieceRow) -> None:
+    """Set all fields but the timer."""
+    piece.position, piece.since_ms, piece.grace_ms = row.position, row.since_ms, row.grace_ms
     piece.segment, piece.offset, piece.size = row.segment, row.offset, row.size
     piece.delivery = row.delivery
     piece.expired, piece.committed, piece.granted = row.expired, row.committed, row.granted
-    return piece

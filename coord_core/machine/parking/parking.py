@@ -1,6 +1,6 @@
 """Parking lots: pieces of work that wait for a lock or a semaphore, and are called (delivered) when it has free capacity.
 
-A waiting piece holds nothing.
+A waiting piece holds nothing.  A piece with several needs is a *job*: `admission` parks it, and `scheduler` calls it.
 
 Rules (ADR 14):
 - A piece waits only if its lock has no capacity for it, or if a called piece of the same key is about to acquire the lock.  The
@@ -15,12 +15,14 @@ Rules (ADR 14):
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from coord_core import errors
 from coord_core.machine.base import failures
+from coord_core.machine.base.bounds import ENTRY_WORK_MAX
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
 from coord_core.machine.base.sessions import Attachment
@@ -28,6 +30,7 @@ from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.versions import VERSION_SLICED
 from coord_core.machine.locks.locks import Lock
 from coord_core.machine.locks.semaphores import Semaphore
+from coord_core.machine.parking.jobs import Job, JobQueue
 from coord_core.machine.parking.key_queues import (
     KeyQueue,
     KeyQueueRow,
@@ -56,9 +59,12 @@ from coord_core.machine.parking.parking_queries import (
     size_of,
 )
 from coord_core.machine.parking.parking_tables import ParkingTables
+from coord_core.machine.parking.rooms import Rooms
+from coord_core.machine.parking.scheduler import Scheduler
 from coord_core.machine.parking.waiting_queues import affected_queues, has_capacity
 from coord_core.machine.topics import consumer_groups
 from coord_core.machine.topics.consumer_groups import ConsumerClaim, ConsumerGroups
+from coord_core.protocol.jobs import RATE
 from coord_core.protocol.locks import ListedLock
 from coord_core.protocol.parking import (
     DELIVERIES_COMMITTED_MAX,
@@ -80,7 +86,7 @@ from coord_core.protocol.parking import (
     Unparked,
 )
 from coord_core.protocol.results import Done, Failed
-from coord_core.protocol.topics import MessagePublished, TopicClaim, TopicCommit, TopicRelease
+from coord_core.protocol.topics import TopicClaim, TopicCommit, TopicRelease
 from coord_core.protocol.unions import Result
 from coord_core.types import RequestNumber
 
@@ -91,7 +97,7 @@ _decode_key_queues = msgspec.msgpack.Decoder(list[KeyQueueRow]).decode
 
 
 class Parking:
-    __slots__ = ("_consumer_groups", "_entry", "_logs", "_names", "_streams", "_tables", "_timers")
+    __slots__ = ("_consumer_groups", "_entry", "_logs", "_names", "_timers", "rooms", "scheduler", "tables")
 
     named = Lot
 
@@ -99,11 +105,12 @@ class Parking:
         self._entry = context.entry
         self._names = context.names
         self._timers = context.timers
-        self._streams = context.streams
         self._logs = context.logs
         self._consumer_groups = ConsumerGroups(context, Lot.kind)
-        self._tables = ParkingTables(context)
-        context.entry.awaited_locks.watched = self._tables.by_lock
+        self.tables = ParkingTables(context)
+        self.rooms = Rooms(context)
+        self.scheduler = Scheduler(context, self.tables, self.rooms)
+        context.entry.awaited_locks.watched = self.tables.by_lock
 
     @property
     def operations(self) -> Mapping[type[Any], OperationHandler]:
@@ -140,10 +147,12 @@ class Parking:
             return failure
         if lot is not None and queue is not None and piece is not None and piece.delivery is None:
             return self._update_parked_message(lot, queue, piece, operation)
-        refusal: Failed | ParkingFull | None = check_full(queue, operation) or self._tables.check_capacity(lot, size_of(operation))
+        refusal: Failed | ParkingFull | None = check_full(queue, operation) or self.tables.check_capacity(
+            lot, size_of(operation.id, operation.message)
+        )
         if refusal is not None:
             return refusal
-        found = self._tables.get_or_create(lot, queue, operation)
+        found = self.tables.get_or_create(lot, queue, operation)
         if isinstance(found, Failed):
             return found
         lot, queue = found
@@ -154,7 +163,7 @@ class Parking:
     def _add_parked_message(self, lot: Lot, queue: KeyQueue, operation: Park) -> Parked:
         entry = self._entry
         piece = new_piece(operation, queue.positions.pop(operation.id, entry.index), entry.time_ms)
-        self._tables.store_message(lot, piece, operation)
+        self.tables.store_message(lot, piece, operation.message)
         queue.pieces[piece.id] = piece
         queue.enqueue(piece)
         self._set_timeout(queue, piece, operation.wait_ms)
@@ -164,12 +173,12 @@ class Parking:
 
     def _update_parked_message(self, lot: Lot, queue: KeyQueue, piece: Piece, operation: Park) -> Result:
         if operation.replace:
-            refusal = self._tables.check_capacity(lot, max(0, size_of(operation) - piece.size), pieces=0)
+            refusal = self.tables.check_capacity(lot, max(0, size_of(operation.id, operation.message) - piece.size), pieces=0)
             if refusal is not None:
                 return refusal
             self._names.get(queue.name)
-            self._tables.release_message(lot, piece)
-            self._tables.store_message(lot, piece, operation)
+            self.tables.release_message(lot, piece)
+            self.tables.store_message(lot, piece, operation.message)
             self._cancel_timer(piece)
             self._set_timeout(queue, piece, operation.wait_ms)
             piece.grace_ms = operation.grace_ms
@@ -183,12 +192,29 @@ class Parking:
         piece = None if queue is None else queue.pieces.get(operation.id)
         if lot is None or queue is None or piece is None:
             return Unparked("")
+        has_turn = piece.id in queue.called
+        if has_turn and isinstance(piece, Job):
+            self.scheduler.came_back(piece)
+        self.remove(lot, queue, piece)
+        self.go_on(lot, queue, probes=has_turn)
+        self.tables.drop_if_empty(operation.path, lot)
+        return Unparked("waiting" if piece.delivery is None else "called")
+
+    def remove(self, lot: Lot, queue: KeyQueue, piece: Piece) -> None:
+        """Remove a piece or a job for good.  Call `go_on` afterwards."""
         self._names.get(queue.name)
-        was = "waiting" if piece.delivery is None else "called"
-        self._remove_message(lot, queue, piece)
-        queue.positions.pop(piece.id, None)
-        self._deliver_or_drop(lot, queue)
-        return Unparked(was)
+        if isinstance(piece, Job):
+            self.scheduler.remove(piece)
+        else:
+            self._remove_message(lot, queue, piece)
+            queue.positions.pop(piece.id, None)
+
+    def go_on(self, lot: Lot, queue: KeyQueue, *, probes: bool) -> None:
+        """Let a queue go on after it has changed.  `probes`: see `Scheduler.advance`."""
+        if isinstance(queue, JobQueue):
+            self.scheduler.advance(queue, probes=probes)
+        else:
+            self._deliver_messages(lot, queue)
 
     def _deliver_next_message(self, attachment: Attachment, request: RequestNumber, operation: CallNext) -> Result:
         lot = self._names.find(operation.path, Lot)
@@ -199,10 +225,18 @@ class Parking:
             return CalledNext(0, 0)
         self._names.get(queue.name)
         missing, before = [piece for piece in queue.called.values() if piece.committed], lot.end
-        for piece in missing:
-            self._cancel_timer(piece)
-            self._forget_message(queue, piece)
-        self._deliver_or_drop(lot, queue)
+        if isinstance(queue, JobQueue):
+            missing = sorted(missing, key=attrgetter("delivery"))[:ENTRY_WORK_MAX]
+            for piece in missing:
+                self.remove(lot, queue, piece)
+            self.scheduler.advance(queue, probes=True)
+            self.locks_changed()
+            self.tables.drop_if_empty(operation.path, lot)
+        else:
+            for piece in missing:
+                self._cancel_timer(piece)
+                self._forget_message(queue, piece)
+            self._deliver_or_drop(lot, queue)
         return CalledNext(len(missing), lot.end - before)
 
     # --- the consumer ------------------------------------------------------------------------------------------------------------
@@ -213,7 +247,7 @@ class Parking:
             return failure
         lot = self._names.find(operation.path, Lot)
         if lot is None:
-            lot = self._tables.create(operation.path)
+            lot = self.tables.create(operation.path)
         if isinstance(lot, Failed):
             return lot
         claim = TopicClaim(operation.path, GROUP, operation.owner, operation.takeover)
@@ -236,7 +270,8 @@ class Parking:
             done = lot.offsets[:count]
             del lot.offsets[:count]
             for queue in dict.fromkeys([self._commit_delivery(lot, offset) for offset in done]):
-                self._deliver_messages(lot, queue)
+                if not isinstance(queue, JobQueue):
+                    self._deliver_messages(lot, queue)
         return committed
 
     def _release_consumer(self, attachment: Attachment, request: RequestNumber, operation: ParkingRelease) -> Result:
@@ -245,13 +280,16 @@ class Parking:
             return lot
         if lot is not None:
             self._consumer_groups.release(attachment, lot, TopicRelease(operation.path, GROUP))
-            self._tables.drop_if_empty(operation.path, lot)
+            self.tables.drop_if_empty(operation.path, lot)
         return _DONE
 
     def _commit_delivery(self, lot: Lot, offset: int) -> KeyQueue:
         queue, piece = lot.deliveries.pop(offset)
         self._names.get(queue.name)
-        self._tables.release_message(lot, piece)
+        self.tables.release_message(lot, piece)
+        if isinstance(piece, Job):
+            self.scheduler.committed(piece)
+            return queue
         piece.committed = True
         if piece.expired or piece.granted:
             self._forget_message(queue, piece)
@@ -266,14 +304,15 @@ class Parking:
         awaited_locks = self._entry.awaited_locks
         while awaited_locks.changed:
             for lock, grants in awaited_locks.take().items():
-                waiting_queues = self._tables.by_lock.get(lock, {}).values()
+                waiting_queues = self.tables.by_lock.get(lock, {}).values()
                 # One log entry may make only a limited number of changes, and delivering a parked message counts as two.  Messages
                 # beyond the limit are delivered later, because the lock is checked again when the delivered messages are removed.
                 limit = max(1, self._entry.work_left // 2) if self._entry.version >= VERSION_SLICED else None
                 for queue in affected_queues(self._names.look_up(lock), waiting_queues, grants, limit):
-                    lot = self._tables.look_up(queue)
+                    lot = self.tables.look_up(queue)
                     self._count_grants(queue, grants)
                     self._deliver_or_drop(lot, queue)
+                self.scheduler.serve(lock)
 
     def _count_grants(self, queue: KeyQueue, grants: int) -> None:
         """Count grants of the lock for the pieces that were called first."""
@@ -294,41 +333,35 @@ class Parking:
                 queue.remember(piece)
                 lot.deliver(queue, piece)
             if lot.end != before:
-                self._notify_subscribers(lot, queue.path)
+                self.tables.notify_subscribers(lot, queue.path)
         if queue.pieces:
-            self._tables.waiting_queues(queue).update(queue)
+            self.tables.waiting_queues(queue).update(queue)
         else:
-            self._tables.remove_queue(lot, queue)
+            self.tables.remove_queue(lot, queue)
 
     def _may_deliver(self, queue: KeyQueue) -> bool:
         """Whether the limits of the entry and of the lock allow one more call."""
         if self._entry.version < VERSION_SLICED:
             return True
-        return (self._entry.work_left > 0 or not queue.called) and not self._tables.waiting_queues(queue).is_full
+        return (self._entry.work_left > 0 or not queue.called) and not self.tables.waiting_queues(queue).is_full
 
     def _deliver_or_drop(self, lot: Lot, queue: KeyQueue) -> None:
         self._deliver_messages(lot, queue)
-        self._tables.drop_if_empty(queue.path, lot)
-
-    def _notify_subscribers(self, lot: Lot, path: str) -> None:
-        """Notify the subscribers of new deliveries.  The notification has the last offset only."""
-        if self._streams.by_name:
-            self._streams.emit((Lot.kind, path), MessagePublished(lot.end - 1, None))
+        self.tables.drop_if_empty(queue.path, lot)
 
     def _on_grace_end(self, queue: KeyQueue, piece: Piece) -> None:
-        lot = self._tables.look_up(queue)
+        lot = self.tables.look_up(queue)
         piece.timer = None
         self._forget_message(queue, piece)
         self._deliver_or_drop(lot, queue)
 
     def _on_wait_timeout(self, queue: KeyQueue, piece: Piece) -> None:
-        lot = self._tables.look_up(queue)
+        lot = self.tables.look_up(queue)
         piece.timer = None
         del queue.waiting[queue.ahead_of(piece)]
         piece.expired = True
-        self._tables.waiting_queues(queue).update(queue)
-        lot.deliver(queue, piece)
-        self._notify_subscribers(lot, queue.path)
+        self.tables.waiting_queues(queue).update(queue)
+        self.tables.deliver(lot, queue, piece)
 
     def _forget_message(self, queue: KeyQueue, piece: Piece) -> None:
         """Remove a piece whose message is deleted."""
@@ -347,7 +380,7 @@ class Parking:
         elif not piece.committed:
             lot.withdraw(piece)
         if not piece.committed:
-            self._tables.release_message(lot, piece)
+            self.tables.release_message(lot, piece)
         self._forget_message(queue, piece)
 
     def _set_timeout(self, queue: KeyQueue, piece: Piece, wait_ms: int | None) -> None:
@@ -401,7 +434,7 @@ class Parking:
         lot = self._names.get(claim.path)
         assert type(lot) is Lot, "a claim's lot exists as long as the claim"
         self._consumer_groups.end(lot, claim)
-        self._tables.drop_if_empty(claim.path, lot)
+        self.tables.drop_if_empty(claim.path, lot)
 
     def holdings(self, attachment: Attachment) -> int:
         return len(self._consumer_groups.of_attachment(attachment))
@@ -415,7 +448,7 @@ class Parking:
     def restore(self, rows: msgspec.Raw) -> int:
         found: list[LotRow] = decode(_decode_lots, rows)
         for row in found:
-            lot = self._tables.restored(row.path)
+            lot = self.tables.restored(row.path)
             lot.number, lot.end = row.number, row.end
             for number, *numbers in row.segments:
                 lot.segments[number] = self._logs[number] = MessageSegment(number, *numbers)
@@ -427,19 +460,16 @@ class Parking:
     def restore_queues(self, rows: msgspec.Raw) -> int:
         found: list[KeyQueueRow] = decode(_decode_key_queues, rows)
         for row in found:
-            queue, lot = restored_queue(row), self._tables.restored(row.path)
+            queue, lot = restored_queue(row), self.tables.restored(row.path)
             for piece, each in zip(queue.pieces.values(), row.pieces, strict=True):
                 if each.timer is not None:
                     on_due: Callable[[KeyQueue, Piece], None] = (
                         self._on_wait_timeout if piece.delivery is None else self._on_grace_end
                     )
                     piece.timer = self._timers.restore(each.timer, partial(on_due, queue, piece))
-                if not piece.committed:
-                    self._tables.count(lot, piece, 1)
-                    if piece.delivery is not None:
-                        lot.restore(queue, piece)
+                self.tables.restore_message(lot, queue, piece)
             lot.add(queue)
-            self._tables.add_waiting(queue)
+            self.tables.add_waiting(queue)
             self._names.restore(queue.name, queue)
         return len(found)
 
@@ -451,11 +481,28 @@ class Parking:
     @property
     def lots(self) -> Mapping[str, Lot]:
         """All lots, by path.  Read-only."""
-        return self._tables.by_path
+        return self.tables.by_path
 
     def queues(self) -> list[tuple[str, KeyQueue]]:
         """Return all key queues with their names, in order of names."""
         return self._names.of_type(KeyQueue)
+
+    def awaited_by(self, queue: KeyQueue) -> tuple[str, str]:
+        """Return why the first piece of a queue waits (`ParkedKey.reason`), and for which path."""
+        if not isinstance(queue, JobQueue):
+            return "", queue.lock_path
+        job = queue.first
+        if job is None:
+            return "turn", queue.lock_path
+        if path := self.rooms.find_pause(job.terms.needs):
+            return "paused", path
+        need = next((need for need in job.terms.needs if need.path == job.progress.room), None)
+        if need is not None and need.kind == RATE and self.scheduler.wait_ms(need) != 0:
+            return "rate", need.path
+        is_full = need is not None and need.kind != RATE and self.rooms.free(need) < need.amount
+        return "full" if is_full else "route" if self.rooms.is_slow(
+            job.route
+        ) else "turn", queue.lock_path if need is None else need.path
 
     def locate(self, query: ParkingFetch) -> tuple[ParkingFetched, list[StoredDelivery]] | Failed:
         """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""
@@ -471,7 +518,7 @@ class Parking:
 
     def _query_info(self, query: ParkingInfo) -> ParkingState | Failed:
         lot = self._names.find(query.path, Lot)
-        return lot if isinstance(lot, Failed) else info(lot, query, self._entry.time_ms)
+        return lot if isinstance(lot, Failed) else info(lot, query, self._entry.time_ms, self.awaited_by)
 
     def _query_list(self, query: ParkedList) -> ParkedListing | Failed:
         lot = self._names.find(query.path, Lot)

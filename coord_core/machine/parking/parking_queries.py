@@ -1,6 +1,7 @@
 """Answers queries about parking lots, and checks requests to park.  Changes nothing."""
 
 from bisect import bisect_left
+from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple
 
@@ -79,20 +80,23 @@ def listed(path: str, lot: Lot, now_ms: int) -> ListedLock:
     return ListedLock(path, Lot.kind, PIECES_PER_LOT_MAX, lot.pieces, consumer, lot.pieces - len(lot.offsets))
 
 
-def info(lot: Lot | None, query: ParkingInfo, now_ms: int) -> ParkingState:
+def info(lot: Lot | None, query: ParkingInfo, now_ms: int, awaited_by: Callable[[KeyQueue], tuple[str, str]]) -> ParkingState:
     if lot is None:
         return ParkingState(TopicNumber(0), 0, 0, 0, 0, 0, ())
     limit = max(0, min(query.keys_max, PIECES_NAMED_MAX))
     next_key = f"{query.after}\0"  # Appending a NUL character gives the smallest string that is greater than `after`.
-    keys = tuple(_describe_key(lot.queues[key], now_ms) for (key,) in islice(lot.keys.since((next_key,)), limit))
+    keys = tuple(
+        _describe_key(lot.queues[key], now_ms, *awaited_by(lot.queues[key]))
+        for (key,) in islice(lot.keys.since((next_key,)), limit)
+    )
     claim = claim_of(lot)
     owner = None if claim is None else claim.owner
     return ParkingState(lot.number, lot.pieces, lot.bytes, len(lot.offsets), lot.end, len(lot.queues), keys, owner)
 
 
-def _describe_key(queue: KeyQueue, now_ms: int) -> ParkedKey:
+def _describe_key(queue: KeyQueue, now_ms: int, reason: str, path: str) -> ParkedKey:
     oldest_ms = now_ms - queue.waiting[0].since_ms if queue.waiting else 0
-    return ParkedKey(queue.key, queue.lock_path, len(queue.waiting), len(queue.called), oldest_ms)
+    return ParkedKey(queue.key, path, len(queue.waiting), len(queue.called), oldest_ms, reason)
 
 
 def listing(lot: Lot | None, query: ParkedList, now_ms: int) -> ParkedListing:
@@ -116,33 +120,46 @@ def claim_of(lot: Lot) -> ConsumerClaim | None:
     return None if group is None else group.claim
 
 
-def size_of(operation: Park) -> int:
+def size_of(id: str, message: bytes) -> int:
     """Return the size of a message, as counted against the limits."""
-    return len(operation.message) + len(operation.id.encode()) + RECORD_BYTES
+    return len(message) + len(id.encode()) + RECORD_BYTES
 
 
 # --- checks ----------------------------------------------------------------------------------------------------------------------
 
 
 def check_park(operation: Park) -> Failed | None:
-    for field, text, limit in (("key", operation.key, PIECE_KEY_BYTES_MAX), ("id", operation.id, PIECE_ID_BYTES_MAX)):
-        if not 1 <= failures.utf8_length(text) <= limit:
-            return failures.invalid(field, f"must be 1 to {limit} bytes of UTF-8")
-    if len(operation.message) > MESSAGE_BYTES_MAX:
-        return failures.over_limit("bytes of a message", MESSAGE_BYTES_MAX, len(operation.message))
-    for field, number, limit in (
+    return check_names(operation.key, operation.id) or check_message(
+        operation.message,
+        operation.wait_ms,
         ("permits", operation.permits, PERMITS_MAX),
         ("waiting_max", operation.waiting_max, WAITING_MAX),
         ("grace_ms", operation.grace_ms, GRACE_MS_MAX),
-    ):
+    )
+
+
+def check_names(key: str, id: str) -> Failed | None:
+    for field, text, limit in (("key", key, PIECE_KEY_BYTES_MAX), ("id", id, PIECE_ID_BYTES_MAX)):
+        if not 1 <= failures.utf8_length(text) <= limit:
+            return failures.invalid(field, f"must be 1 to {limit} bytes of UTF-8")
+    return None
+
+
+def check_message(message: bytes, wait_ms: int | None, *numbers: tuple[str, int, int]) -> Failed | None:
+    """`numbers`: other fields, each with its name, its value and its maximum."""
+    if len(message) > MESSAGE_BYTES_MAX:
+        return failures.over_limit("bytes of a message", MESSAGE_BYTES_MAX, len(message))
+    for field, number, limit in numbers:
         if not 1 <= number <= limit:
             return failures.invalid(field, f"must be between 1 and {limit}")
-    return None if operation.wait_ms is None else failures.check_duration("wait_ms", operation.wait_ms, 1)
+    return None if wait_ms is None else failures.check_duration("wait_ms", wait_ms, 1)
 
 
 def check_same_lock(queue: KeyQueue | None, operation: Park) -> Failed | None:
     if queue is None or (queue.lock_path, queue.permits) == (operation.gate, operation.permits):
         return None
+    if type(queue) is not KeyQueue:
+        return failures.invalid("key", "has jobs that wait for several needs")
     return failures.invalid("gate", f"the pieces of this key wait for {queue.lock_path}, {queue.permits} of it each")
 
 

@@ -12,12 +12,13 @@ from coord_core.machine.base.bounds import (
     PIECES_PER_LOT_MAX,
 )
 from coord_core.machine.base.context import Context
+from coord_core.machine.parking.jobs import JobQueue
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, MessageSegment, Piece
 from coord_core.machine.parking.parking_queries import claim_of, size_of
 from coord_core.machine.parking.waiting_queues import WaitingQueues
 from coord_core.protocol.parking import Park
 from coord_core.protocol.results import Failed
-from coord_core.protocol.topics import TopicDeleted, TopicRecord
+from coord_core.protocol.topics import MessagePublished, TopicDeleted, TopicRecord
 from coord_core.types import TopicNumber
 
 
@@ -56,6 +57,15 @@ class ParkingTables:
         self.add_waiting(queue)
         return lot, queue
 
+    def job_queue(self, lot: Lot, path: str, key: str) -> JobQueue:
+        """Return the queue for a job, and create it if necessary.  The caller has checked the key and the limits."""
+        queue = lot.queues.get(key)
+        if queue is None:
+            lot.add(queue := JobQueue(path, key))
+            self._names.add(queue.name, queue)
+        assert isinstance(queue, JobQueue)
+        return queue
+
     def create(self, path: str) -> Lot | Failed:
         """Create a lot at a free path."""
         if len(self.by_path) >= PARKING_LOTS_MAX:
@@ -76,14 +86,23 @@ class ParkingTables:
         if self._streams.by_name:
             self._streams.emit((Lot.kind, path), TopicDeleted(lot.number))
 
-    def store_message(self, lot: Lot, piece: Piece, operation: Park) -> None:
-        entry, size = self._entry, size_of(operation)
+    def deliver(self, lot: Lot, queue: KeyQueue, piece: Piece) -> None:
+        lot.deliver(queue, piece)
+        self.notify_subscribers(lot, queue.path)
+
+    def notify_subscribers(self, lot: Lot, path: str) -> None:
+        """Notify the subscribers of new deliveries.  The notification has the last offset only."""
+        if self._streams.by_name:
+            self._streams.emit((Lot.kind, path), MessagePublished(lot.end - 1, None))
+
+    def store_message(self, lot: Lot, piece: Piece, message: bytes) -> None:
+        entry, size = self._entry, size_of(piece.id, message)
         found = next(reversed(lot.segments.values()), None)
         if found is None or not found.has_capacity(size):
             found = MessageSegment(TopicNumber(entry.index))
             lot.segments[found.number] = self._logs[found.number] = found
         piece.segment, piece.offset, piece.size = found.number, found.add(size), size
-        record = TopicRecord(piece.offset, entry.index, entry.time_ms, operation.message, operation.id.encode())
+        record = TopicRecord(piece.offset, entry.index, entry.time_ms, message, piece.id.encode())
         entry.effects.records.append((found.number, record))
         self.count(lot, piece, 1)
 
@@ -95,6 +114,12 @@ class ParkingTables:
         if not found.left:
             del lot.segments[found.number], self._logs[found.number]
             self._entry.effects.trimmed.append((found.number, None))
+
+    def restore_message(self, lot: Lot, queue: KeyQueue, piece: Piece) -> None:
+        if not piece.committed:
+            self.count(lot, piece, 1)
+            if piece.delivery is not None:
+                lot.restore(queue, piece)
 
     def count(self, lot: Lot, piece: Piece, by: int) -> None:
         lot.pieces += by
@@ -145,6 +170,10 @@ class ParkingTables:
         """Remove an empty key queue."""
         self._names.drop(queue.name)
         lot.remove(queue)
+        if isinstance(queue, JobQueue):
+            return
+        if queue.lock_path in self._entry.awaited_locks.rooms:  # ordered jobs may wait behind this queue
+            self._entry.awaited_locks.may_have_capacity(queue.lock_path)
         waiting_queues = self.waiting_queues(queue)
         waiting_queues.count -= 1
         waiting_queues.update(queue)

@@ -4,7 +4,7 @@ A client acquires or releases a lock for a job, together with the values that re
 between the two changes: the job is always queued, locked or done.  Locks and values know nothing of each other.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from coord_core.machine.base import failures
@@ -19,10 +19,11 @@ from coord_core.types import RequestNumber
 
 
 class Transactions:
-    __slots__ = ("_operations", "_values")
+    __slots__ = ("_on_granted", "_operations", "_values")
 
-    def __init__(self, operations: Mapping[type[Any], OperationHandler], values: Values) -> None:
-        """`operations`: the handlers that acquire and release locks and semaphores."""
+    def __init__(self, operations: Mapping[type[Any], OperationHandler], values: Values, on_granted: Callable[[str], None]) -> None:
+        """`operations`: the handlers that acquire and release locks and semaphores.  `on_granted` is called with `done`."""
+        self._on_granted = on_granted
         self._operations = operations
         self._values = values
 
@@ -42,8 +43,10 @@ class Transactions:
             if found.version:
                 return NotGranted("done")
         result = self._operations[type(acquire)](attachment, request, acquire)
-        if operation.queued is not None and not isinstance(result, Failed | NotGranted):
-            self._values.delete(ValueDelete(*operation.queued))
+        if not isinstance(result, Failed | NotGranted):
+            self._on_granted(operation.done)
+            if operation.queued is not None:
+                self._values.delete(ValueDelete(*operation.queued))
         return result
 
     def _release(self, attachment: Attachment, request: RequestNumber, operation: ReleaseFor) -> Result | None:

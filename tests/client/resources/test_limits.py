@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coord_core import InvalidRequest, LockLost, LostError, NotHolder, RateLimiter, UnsupportedVersion, WrongType
-from coord_core.client.resources.limiter import AsyncRateLimiter, _parse_rate
+from coord_core.client.resources.limiter import AsyncRateLimiter, parse_rate
 from coord_core.protocol.locks import LISTED_KINDS, ListCursor
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
@@ -266,7 +266,7 @@ async def test_grant_that_races_with_cancellation_is_released(shell: AsyncShell,
 
 @pytest.mark.parametrize("per_s", [2855.4515300872113, 197588.61406832642, 1 / 3, Fraction(1, 14 * 86400), Fraction(1, 10**7)])
 def test_calculated_float_rate_is_accepted(per_s: float | Fraction) -> None:
-    permits, per_ms, _ = _parse_rate(per_s, 1)
+    permits, per_ms, _ = parse_rate(per_s, 1)
     assert permits / per_ms * 1000 == pytest.approx(float(per_s), rel=1e-6)
 
 

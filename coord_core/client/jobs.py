@@ -1,0 +1,171 @@
+"""Jobs (`protocol.jobs`) for the Celery plugin: takes all needs of a job in one request, and releases them in one round trip.
+
+Paths in and out are without the client's namespace.  The calls block, and raise what those of a parking lot raise.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from coord_core.client import arguments
+from coord_core.client.blocking.bridge import Bridge
+from coord_core.client.blocking.lock_handle import Grant
+from coord_core.client.resources.limiter import parse_rate
+from coord_core.client.resources.lock_handle import AsyncGrant
+from coord_core.client.session.session import SessionState
+from coord_core.errors import LockLost, NotHolder
+from coord_core.protocol.base import Owner
+from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, PauseInfo, Recheck
+from coord_core.protocol.locks import LockRelease
+from coord_core.protocol.operations import ReleaseFor
+from coord_core.protocol.semaphores import SemaphoreRelease
+from coord_core.types import FencingToken
+
+logger = logging.getLogger("coord.client")
+
+#: For `AcquireAll.owner`, which `Jobs.acquire` fills in.
+NO_OWNER = Owner("", 0, "")
+
+
+def rate_need(path: str, per_s: float, burst: int, amount: int = 1, pauses: tuple[str, ...] = ()) -> Need:
+    """Return the need of a rate, with the same numbers as `Client.rate_limiter` sends."""
+    permits, per_ms, _ = parse_rate(per_s, burst)
+    return Need(RATE, path, amount, burst, permits, per_ms, pauses)
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A lock or the permits of a semaphore, as one of a job's needs."""
+
+    grant: Grant
+    is_lock: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """What a job was granted."""
+
+    parts: Sequence[Part]
+    #: Its rates allow the start after this many seconds.
+    delay_s: float
+
+
+class Jobs:
+    """The jobs of one client."""
+
+    def __init__(self, client: Bridge) -> None:
+        self._client = client
+        self._core = client._inner
+
+    def acquire(self, job: AcquireAll, label: str) -> Taken | Blocked:
+        """Take all needs, or none.  If the caller is interrupted, nothing stays held."""
+        full = self._core.full_path
+        operation = replace(
+            job,
+            path=full(job.path),
+            owner=self._core._owner_with_label(label),
+            needs=tuple(replace(need, path=full(need.path), pauses=tuple(map(full, need.pauses))) for need in job.needs),
+            done=job.done and full(job.done),
+            queued=job.queued and (full(job.queued[0]), job.queued[1]),
+            own_lock=job.own_lock and full(job.own_lock),
+            wait=job.wait and replace(job.wait, done=job.wait.done and full(job.wait.done)),
+        )
+        held = [(need.path, need.kind == LOCK) for need in job.needs if need.kind != RATE]
+        held += [(job.own_lock, True)] if job.own_lock else []
+        return self._client.run(partial(self._acquire, operation, held), self._undo)
+
+    async def _acquire(self, operation: AcquireAll, held: list[tuple[str, bool]]) -> Taken | Blocked:
+        driver = self._core.driver()
+        if driver.work.is_stopping:
+            self._core.check_caller_works()
+        call, future = driver.submit(operation)
+        try:
+            answer: AllGranted | Blocked = await future
+        except asyncio.CancelledError:
+            if isinstance(late := driver.withdraw(call, future, operation.path), AllGranted):
+                for path, is_lock in held:
+                    if driver.session.holds(full := self._core.full_path(path), late.token):
+                        driver.submit_and_forget((LockRelease if is_lock else SemaphoreRelease)(full, late.token))
+            raise
+        if isinstance(answer, Blocked):
+            return replace(answer, path=answer.path.removeprefix(self._core.url.namespace))
+        return Taken([self._part(path, answer.token, is_lock=is_lock) for path, is_lock in held], answer.delay_ms / 1000)
+
+    def _part(self, path: str, token: FencingToken, *, is_lock: bool) -> Part:
+        core, session = self._core, self._core.driver().session
+        if session.session_id is None or session.attachment_id is None:
+            raise LockLost(f"{path} was granted, but the session ended at the same moment")
+
+        async def query_holder(token: FencingToken) -> Any:
+            return await (core.lock(path) if is_lock else core.semaphore(path, 1))._query_holder(token)
+
+        grant = AsyncGrant(path, token, session.session_id, session.attachment_id, core, query_holder)
+        return Part(Grant(grant, self._client), is_lock)
+
+    async def _undo(self, taken: Taken | Blocked) -> None:
+        if isinstance(taken, Taken):
+            await self._release(taken.parts, 0, None, wait=False)
+
+    def release(self, parts: Sequence[Part], *, quarantine: float = 0, done: tuple[str, float] | None = None, wait: bool) -> None:
+        """Release what is still held of these parts, even if the caller is interrupted.  Raises as `DistributedLock.release` does.
+
+        The first part is released last: with a quarantine if it is a lock, and with the path and the TTL of the job's mark.
+        """
+        quarantine_ms = arguments.closed_ms("quarantine", quarantine)
+        self._client.run(partial(self._release, parts, quarantine_ms, done, wait=wait), finish=True, wait=wait)
+
+    async def _release(self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, *, wait: bool) -> None:
+        driver, answers, lost = self._core.driver(), [], None
+        for part in reversed(parts):
+            grant, path = part.grant, self._core.full_path(part.grant.path)
+            if driver.session.session_id != grant.session_id:
+                driver.let_go(path, grant.token)
+                lost = LockLost(f"{grant.path} was lost with its session: {self._core.why_lost(grant.session_id)}")
+            elif driver.session.holds(path, grant.token) or driver.session.revocation(path, grant.token):
+                is_first = part is parts[0]
+                release: Any = (
+                    LockRelease(path, grant.token, quarantine_ms * is_first)
+                    if part.is_lock
+                    else SemaphoreRelease(path, grant.token)
+                )
+                if done is not None and is_first:
+                    release = ReleaseFor(release, self._core.full_path(done[0]), max(1, round(1000 * done[1])))
+                answers.append(driver.submit(release, can_wait=not wait)[1])
+                answers[-1].add_done_callback(partial(self._log_failure, grant.path, is_awaited=wait))
+        if lost is not None:
+            raise lost
+        for answer in answers if wait else ():
+            try:
+                await answer
+            except NotHolder as error:
+                raise LockLost(f"it was lost before it was released: {error.message}") from error
+
+    def _log_failure(self, path: str, answer: "asyncio.Future[Any]", *, is_awaited: bool) -> None:
+        error = None if answer.cancelled() else answer.exception()
+        if error is not None and not is_awaited and self._core.driver().session.state is not SessionState.CLOSED:
+            logger.error("the release of %s has failed, or was not confirmed: %s", path, error)
+
+    def recheck(self, path: str, after: str = "") -> str:
+        """Recheck the next keys of a lot; return the last one, or "" if there are no more."""
+        return str(self._run(Recheck(self._core.full_path(path), after)).after)
+
+    def pause(self, path: str, seconds: float | None, keep_s: float = 0) -> float:
+        """Pause a path, or end its pause with None; return for how many seconds it is paused now."""
+        pause_ms = None if seconds is None else round(1000 * seconds)
+        return int(self._run(Pause(self._core.full_path(path), pause_ms, round(1000 * keep_s))).left_ms) / 1000
+
+    def paused_s(self, path: str) -> float:
+        """Return for how many seconds a path is still paused."""
+
+        async def ask() -> int:
+            return int((await self._core.driver().ask(PauseInfo(self._core.full_path(path)))).left_ms)
+
+        return self._client.run(ask) / 1000
+
+    def _run(self, operation: Recheck | Pause) -> Any:
+        return self._client.run(lambda: self._core.driver().run(operation, operation.path))

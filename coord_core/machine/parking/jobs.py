@@ -1,0 +1,144 @@
+"""The data of parked jobs, and their rows in a snapshot.  `scheduler` has the rules.
+
+A job is a piece (`key_queues`) with needs.  Each has a name of its own, so that a snapshot writes a long queue job by job.  All
+lists of jobs are sorted by fields of the jobs, and a restore rebuilds them.
+"""
+
+from bisect import bisect_left, insort
+from operator import attrgetter
+from typing import ClassVar
+
+import msgspec
+
+from coord_core.machine.base.timers import Timer, TimerRow
+from coord_core.machine.parking.key_queues import KeyQueue, Piece, PieceRow, piece_row
+from coord_core.protocol.jobs import Need
+from coord_core.types import LogIndex
+
+#: The approximate size of a job without its needs, and of a need without its paths.
+_JOB_BYTES, _NEED_BYTES = 128, 32
+
+_order = attrgetter("position", "number")
+
+
+class Terms(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What the client has said about a job: see `AcquireAll` and `Wait`.  Equal jobs of a queue share one object."""
+
+    needs: tuple[Need, ...]
+    ordered: bool
+    route: str
+    group: str
+    claim_ms: int
+
+    @property
+    def size(self) -> int:
+        paths = sum(_NEED_BYTES + len(need.path) + sum(map(len, need.pauses)) for need in self.needs)
+        return paths + len(self.route) + len(self.group)
+
+
+class Progress(msgspec.Struct, array_like=True, gc=False):
+    """What has happened to a job since it was first parked."""
+
+    #: When it became the first of its queue, and when it got its place in a line, as numbers from `Timers.new_number`.  0: never.
+    rank: int = 0
+    place: int = 0
+    #: The room in whose line it waits.  Empty: it is not the first of its queue, or it was delivered.
+    room: str = ""
+    #: Whether it waits for its route, too (`Rooms.set_stalled`).
+    is_stalled: bool = False
+    #: How often it has moved from the line of one need to that of another.
+    moves: int = 0
+    #: It claims this many of its needs, from the first on.  Even jobs that have a turn respect a firm claim.
+    claims: int = 0
+    is_firm: bool = False
+    #: When it got its last turn, and whether that was a turn without room.
+    called_ms: int = 0
+    is_probe: bool = False
+    #: Whether its claim has expired, and it has not come back yet.
+    is_late: bool = False
+    #: How often it has come back without finding room, and how long its last trip took.
+    misses: int = 0
+    trip_ms: int = 0
+
+
+class Job(Piece):
+    __slots__ = ("collecting", "done", "number", "progress", "queue", "terms")
+
+    kind: ClassVar[str] = "job"
+
+    def __init__(self, id: str, number: LogIndex, queue: "JobQueue", terms: Terms, progress: Progress) -> None:
+        super().__init__(id, number, 0, 0)
+        #: The index of the entry that has parked it last.
+        self.number = number
+        self.queue = queue
+        other = queue.waiting[-1] if queue.waiting else None
+        self.terms: Terms = other.terms if isinstance(other, Job) and other.terms == terms else terms
+        self.progress = progress
+        #: See `Wait.done`.
+        self.done = ""
+        #: Fires when it gives up the needs that it has claimed while it waits.
+        self.collecting: Timer | None = None
+
+    @property
+    def name(self) -> str:
+        return f"job:{self.number}"
+
+    @property
+    def route(self) -> str:
+        return route_path(self.queue.path, self.terms.route)
+
+
+class JobQueue(KeyQueue):
+    __slots__ = ("doubted", "first")
+
+    kind: ClassVar[str] = "job queue"
+
+    def __init__(self, path: str, key: str) -> None:
+        super().__init__(path, key, "", 0)  # `lock_path` is only shown: it is the first need of the job that was parked last
+        #: The job that waits in a line.
+        self.first: Job | None = None
+        #: The jobs that were parked before this index may have other needs by now (`Recheck`).
+        self.doubted = LogIndex(0)
+
+    def enqueue(self, piece: Piece) -> None:
+        insort(self.waiting, piece, key=_order)
+
+    def ahead_of(self, piece: Piece) -> int:
+        return bisect_left(self.waiting, _order(piece), key=_order)
+
+    def next_job(self) -> Job | None:
+        """Return the job that gets the next turn.  None: none waits, or it has to wait for an earlier turn."""
+        job = self.waiting[0] if self.waiting else None
+        assert job is None or isinstance(job, Job)
+        return None if job is None or (job.terms.ordered and self.called) else job
+
+
+class JobRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    path: str
+    key: str
+    number: LogIndex
+    piece: PieceRow
+    terms: Terms
+    progress: Progress
+    collecting: TimerRow | None
+    done: str
+
+
+class JobQueueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    path: str
+    key: str
+    lock_path: str
+    doubted: LogIndex
+
+
+def job_row(job: Job) -> tuple[JobRow, int]:
+    queue, collecting = job.queue, None if job.collecting is None else job.collecting.row()
+    # A row can be encoded later, so it needs a copy of what changes.
+    progress = msgspec.structs.replace(job.progress)
+    row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done)
+    return row, _JOB_BYTES + sum(map(len, (queue.path, queue.key, job.id, progress.room, job.done))) + job.terms.size
+
+
+def route_path(lot_path: str, route: str) -> str:
+    """Return the name of a route's room; "" if the route is unknown.  No path starts like this."""
+    return route and f"route:{len(lot_path)}:{lot_path}{route}"

@@ -1,0 +1,431 @@
+"""Decides which parked job gets the next turn.  ADR 95 has the rules and their reasons; `admission` starts and parks jobs.
+
+After each entry, this holds, unless the entry has reached its limit of work and a timer continues:
+
+- The next job of each queue waits in exactly one line.
+- The first job of a room is kept back by that room.  A stalled job's route takes no turns.
+
+A job that was delivered is in one of these states:
+
+- *on time*: it claims all its needs, and its timer ends the claim.
+- *late*: it claims nothing.  Once its delivery is committed, its timer removes it.
+- *expired*: it is removed with the commit.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import msgspec
+
+from coord_core.machine.base.bounds import (
+    CALL_AHEAD_MS,
+    COLLECT_MS_MAX,
+    COLLECT_MS_MIN,
+    MISSES_MAX,
+    MOVES_MAX,
+    ROUTE_PAUSE_MS_MAX,
+    SLICE_EVERY_MS,
+)
+from coord_core.machine.base.context import Context
+from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
+from coord_core.machine.base.snapshot_format import decode
+from coord_core.machine.base.timers import Timer
+from coord_core.machine.parking.jobs import Job, JobQueue, JobQueueRow, JobRow, job_row
+from coord_core.machine.parking.key_queues import KeyQueue, restore_piece
+from coord_core.machine.parking.parking_tables import ParkingTables
+from coord_core.machine.parking.rooms import Rooms
+from coord_core.protocol.jobs import CLAIM_MS_MAX, RATE, Need
+
+#: Looking at a job counts as this many changed items, and one more for each need.
+_JOB_WORK = 4
+
+_decode_jobs = msgspec.msgpack.Decoder(list[JobRow]).decode
+_decode_queues = msgspec.msgpack.Decoder(list[JobQueueRow]).decode
+
+
+class Obstacle(NamedTuple):
+    """What keeps a job back."""
+
+    #: The room to wait for.
+    path: str
+    #: The index of the need.  None: a pause, or pieces that were parked earlier.
+    need: int | None = None
+    #: For a rate: when to look again.
+    wait_ms: int | None = None
+
+
+class Scheduler(WithoutHolders):
+    __slots__ = ("_by_done", "_entry", "_names", "_rooms", "_tables", "_timers", "needs_bytes")
+
+    named = Job
+    operations: Mapping[type[Any], OperationHandler] = {}
+    queries: Mapping[type[Any], QueryHandler] = {}
+    watched: Mapping[str, StateOf] = {}
+
+    def __init__(self, context: Context, tables: ParkingTables, rooms: Rooms) -> None:
+        self._entry = context.entry
+        self._names = context.names
+        self._timers = context.timers
+        self._tables = tables
+        self._rooms = rooms
+        #: The jobs that have a turn, by `Job.done`.
+        self._by_done: dict[str, set[Job]] = {}
+        #: The size of the terms of all jobs.
+        self.needs_bytes = 0
+
+    # --- jobs come and go --------------------------------------------------------------------------------------------------------
+
+    def add(self, job: Job, message: bytes, wait_ms: int | None) -> None:
+        """Park a job.  The caller has checked the limits."""
+        queue = job.queue
+        self._tables.store_message(self._tables.look_up(queue), job, message)
+        self._names.add(job.name, job)
+        self.needs_bytes += job.terms.size + len(job.done)
+        queue.pieces[job.id], queue.lock_path = job, job.terms.needs[0].path
+        queue.enqueue(job)
+        if wait_ms is not None:
+            job.timer = self._timers.set(self._entry.time_ms + wait_ms, partial(self._on_timer, job))
+
+    def remove(self, job: Job) -> None:
+        """Remove a job in any state, with its message.  Call `advance` afterwards."""
+        queue, lot = job.queue, self._tables.look_up(job.queue)
+        self.end_claims(job)
+        self._set_late(job, is_late=False)
+        if job.delivery is None:
+            self._stop_waiting(job)
+        elif not job.committed:
+            lot.withdraw(job)
+        if not job.committed:
+            self._tables.release_message(lot, job)
+        job.timer = self._cancel(job.timer)
+        self._names.drop(job.name)
+        self.needs_bytes -= job.terms.size + len(job.done)
+        del queue.pieces[job.id]
+        if queue.called.pop(job.id, None) is not None and job.done:
+            self._by_done[job.done].remove(job)
+            if not self._by_done[job.done]:
+                del self._by_done[job.done]
+
+    def advance(self, queue: JobQueue, *, probes: bool = False) -> None:
+        """Let the next job of a queue that has changed wait in a line, or remove the queue if it is empty.
+
+        `probes`: give that job a turn without room if its needs are in doubt.
+        """
+        job = queue.next_job()
+        if probes and job is not None and job.number < queue.doubted:
+            self._call(job, is_probe=True)
+        elif job is not queue.first:
+            if queue.first is not None:
+                self._leave_line(queue.first)
+            if job is not None:
+                self._join_first_line(job)
+        if not queue.pieces:
+            self._tables.remove_queue(self._tables.look_up(queue), queue)
+
+    def drop(self, job: Job) -> None:
+        """Remove a job that will not start, and go on with its queue."""
+        self.remove(job)
+        self.advance(job.queue, probes=job.delivery is not None and not job.expired)
+
+    def committed(self, job: Job) -> None:
+        """The consumer has committed the job's delivery."""
+        self._names.will_change(job.name, job)
+        job.committed = True
+        if job.expired:
+            self.drop(job)
+        elif not job.progress.claims:
+            self.start_grace(job)
+
+    def came_back(self, job: Job) -> None:
+        """A worker has the job's turn, which therefore needs no claim any more."""
+        if self._rooms.is_slow(job.route):
+            route, is_paused = self._rooms.touch(job.route), self._rooms.paused_ms(job.route)
+            if job.progress.is_late:
+                route.paused_until_ms = self._entry.time_ms + route.backoff_ms  # the other late turns are probably not lost, either
+            elif job.progress.claims and not is_paused:
+                route.backoff_ms = 0
+        self._set_late(job, is_late=False)
+        self.end_claims(job)
+
+    def granted_for(self, done: str) -> None:
+        """`AcquireFor` has granted a lock for the job with this mark.  That ends its turn."""
+        for job in sorted(self._by_done.get(done, ()), key=attrgetter("number")):
+            lot = self._tables.look_up(job.queue)
+            self.came_back(job)
+            self.drop(job)
+            self._tables.drop_if_empty(job.queue.path, lot)
+
+    def start_grace(self, job: Job) -> None:
+        """Remember a turn that has no claim for its grace period, which starts when it is committed."""
+        job.timer = self._cancel(job.timer)
+        if job.committed:
+            job.timer = self._timers.set(self._entry.time_ms + job.grace_ms, partial(self._on_timer, job))
+
+    def _stop_waiting(self, job: Job) -> None:
+        if job.progress.room:
+            self._leave_line(job)
+        del job.queue.waiting[job.queue.ahead_of(job)]
+        job.timer = self._cancel(job.timer)
+
+    def _on_timer(self, job: Job) -> None:
+        lot = self._tables.look_up(job.queue)
+        self._names.will_change(job.name, job)
+        job.timer = None
+        if job.delivery is None:
+            self._stop_waiting(job)
+            job.expired = True
+            self._tables.deliver(lot, job.queue, job)
+            self.advance(job.queue)
+        elif job.progress.claims:
+            self._set_late(job, is_late=True)
+            self.end_claims(job)
+            self.start_grace(job)
+        else:
+            self.drop(job)
+            self._tables.drop_if_empty(job.queue.path, lot)
+
+    def _set_late(self, job: Job, *, is_late: bool) -> None:
+        """A late turn pauses its route.  The route is as fast as before when no turn is late any more."""
+        if job.progress.is_late == is_late or not job.route:
+            return
+        self._names.will_change(job.name, job)
+        job.progress.is_late, route = is_late, self._rooms.touch(job.route)
+        route.late += 1 if is_late else -1
+        if not route.late:
+            route.paused_until_ms = route.backoff_ms = 0
+        elif is_late and not (route.backoff_ms and self._rooms.paused_ms(job.route)):
+            route.backoff_ms = min(ROUTE_PAUSE_MS_MAX, 2 * route.backoff_ms or job.terms.claim_ms)
+            route.paused_until_ms = self._entry.time_ms + route.backoff_ms
+
+    # --- lines -------------------------------------------------------------------------------------------------------------------
+
+    def serve(self, path: str) -> None:
+        """At the end of an entry: let the jobs in the line of a room that has changed go on, as far as they can."""
+        room, wait_ms = self._rooms.by_path.get(path), None
+        if room is None:
+            return
+        while (job := room.first) is not None:
+            if self._entry.work_left <= 0:
+                wait_ms = SLICE_EVERY_MS
+                break
+            if path == job.route:
+                if not self._rooms.takes_turns(path):
+                    break
+                self._entry.effects.work += _JOB_WORK
+                self._rooms.set_stalled(job, is_stalled=False)
+                self.serve(job.progress.room)
+            elif not self._rooms.takes_turns(job.route):
+                self._entry.effects.work += _JOB_WORK
+                self.end_claims(job)
+                self._rooms.set_stalled(job, is_stalled=True)
+            elif (obstacle := self._find_obstacle(job)) is None:
+                self._call(job, is_probe=False)
+            elif obstacle.path != path:
+                self._move(job, obstacle)
+            else:
+                if obstacle.need is None:
+                    self.end_claims(job)
+                wait_ms = obstacle.wait_ms
+                break
+        self._rooms.sleep(room, wait_ms)
+
+    def _find_obstacle(self, job: Job) -> Obstacle | None:
+        """Return what keeps a job from getting a turn; its present room, if that does."""
+        needs, progress, lot_path = job.terms.needs, job.progress, job.queue.path
+        self._entry.effects.work += _JOB_WORK + len(needs)
+        if path := self._rooms.find_pause(needs):
+            return Obstacle(path)
+        if job.terms.ordered and type(self._tables.by_path[lot_path].queues.get(needs[0].path)) is KeyQueue:
+            return Obstacle(needs[0].path)
+        for index, need in sorted(enumerate(needs), key=lambda each: each[1].path != progress.room):
+            room, is_claimed = self._rooms.by_path.get(need.path), index < progress.claims
+            wait_ms = self.wait_ms(need, own=need.amount * is_claimed, ahead_ms=CALL_AHEAD_MS)
+            if wait_ms != 0:
+                return Obstacle(need.path, index, wait_ms)
+            if room is not None and not is_claimed and (other := room.first) and other.progress.place < progress.place:
+                return Obstacle(need.path, index)
+        return None
+
+    def wait_ms(self, need: Need, *, own: int = 0, ahead_ms: int = 0) -> int | None:
+        """Return in how long a need has room that no other job claims.  0: it has.  None: only when something is released.
+
+        `own`: the amount that the job itself claims.  `ahead_ms`: a rate has room this much earlier.
+        """
+        room = self._rooms.by_path.get(need.path)
+        claimed, firm = (0, 0) if room is None else (room.claimed - own, room.firm - own)
+        if need.kind != RATE:
+            return 0 if self._rooms.free(need) - claimed >= need.amount else None
+        bucket = self._rooms.bucket(need)
+        amount = min(need.amount, bucket.burst)
+        paced_ms = self._rooms.pace(need, bucket).ms_until(amount * bucket.per_ms)
+        wait_ms = max(0, paced_ms - ahead_ms, bucket.ms_until((bucket.wanted + firm + amount) * bucket.per_ms) - ahead_ms)
+        return None if wait_ms and firm + amount > bucket.burst else wait_ms
+
+    def _join_first_line(self, job: Job) -> None:
+        self._names.will_change(job.name, job)
+        progress = job.progress
+        if not progress.rank:
+            progress.rank = progress.place = self._timers.new_number()
+        obstacle = self._find_obstacle(job)
+        job.queue.first = job
+        # A job without an obstacle gets its turn when that line is served.
+        self._rooms.join_line(job.terms.needs[0].path if obstacle is None else obstacle.path, job)
+
+    def _leave_line(self, job: Job) -> None:
+        self.end_claims(job)
+        self._rooms.leave_line(job)
+        job.queue.first = None
+
+    def _move(self, job: Job, obstacle: Obstacle) -> None:
+        """Move a job to another line.  If it has moved often, it claims the needs before the one that it waits for."""
+        self._names.will_change(job.name, job)
+        progress = job.progress
+        if obstacle.need is not None and any(need.path == progress.room for need in job.terms.needs):
+            progress.moves += 1
+        self._rooms.leave_line(job)
+        self._rooms.join_line(obstacle.path, job)
+        if not obstacle.need or progress.moves < MOVES_MAX:
+            self.end_claims(job)
+            return
+        self._claim(job, obstacle.need, is_firm=True)
+        if job.collecting is None:
+            patience_ms = min(COLLECT_MS_MAX, max(COLLECT_MS_MIN, self._entry.time_ms - job.since_ms))
+            job.collecting = self._timers.set(self._entry.time_ms + patience_ms, partial(self._stop_collecting, job))
+
+    def _stop_collecting(self, job: Job) -> None:
+        self._names.will_change(job.name, job)
+        job.collecting, job.progress.moves = None, 0
+        self.end_claims(job)
+
+    # --- turns and claims --------------------------------------------------------------------------------------------------------
+
+    def _call(self, job: Job, *, is_probe: bool) -> None:
+        """Give the next job of a queue its turn."""
+        queue, progress, now_ms = job.queue, job.progress, self._entry.time_ms
+        self._names.will_change(job.name, job)
+        self._entry.effects.work += _JOB_WORK
+        self._stop_waiting(job)
+        self._add_called(job)
+        self._tables.deliver(self._tables.look_up(queue), queue, job)
+        progress.called_ms, progress.is_probe = now_ms, is_probe
+        if not is_probe:
+            for need in job.terms.needs:
+                if need.kind == RATE:
+                    self._rooms.charge_pace(need)
+            is_firm = progress.misses >= MISSES_MAX
+            self._claim(job, len(job.terms.needs), is_firm=is_firm)
+            claim_ms = max(job.terms.claim_ms, min(CLAIM_MS_MAX, 2 * progress.trip_ms * is_firm))
+            job.timer = self._timers.set(now_ms + claim_ms, partial(self._on_timer, job))
+        self.advance(queue)
+
+    def _add_called(self, job: Job) -> None:
+        job.queue.called[job.id] = job
+        if job.done:
+            self._by_done.setdefault(job.done, set()).add(job)
+
+    def end_claims(self, job: Job) -> None:
+        self._names.will_change(job.name, job)
+        job.collecting = self._cancel(job.collecting)
+        self._claim(job, 0, is_firm=False)
+
+    def _claim(self, job: Job, count: int, *, is_firm: bool) -> None:
+        """Let a job claim its first `count` needs, instead of those that it has claimed."""
+        progress = job.progress
+        for sign in (-1, 1):
+            for path, amount in _claims_of(job):
+                room = self._rooms.touch(path)
+                room.claimed += sign * amount
+                room.firm += sign * amount * progress.is_firm
+            progress.claims, progress.is_firm = count, is_firm
+
+    def _cancel(self, timer: Timer | None) -> Timer | None:
+        if timer is not None:
+            self._timers.cancel(timer)
+        return None
+
+    # --- the `Resource` interface -------------------------------------------------------------------------------------------------
+
+    def state(self) -> list[Any]:
+        return [msgspec.to_builtins(job_row(job)[0]) for _, job in self._names.of_type(Job)]
+
+    def row(self, path: str, job: Job) -> tuple[JobRow, int]:
+        return job_row(job)
+
+    def restore(self, rows: msgspec.Raw) -> int:
+        found: list[JobRow] = decode(_decode_jobs, rows)
+        for row in found:
+            queue, lot = _restored_queue(self._tables, row.path, row.key), self._tables.restored(row.path)
+            job = queue.pieces[row.piece.id] = Job(row.piece.id, row.number, queue, row.terms, row.progress)
+            restore_piece(job, row.piece)
+            job.done = row.done
+            if job.delivery is None:
+                queue.enqueue(job)
+            elif not job.expired:
+                self._add_called(job)
+            self._tables.restore_message(lot, queue, job)
+            if row.piece.timer is not None:
+                job.timer = self._timers.restore(row.piece.timer, partial(self._on_timer, job))
+            if row.collecting is not None:
+                job.collecting = self._timers.restore(row.collecting, partial(self._stop_collecting, job))
+            if job.progress.room:
+                queue.first = job
+                with self._rooms.restored(job.progress.room).changing(job) as line:
+                    line.add(job)
+            if job.progress.is_stalled:
+                self._rooms.restored(job.route).heads.add((job.progress.rank, job))
+            if job.progress.is_late:
+                self._rooms.restored(job.route).late += 1
+            for path, amount in _claims_of(job):
+                room = self._rooms.restored(path)
+                room.claimed += amount
+                room.firm += amount * job.progress.is_firm
+            self.needs_bytes += job.terms.size + len(job.done)
+            self._names.restore(job.name, job)
+        return len(found)
+
+
+class JobQueues(WithoutHolders):
+    """Writes what belongs to a queue of jobs, and not to one of its jobs, to snapshots."""
+
+    __slots__ = ("_names", "_tables")
+
+    named = JobQueue
+    operations: Mapping[type[Any], OperationHandler] = {}
+    queries: Mapping[type[Any], QueryHandler] = {}
+    watched: Mapping[str, StateOf] = {}
+
+    def __init__(self, context: Context, tables: ParkingTables) -> None:
+        self._names = context.names
+        self._tables = tables
+
+    def state(self) -> list[Any]:
+        return [(name, queue.lock_path, queue.doubted) for name, queue in self._names.of_type(JobQueue)]
+
+    def row(self, path: str, queue: JobQueue) -> tuple[JobQueueRow, int]:
+        return JobQueueRow(queue.path, queue.key, queue.lock_path, queue.doubted), len(path) + len(queue.lock_path)
+
+    def restore(self, rows: msgspec.Raw) -> int:
+        found: list[JobQueueRow] = decode(_decode_queues, rows)
+        for row in found:
+            queue = _restored_queue(self._tables, row.path, row.key)
+            queue.lock_path, queue.doubted = row.lock_path, row.doubted
+            self._names.restore(queue.name, queue)
+        return len(found)
+
+
+def _claims_of(job: Job) -> list[tuple[str, int]]:
+    """Return the rooms that a job claims, with the amounts."""
+    claims = [(need.path, need.amount) for need in job.terms.needs[: job.progress.claims]]
+    return [*claims, (job.route, 1)] if claims and job.delivery is not None and job.terms.route else claims
+
+
+def _restored_queue(tables: ParkingTables, path: str, key: str) -> JobQueue:
+    """Return a queue during a restore.  The rows of its jobs can come before its own."""
+    lot = tables.restored(path)
+    if key not in lot.queues:
+        lot.add(JobQueue(path, key))
+    queue = lot.queues[key]
+    assert isinstance(queue, JobQueue), "a key has one kind of queue"
+    return queue

@@ -1,0 +1,158 @@
+"""Jobs: work that needs several locks, permits and rates at once, and is parked until it can have all of them (ADR 95).
+
+A job's *turn* is a delivery of its lot (`parking`), and claims the room for a short time.  Only `AcquireAll` grants anything.
+"""
+
+import msgspec
+
+from coord_core.protocol.base import AnswerStruct, OperationStruct, Owner, QueryStruct, ResultStruct
+from coord_core.protocol.parking import GRACE_MS_DEFAULT
+from coord_core.types import FencingToken
+
+#: The kinds of needs.
+LOCK, PERMITS, RATE = "lock", "permits", "rate"
+
+#: Maximum number of needs of a job, and of pauses of a need.
+NEEDS_MAX = 128
+PAUSES_MAX = 2
+#: Maximum number of jobs that wait under one key.
+JOBS_WAITING_MAX = 200_000
+#: For how long a turn claims its room: by default, and at most.
+CLAIM_MS_DEFAULT = 2_000
+CLAIM_MS_MAX = 600_000
+#: A job that has a turn is granted a rate up to this long before the rate allows its start.
+DELAY_MS_MAX = 300
+
+
+class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A lock, permits of a semaphore, or permits of a rate limiter.  The numbers of the latest caller apply."""
+
+    kind: str
+    path: str
+    amount: int = 1
+    #: The limit of the semaphore, or the burst of the rate limiter.
+    limit: int = 1
+    #: A rate is `permits` every `per_ms` milliseconds.
+    permits: int = 0
+    per_ms: int = 0
+    #: The job does not start while one of these paths is paused.
+    pauses: tuple[str, ...] = ()
+
+
+class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a job is parked if it cannot start."""
+
+    message: bytes
+    #: After this time, the message is delivered marked as expired.  None: it waits without a limit.
+    wait_ms: int | None = None
+    #: Do not park it if this many jobs wait under its key, unless it has had a turn, or they wait for a rate or a pause.
+    waiting_max: int = JOBS_WAITING_MAX
+    claim_ms: int = CLAIM_MS_DEFAULT
+    #: For how long a late turn is remembered after its commit.  An ordered queue waits that long.
+    grace_ms: int = GRACE_MS_DEFAULT
+    #: The jobs of a group have one place together among those that wait for the same need.  Empty: its key is its group.
+    group: str = ""
+    #: Park it even if it could start, and replace the message of a waiting job with this id.
+    replace: bool = False
+    #: Its turn also ends when `AcquireFor` is granted with this `done`, as a client of an earlier release does it.
+    done: str = ""
+
+
+class AcquireAll(OperationStruct, frozen=True, tag=46):
+    """Take all needs of a job, or none.  Answers `AllGranted` or `Blocked`, at once.  Not for detached sessions."""
+
+    #: The parking lot, and the job's key and id in it.
+    path: str
+    key: str
+    id: str
+    owner: Owner
+    #: A job that competes for several needs claims them in this order.  All jobs should use the same.
+    needs: tuple[Need, ...]
+    #: The key under which the job has got a turn.  Then it does not give way to jobs that wait.  The turn ends with the grant.
+    turn: str = ""
+    #: Do not give way to jobs that wait, even without a turn.
+    overtakes: bool = False
+    #: Whether the job waits until the earlier ones of its key have started, and for the pieces that are parked under the path of
+    #: its first need.
+    ordered: bool = False
+    #: How turns reach a worker, such as the name of a queue.  A route whose turns do not come back gets fewer.  Empty: unknown.
+    route: str = ""
+    #: The path of a value that marks the job as done, and the path and version of one that marks it as queued: see `AcquireFor`.
+    done: str = ""
+    queued: tuple[str, int] | None = None
+    #: The path of one more lock to take, which only copies of the job use.
+    own_lock: str = ""
+    #: Treat a holder of the first need as a copy of the job if it has the label of `owner`.
+    checks_label: bool = False
+    #: None: do not park it.
+    wait: Wait | None = None
+
+    @property
+    def held_paths(self) -> list[str]:
+        """The paths of the locks and semaphores."""
+        paths = [need.path for need in self.needs if need.kind != RATE]
+        return [*paths, self.own_lock] if self.own_lock else paths
+
+
+class AllGranted(ResultStruct, frozen=True, tag=44):
+    """The attachment holds all locks and permits under this token, until it releases each of them or ends."""
+
+    token: FencingToken
+    #: The rates were charged for a start after this many milliseconds.
+    delay_ms: int = 0
+
+
+class Blocked(ResultStruct, frozen=True, tag=45):
+    """The job cannot start.  Expected, so not an error."""
+
+    #: "done": it is done already.  "copy": a copy of it runs.  Neither is parked.  "full": a lock is held or closed, or a semaphore
+    #: lacks permits.  "paused".  "rate".  "parked": other jobs go first.
+    reason: str
+    #: What is in the way.
+    path: str = ""
+    #: For "full" and "copy": the holder, or the last holder of a closed lock.  Of a semaphore: the copy, or else the oldest holder.
+    holder: Owner | None = None
+    #: The number of other jobs that wait under its key.
+    waiting: int = 0
+    is_parked: bool = False
+
+
+class Recheck(OperationStruct, frozen=True, tag=47):
+    """Give the first job of each key a turn without room, because its needs may have changed.  Answers `Rechecked`.
+
+    If that job is unparked or comes back without one of its needs, the next one follows, and so on.
+    """
+
+    path: str
+    #: Start after this key.
+    after: str = ""
+
+
+class Rechecked(ResultStruct, frozen=True, tag=46):
+    #: The last key that was handled, if there may be more.  Empty: there are none.
+    after: str
+
+
+class Pause(OperationStruct, frozen=True, tag=48):
+    """Start no job that names this path in its `pauses`.  Of two pauses, the later end counts.  Answers `Paused`."""
+
+    path: str
+    #: None: end the pause now.
+    pause_ms: int | None
+    #: For this long after the end, the rates of these jobs count as if they had had one permit at the end.
+    keep_ms: int = 0
+
+
+class Paused(ResultStruct, frozen=True, tag=47):
+    left_ms: int
+
+
+class PauseInfo(QueryStruct, frozen=True, tag=43):
+    """For how long a path is paused.  Answers `PauseState`."""
+
+    path: str
+
+
+class PauseState(AnswerStruct, frozen=True, tag=143):
+    #: 0: it is not paused.
+    left_ms: int
