@@ -134,6 +134,16 @@ def limit_key(
         ) from None
 
 
+def limit_cost(
+    parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any], *, cost: Callable[..., Any]
+) -> Any:
+    """Return what the `cost` function of a limit returns.  Raises `ValueError` if an argument is not found."""
+    try:
+        return _call_function(cost, parameters, args, kwargs)
+    except _NotFoundError as error:
+        raise ValueError(f"the cost of a limit needs the argument {error}, which was not found in the call") from None
+
+
 def _key_of_option(
     key: str | KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str:
@@ -220,16 +230,21 @@ def _is_same(value: Any, default: Any) -> bool:
         return False
 
 
+def _call_function(
+    function: Callable[..., Any], parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    if not inspect.isfunction(function):
+        return function(*args, **kwargs)
+    result = _call_key_function(function, parameters().places(args, kwargs), args, kwargs)
+    if isinstance(result, _UnknownArgument):
+        repr(result)
+    return result
+
+
 def _key_of_function(key: KeyFunction, parameters: Callable[[], Parameters], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    named = (
-        _call_key_function(key, parameters().places(args, kwargs), args, kwargs)
-        if inspect.isfunction(key)
-        else key(*args, **kwargs)
-    )
+    named = _call_function(key, parameters, args, kwargs)
     if isinstance(named, str):
         return without_process_details(named, (*args, *kwargs.values()))
-    if isinstance(named, _UnknownArgument):
-        repr(named)
     if isinstance(named, bool) or not isinstance(named, int | UUID):
         raise TypeError(f"the function given as key=... must return a str, an int or a UUID, not {type(named).__name__}")
     return text_of(named).strip('"')

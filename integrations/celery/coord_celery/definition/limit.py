@@ -3,9 +3,12 @@
 Rule: a name has one set of numbers in an app.  The cluster uses those of the latest caller, so two sets would alternate.
 """
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from decimal import Decimal
 from functools import cached_property
+from numbers import Real
 from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
@@ -56,11 +59,16 @@ class Limit:
     #: Format string over the task's arguments, or a function of them.  The limit applies to each key separately.  None: it applies
     #: to all calls together.
     key: str | KeyFunction | None = None
+    #: How much of `limit` and of the rate a task uses: a number, or a function of the task's arguments.  It is rounded up, and at
+    #: least 1.  Tasks that share a name may have different costs.
+    cost: float | Callable[..., float] = 1
 
     def __post_init__(self) -> None:
         faults = [*_name_errors(self.name), *key_errors(self.key), *limit_errors(self.limit, self.rate_limit, self.burst)]
         if isinstance(self.key, str) and "{" not in self.key:
             faults.append(f'key {self.key!r} names no argument: write key="{{{self.key}}}"')
+        if not faults and not callable(self.cost):
+            faults += self._cost_errors(self.cost)
         if faults:
             raise ValueError(f"Limit({self.name!r}): {'; '.join(faults)}")
 
@@ -74,6 +82,27 @@ class Limit:
         if (key is None) != (self.key is None):
             raise TypeError(f"the limit {self.name!r} has no key" if self.key is None else f"the limit {self.name!r} needs a key")
         return shared_path(self.name, None if key is None else hashed(app or current_app, str(key)))
+
+    def pause_paths(self, key: str | None) -> tuple[str, ...]:
+        """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
+        return (self.root,) if key is None else (self.root, shared_path(self.name, key))
+
+    def amount(self, cost: Any) -> int:
+        """Return a call's cost as a number of permits.  Raises `ValueError` if it is invalid, or can never fit."""
+        for fault in self._cost_errors(cost):
+            raise ValueError(f"Limit({self.name!r}): {fault}")
+        amount: int = math.ceil(cost)
+        return max(1, amount)
+
+    def _cost_errors(self, cost: Any) -> Iterable[str]:
+        if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
+            yield f"the cost must be a number, not {type(cost).__name__}"
+        elif cost != cost or cost < 0:  # only NaN differs from itself
+            yield f"the cost must be a number from 0, not {cost}"
+        elif self.limit is not None and cost > self.limit:
+            yield f"a cost of {cost} never fits into limit={self.limit}"
+        elif self.rate_limit is not None and cost > self.burst:
+            yield f"a cost of {cost} never fits into burst={self.burst}, which is the most that can start at once"
 
     @cached_property
     def starts_a_second(self) -> float:

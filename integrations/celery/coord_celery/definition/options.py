@@ -27,6 +27,9 @@ from coord_core.protocol.semaphores import PERMITS_MAX
 #: would stay in the queue until the run ends, and the newest call would wait behind all of them.
 REPLACED_POLL_INTERVAL_S = 60.0
 
+#: The maximum length of `limits`.  Each can be two of the needs of a job, and the task has some of its own.
+LIMITS_MAX = 60
+
 #: The positional and keyword arguments of a call of a task.
 Call: TypeAlias = tuple[Sequence[Any], Mapping[str, Any]]
 
@@ -403,3 +406,5 @@ def _limits_errors(limits: Any) -> Iterable[str]:
         yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}'
     elif len({limit.root for limit in limits}) < len(limits):
         yield "limits has one name twice"
+    elif len(limits) > LIMITS_MAX:
+        yield f"a task can have at most {LIMITS_MAX} limits, not {len(limits)}"

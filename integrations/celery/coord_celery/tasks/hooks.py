@@ -106,9 +106,10 @@ class TaskClass:
 
     @property
     def has_functions(self) -> bool:
-        """Whether `key`, `limit` or the key of one of the `limits` is a function."""
+        """Whether `key`, `limit` or the key or cost of one of the `limits` is a function."""
         options = self.task.coord_options
-        return any(map(callable, (options.key, getattr(options, "limit", None), *(limit.key for limit in options.limits))))
+        of_limits = (each for limit in options.limits for each in (limit.key, limit.cost))
+        return any(map(callable, (options.key, getattr(options, "limit", None), *of_limits)))
 
     @property
     def starts_before_call(self) -> bool:

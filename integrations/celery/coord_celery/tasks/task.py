@@ -16,7 +16,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from celery import Celery, Task
 
@@ -28,6 +28,7 @@ from coord_celery.definition.call_key import (
     call_key,
     headers_of_run,
     key_of_message,
+    limit_cost,
     limit_key,
     secrets_in_key,
     stored_key,
@@ -52,6 +53,7 @@ from coord_celery.tasks import hooks
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
+_T = TypeVar("_T")
 
 #: Called with the app when Celery binds a guarded task.  `coord_celery.app` imports this module, and adds `init_app`.
 bind_callbacks: list[Callable[[Celery], object]] = []
@@ -247,6 +249,13 @@ class GuardedTask(Task):  # type: ignore[misc]
             return None
         return hashed(self.app, self._coord_key(functools.partial(limit_key, key=limit.key), limit.key, args, kwargs))
 
+    def coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
+        """Return how much of one of the task's `limits` such a call uses.  Raises `ValueError` if that is invalid or never fits."""
+        if not callable(limit.cost):
+            return limit.amount(limit.cost)
+        parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
+        return limit.amount(self._coord_apply(functools.partial(limit_cost, parameters, cost=limit.cost), args, kwargs))
+
     def _coord_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
         parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
 
@@ -255,16 +264,20 @@ class GuardedTask(Task):  # type: ignore[misc]
             warn_of_secret_names(self, secrets_in_key(key, option, parameters, args, kwargs))
             return key
 
+        return self._coord_apply(key_of, args, kwargs, with_models=option is not None)
+
+    def _coord_apply(self, function: Callable[[Any, Any], _T], args: Any, kwargs: Any, *, with_models: bool = True) -> _T:
+        """Call `function(args, kwargs)` with the arguments as the body gets them."""
         args, kwargs = as_sent(self, args or (), kwargs or {})
-        if self._coord_models is None or option is None:
-            return key_of(args, kwargs)
+        if self._coord_models is None or not with_models:
+            return function(args, kwargs)
         try:
-            return key_of(*self._coord_models(args, kwargs))
+            return function(*self._coord_models(args, kwargs))
         except Exception:
             # Try again with the plain arguments, because the key may call a dict method that an attribute of the Pydantic model
             # hides.
             with contextlib.suppress(Exception):
-                return key_of(args, kwargs)
+                return function(args, kwargs)
             raise
 
     def coord_parameters(self, *, is_passed_on: bool) -> Parameters:
