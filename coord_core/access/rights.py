@@ -84,7 +84,7 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, parking.Park, paths=lambda it: (it.path, it.gate)),
     **_require_role(Role.USE, jobs.AcquireAll, paths=_paths_of_job),
     # These requests need the operator role.
-    **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove, parking.CallNext),
+    **_require_role(Role.OPERATE, locks.LockBreak, groups.GroupRemove),
 }
 
 
@@ -95,8 +95,8 @@ _is_client_path: Final = covering(())
 #: which processes authenticate on a message bus.  A "work" stream has the arguments of remote calls.
 _STREAMS_WITH_SECRETS: Final = ("group", "work")
 
-#: The request types that are written to the audit log.
-PRIVILEGED: Final = frozenset(kind for kind, need in NEEDS.items() if need.role >= Role.OPERATE)
+#: The request types that are written to the audit log.  `CallNext` needs only `use`, like `Unpark`: consumers skip lost pieces.
+PRIVILEGED: Final = frozenset(kind for kind, need in NEEDS.items() if need.role >= Role.OPERATE) | {parking.CallNext}
 
 
 def role_for(request: Request) -> Role:
