@@ -17,6 +17,10 @@ DEPLOY_TOOLS := build/deploy-tools
 DEPLOY_PINS  := constraints/deploy.txt
 BUILDER      := build/builder
 
+# The client of Amazon SQS, and moto, which imitates it.  Only slow tests use this folder.
+SQS_PACKAGES := build/sqs
+SQS_PINS     := constraints/sqs.txt
+
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
 ON_DATABASE := tests/client/test_cluster.py tests/client/resources/test_topics.py tests/cli/commands/test_lock.py tests/coord_celery/worker/test_worker.py
 # The databases for them.
@@ -69,6 +73,11 @@ $(DEPLOY_TOOLS)/.installed: $(DEPLOY_PINS) scripts/helm.py
 	$(PYTHON) -m venv $(DEPLOY_TOOLS)
 	$(DEPLOY_TOOLS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $(DEPLOY_PINS)
 	$(DEPLOY_TOOLS)/bin/python scripts/helm.py $(DEPLOY_TOOLS)/bin/helm
+	@touch $@
+
+$(SQS_PACKAGES)/.installed: $(STAMP) $(SQS_PINS)
+	rm -rf $(SQS_PACKAGES)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --target $(SQS_PACKAGES) --requirement $(SQS_PINS)
 	@touch $@
 
 setup: $(STAMP) ## create the virtual environment
@@ -132,7 +141,7 @@ test-all: ## run all other tests, which are the targets from here to mutants; so
 GO_ON  := || failed=1;
 RESULT := [ -z "$$failed" ]
 
-test-slow: setup-more ## run the tests that are marked as slow
+test-slow: setup-more $(SQS_PACKAGES)/.installed ## run the tests that are marked as slow
 	$(PYTEST) $(PARALLEL) $(SLOW) --ignore tests/deploy/test_kubernetes.py  # test-deploy runs this file
 
 test-slow-airflow: deps-more $(AIRFLOW_STAMP) ## the same for the Airflow provider

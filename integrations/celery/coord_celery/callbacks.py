@@ -17,7 +17,7 @@ from coord_celery.adapter.tracer import Tracer, wrap_tracer
 from coord_celery.copies import acknowledge_former
 from coord_celery.definition.declaration import check_plain
 from coord_celery.events.recorder import Recording
-from coord_celery.messages import SENT_HEADER, receive
+from coord_celery.messages import PARKED_HEADER, SENT_HEADER, forget_waiting, receive, turn_keys
 from coord_celery.pool.arrival_order import give_ticket
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
@@ -26,7 +26,7 @@ from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
 from coord_celery.tasks import hooks
 from coord_celery.tasks.task import GuardedTask
-from coord_celery.workflows import steps
+from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
 
 logger = logging.getLogger("coord.celery")
@@ -91,6 +91,8 @@ def prepare(task: Task, *, defers_ack: bool, pool_processes: PoolProcesses | Non
 def on_received(request: Any) -> bool:
     task = request.task
     is_guarded, is_step = isinstance(task, GuardedTask), steps.is_step(task.app, request.request_dict)
+    if not is_guarded and PARKED_HEADER in request.request_dict and hasattr(task.app, "coord_link"):
+        _end_waiting(request, is_step=is_step)
     if not (is_guarded or is_step):
         return False
     wrap_tracer(task, trace)  # the task may have been registered after the worker's start
@@ -102,6 +104,19 @@ def on_received(request: Any) -> bool:
         give_ticket(request)
         acknowledge_former(request.message)
     return True
+
+
+def _end_waiting(request: Any, *, is_step: bool) -> None:
+    """Give back the turn of a task that has waited, and is a plain task after a deploy."""
+    facts = request.request_dict
+    # The copy of a plain step waits for the step's own lock, and may be about to wait for it again.
+    if any(key.startswith(f"{pending.ROOT}/") for key in turn_keys(facts)):
+        return
+    acknowledge_former(request.message)
+    abandon(request.task.app, facts)
+    if not is_step:
+        receive(request)
+        forget_waiting(facts)
 
 
 def on_failed(request: Any, error: BaseException | None, *, comes_again: bool) -> None:

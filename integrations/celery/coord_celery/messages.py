@@ -150,6 +150,9 @@ LOCAL_OPTIONS = frozenset({"declare", "retry", "retry_policy", "serializer", "ti
 #: The local options, and the producer arguments that `TaskMessage.publish` sets itself.
 _PUBLISH_OPTIONS = LOCAL_OPTIONS - {"expiration"} | {"body", "headers", "mandatory", "immediate"}
 
+#: Options of Amazon SQS that are not sent again: a FIFO queue would drop the message as a duplicate, or it would be delayed again.
+_FIRST_PUBLISH_OPTIONS = frozenset({"MessageDeduplicationId", "DelaySeconds", "delay_seconds"})
+
 #: Properties of a delivered message that kombu or the broker has added, or that are elsewhere in a `TaskMessage`.
 _DELIVERY_PROPERTIES = _PUBLISH_OPTIONS | {
     *("application_headers", "content_type", "content_encoding", "body_encoding", "delivery_info", "delivery_tag"),
@@ -305,7 +308,7 @@ def expiry_of(request: Any) -> float | None:
 def number_of(request: Any) -> str | None:
     """Return the number of the running task's message.
 
-    Messages of `send_task` and of other programs have none of ours.  Redis has a number of its own for them; RabbitMQ has not.
+    Messages of `send_task` and of other programs have none of ours.  Redis and SQS number them; RabbitMQ does not.
     """
     parked_header = ParkedHeader.from_headers(request.headers)
     if parked_header is not None:
@@ -353,6 +356,10 @@ def receive(request: Any) -> None:
     # Including the body costs nothing: Celery sends the same object to the pool process anyway, and pickle sends an object once.
     rest = message.body, message.content_type, message.content_encoding, message.headers
     facts["properties"] = {**(message.properties or {}), _RAW_MESSAGE_PROPERTY: rest}
+    # With Amazon SQS, kombu marks no message as redelivered, and each delivery of a message has another tag.
+    if sqs := (message.delivery_info or {}).get("sqs_message"):
+        facts["properties"]["delivery_tag"] = sqs["MessageId"]
+        facts["delivery_info"]["redelivered"] = int((sqs.get("Attributes") or {}).get("ApproximateReceiveCount", 1)) > 1
     if PUBLISHED_HEADER in message.headers:
         changes = Changes.from_headers(message.headers)
         facts.update(changes.headers)
@@ -369,9 +376,11 @@ def receive(request: Any) -> None:
 
 def forget_waiting(facts: dict[str, Any]) -> None:
     """Remove the fields that apply to one message from the request of a plain task, whose retry would inherit them."""
-    for fields in (facts, facts.get("headers")):
-        for name in _PER_MESSAGE_HEADERS if isinstance(fields, dict) else ():
-            fields.pop(name, None)
+    seen = facts.get("headers")
+    for name in _PER_MESSAGE_HEADERS:
+        facts.pop(name, None)
+        if isinstance(seen, dict):
+            seen.pop(name, None)
 
 
 def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
@@ -513,7 +522,8 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         exchange = _exchange(app, self.options.get("exchange", ""))
         if exchange is not None and _driver_type(app) != "amqp":
             how["declare"] = [exchange]  # otherwise kombu treats it as a direct exchange
-        options = {"priority": None, **self.options}  # kombu's default is 0
+        options = {name: value for name, value in self.options.items() if name not in _FIRST_PUBLISH_OPTIONS}
+        options.setdefault("priority", None)  # kombu's default is 0
         if (user := options.get("user_id")) and user != (producer.connection.userid or "guest"):
             del options["user_id"]  # RabbitMQ lets nobody send messages in the name of another user
         producer.publish(self.body, headers=dict(self.headers), confirm_timeout=CONFIRM_S, **options, **how)

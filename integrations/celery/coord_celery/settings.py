@@ -45,6 +45,8 @@ MARGIN_S = 2
 
 #: The default visibility timeout with Redis.  RabbitMQ delivers a message again after half of this time.
 VISIBILITY_TIMEOUT_S = 3600.0
+#: The default of a queue in Amazon SQS that kombu has not created.
+SQS_VISIBILITY_TIMEOUT_S = 30.0
 
 #: All settings of the plugin.
 SETTINGS = (
@@ -120,9 +122,10 @@ class Settings:
         margin_s = _margin_s(app.conf, app.conf.get("coord_lease_margin"), ttl_ms / 1000)
         for fault in _margin_errors(ttl_ms / 1000, margin_s):
             raise misconfigured(fault, app.conf)
-        visibility_timeout_s = (app.conf.get("broker_transport_options") or {}).get("visibility_timeout")
+        transport = app.conf.get("broker_transport_options") or {}
+        default_s = SQS_VISIBILITY_TIMEOUT_S if transport.get("predefined_queues") else VISIBILITY_TIMEOUT_S
         events_topic = str(app.conf.get("coord_events_topic") or "")
-        return cls(url, margin_s, Project.of(app), float(visibility_timeout_s or VISIBILITY_TIMEOUT_S), events_topic)
+        return cls(url, margin_s, Project.of(app), float(transport.get("visibility_timeout") or default_s), events_topic)
 
 
 def _check_overrides(app: Celery) -> None:

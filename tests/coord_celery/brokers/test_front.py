@@ -50,7 +50,7 @@ def sender(redis_socket):
 
     yield make
     for dispatcher in dispatchers:
-        dispatcher._disconnect()
+        dispatcher._reset_connection()
 
 
 @pytest.mark.parametrize("options", [{}, {"global_keyprefix": "shop:"}, {"priority_steps": list(range(10)), "sep": ":"}])

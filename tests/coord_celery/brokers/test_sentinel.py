@@ -49,6 +49,10 @@ def test_singleton_tasks_and_beat_deduplication_work_with_redis_sentinel(tmp_pat
         assert shop.task("guarded").delay("k", gate).id == first.id
         shop.open_gate(gate)
         assert first.get(timeout=60)
+        with shop.lock("in_turn", 'name="k"'):
+            waiting = shop.task("in_turn").delay("k")
+            shop.wait_parked(waiting)
+        assert waiting.get(timeout=60)
         beat = BrokerConnection(shop.app, BeatSettings.read(shop.app))
         beat.start("c1")
         assert beat.deduplicates

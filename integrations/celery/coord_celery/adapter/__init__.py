@@ -12,5 +12,6 @@ says what the plugin does there.  An import contract and `tests/coord_celery/tes
     revoking.py          the wrappers of the commands `revoke` and `terminate`
     app.py, task.py      private attributes of an app and of a task
     redis_*.py           changes to kombu's Redis channel
+    broker_errors.py     which errors of publishing are permanent
     quorum_queues.py     how Celery lets RabbitMQ delay messages
 """

@@ -244,6 +244,11 @@ def runs_tasks() -> bool:
     return bool(worker_state.active_requests)
 
 
+def prefetched_here() -> set[str]:
+    """Return the names of the tasks that the worker of this process has received and not started."""
+    return {request.name for request in list(worker_state.reserved_requests) if request not in worker_state.active_requests}
+
+
 def _pop_request(name: str) -> CoordRequest | None:
     """Remove and return the request with this name; None if it was removed already."""
     request = _unstarted.pop(name, None)

@@ -100,7 +100,8 @@ def _tasks(app: Celery) -> RefusedTasks:
 
 def _format_row(task: RefusedTask) -> list[str]:
     why = task.why or "it may run with the present settings; the worker's log says why it did not"
-    return [escaped(cell) for cell in (task.id, task.task or "-", _format_call(task.call), show_duration(task.since), why)]
+    name = "-" if task.message is None else str(task.message.headers.get("task"))
+    return [escaped(cell) for cell in (task.id, name, _format_call(task.call), show_duration(task.piece.waited), why)]
 
 
 def _format_call(call: Any) -> str:
@@ -115,7 +116,14 @@ def _format_call(call: Any) -> str:
 
 
 def _format_json(task: RefusedTask) -> str:
-    facts: dict[str, Any] = {"id": task.id, "key": task.key, "task": task.task, "since_seconds": task.since, "why": task.why}
+    facts: dict[str, Any] = {
+        "id": task.id,
+        "key": task.piece.key,
+        "task": None,
+        "since_seconds": task.piece.waited,
+        "why": task.why,
+    }
     if task.message is not None:
+        facts["task"] = str(task.message.headers.get("task"))
         facts |= {"call": task.call, "headers": task.message.headers, "options": task.message.options}
     return json.dumps(facts, default=repr)

@@ -31,45 +31,45 @@ class KeptTasks:
     """A parking lot of such tasks, with their messages unchanged.  Calls raise the errors of `ParkingLot`."""
 
     def __init__(self, client: Client, path: str) -> None:
-        self._parking_lot = client.parking(path)
+        self._lot = client.parking(path)
 
     @classmethod
     def of_project(cls, app: Celery, client: Client, project: Project) -> "KeptTasks":
         """Return the tasks that wait until the project has a worker again (`task_dispatcher.py`)."""
         return cls(client, project_path(parking_path(app), project.name))
 
-    @classmethod
-    def of_all_projects(cls, app: Celery, client: Client) -> "list[KeptTasks]":
-        """Return the tasks of each project that has had no worker."""
-        paths = listed_paths(client, app.coord_link.settings.namespace, f"{parking_path(app)}-", "parking")
-        return [cls(client, path) for path in sorted(paths)]
-
     def add(self, piece: Piece) -> None:
-        """Keep a task that was called from another lot.  Raises `LimitExceeded` if there are too many."""
-        key, lock = f"{'expired' if piece.expired else 'ok'} {piece.key}", f"{self._parking_lot.path}/lock"
-        self._parking_lot.park(key, piece.id, piece.message, lock=lock, timeout=_EXPIRES_S)
+        """Keep a task that was called from another lot.  Raises `TaskRefused` if there are too many."""
+        try:
+            self._lot.park(_key_of(piece), piece.id, piece.message, lock=f"{self._lot.path}/lock", timeout=_EXPIRES_S)
+        except errors.LimitExceeded as error:
+            raise TaskRefused(f"too many tasks are kept in {self._lot.path}: {error}") from error
 
     def remove(self, piece: Piece) -> None:
-        self._parking_lot.unpark(f"{'expired' if piece.expired else 'ok'} {piece.key}", piece.id)
+        self._lot.unpark(_key_of(piece), piece.id)
 
     def __len__(self) -> int:
-        status = self._parking_lot.info(1)
+        status = self._lot.info(1)
         return 0 if status is None else status.pieces
 
     def __iter__(self) -> Iterator[Piece]:
         """Yield all as they were added, the oldest first.  Raises `Busy` if another process does the same."""
         if not len(self):
             return
-        with self._parking_lot.consume(commit=False) as pieces:
+        with self._lot.consume(commit=False) as pieces:
             pieces.start()
             if not pieces.is_consumer_locally():
-                raise errors.Busy(f"another process reads {self._parking_lot.path}; try again when it has ended")
+                raise errors.Busy(f"another process reads {self._lot.path}; try again when it has ended")
             # Only this consumer removes tasks, so the count cannot shrink while it reads them.
-            status = self._parking_lot.info(1)
+            status = self._lot.info(1)
             for _ in range(0 if status is None else status.uncommitted):
                 piece = next(pieces)
                 how, _, key = piece.key.partition(" ")
                 yield replace(piece, key=key, expired=how == "expired")
+
+
+def _key_of(piece: Piece) -> str:
+    return f"{'expired' if piece.expired else 'ok'} {piece.key}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,24 +85,9 @@ class RefusedTask:
     why: str
 
     @property
-    def key(self) -> str:
-        """The key that the task waits for."""
-        return self.piece.key
-
-    @property
     def id(self) -> str:
         """The task id; retries have a suffix."""
         return self.piece.id
-
-    @property
-    def since(self) -> float:
-        """How many seconds ago it was refused."""
-        return self.piece.waited
-
-    @property
-    def task(self) -> str | None:
-        """The name of the task."""
-        return None if self.message is None else str(self.message.headers.get("task"))
 
     @property
     def call(self) -> Any:
@@ -122,23 +107,23 @@ class RefusedTasks:
         self._app = app
         self._client = client
         self._tasks = KeptTasks(client, app_path(app.main, "refused"))
-        self._waiting = client.parking(parking_path(app))
 
     def add(self, piece: Piece, why: str) -> None:
         """Refuse a task that was called, and let the next one of its key be called."""
         logger.error("task %s, which waited for %s, is refused: %s; see `celery -A APP coord refused ls`", piece.id, piece.key, why)
         try:
             self._tasks.add(piece)
-        except errors.LimitExceeded as error:
-            logger.error("task %s is deleted, because there are too many refused tasks: %s", piece.id, error)
-        self._waiting.unpark(piece.key, piece.id)
+        except TaskRefused as error:
+            logger.error("task %s is deleted, because %s", piece.id, error)
+        self._client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def __iter__(self) -> Iterator[RefusedTask]:
         """Yield all, the oldest first, then those of projects without a worker.  Raises `Busy` if another process does the same."""
-        for tasks in (self._tasks, *KeptTasks.of_all_projects(self._app, self._client)):
+        paths = listed_paths(self._client, self._app.coord_link.settings.namespace, f"{parking_path(self._app)}-", "parking")
+        for tasks in (self._tasks, *(KeptTasks(self._client, path) for path in sorted(paths))):
             for piece in tasks:
                 yield self._decode_refused_task(tasks, piece)
 
@@ -147,14 +132,11 @@ class RefusedTasks:
         if task.message is None:
             raise TaskRefused(task.why)
         producer = producer_for(self._app)
-        try:
+        with producer.connection:
             task.message.with_turn(expired=False).publish(self._app, producer)
-        finally:
-            producer.connection.release()
         self.drop(task)
 
     def drop(self, task: RefusedTask) -> None:
-        """Delete a task."""
         task.tasks.remove(task.piece)
 
     def _decode_refused_task(self, tasks: KeptTasks, piece: Piece) -> RefusedTask:

@@ -1,0 +1,34 @@
+"""Classifies the errors of publishing.  Each broker's library has its own, and is installed only if it is used."""
+
+import struct
+from typing import Any
+
+from amqp.exceptions import IrrecoverableChannelError
+from kombu.exceptions import OperationalError
+
+#: Names of exception classes, and error codes of RabbitMQ (312: the message reaches no queue), Redis and Amazon SQS.
+_PERMANENT = {
+    *("DataError", "EncodeError", "FrameSyntaxError", "ParamValidationError", "UndefinedQueueException", "312", "WRONGTYPE"),
+    *("QueueDoesNotExist", "AWS.SimpleQueueService.NonExistentQueue", "InvalidMessageContents", "InvalidParameterValue"),
+}
+
+
+def is_permanent(error: Exception) -> bool:
+    """Return whether the message can never be sent: its queue is missing, it is too large, or it cannot be encoded."""
+    codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
+    # Kombu counts KeyError among the connection errors of Redis, but only because its consumers can raise it.
+    is_invalid = isinstance(error, KeyError | TypeError | ValueError | struct.error) and not isinstance(error, OSError)
+    return is_invalid or isinstance(error, IrrecoverableChannelError) or not _PERMANENT.isdisjoint(map(str, codes))
+
+
+def is_outage(error: Exception, connection: Any) -> bool:
+    """Return whether the broker accepts no message at the moment, if the error is not permanent."""
+    if type(error).__name__ == "NoPermissionError":  # Redis may allow other queues
+        return False
+    known = (OperationalError, *connection.connection_errors, *connection.channel_errors)
+    return isinstance(error, known) or (_aws(error, "ResponseMetadata", "HTTPStatusCode") or 0) >= 500
+
+
+def _aws(error: Exception, part: str, name: str) -> Any:
+    response = getattr(error, "response", None)
+    return response.get(part, {}).get(name) if isinstance(response, dict) else None
