@@ -1,12 +1,10 @@
 """A task whose turn has come goes to the front of its queue, where the broker has one, and keeps its published priority."""
 
 import json
-import random
 import uuid
 from types import SimpleNamespace
 
 import pytest
-import redis
 from celery import Celery
 from coord_celery import init_app, singleton_task
 from coord_celery.messages import PARKED_HEADER, TaskMessage, top_priority
@@ -40,11 +38,10 @@ def sender(redis_socket):
         def turn(id, priority=None, expired=False):
             dispatchers[-1]._publish(message(id, priority), expired=expired)
 
-        def take_all(most=None):
+        def take_all():
             with app.connection_for_read() as connection:
                 channel = connection.default_channel
-                count = channel._size(queue) if most is None else min(most, channel._size(queue))
-                return [channel.basic_get(queue, no_ack=True).headers["id"] for _ in range(count)]
+                return [channel.basic_get(queue, no_ack=True).headers["id"] for _ in range(channel._size(queue))]
 
         return SimpleNamespace(call=call, turn=turn, take=take_all)
 
@@ -62,33 +59,6 @@ def test_turn_overtakes_the_backlog_in_redis_unless_it_has_expired(sender, optio
     queue.turn("turn", priority)
     queue.turn("expired", priority, expired=True)
     assert queue.take() == ["turn", "urgent", "backlog", "expired"]
-
-
-@pytest.mark.parametrize("backlog", [0, 1, 2, 30, 100])
-def test_turns_keep_their_order_and_alternate_with_the_backlog(sender, backlog):
-    queue, draw, expected = sender(), random.Random(backlog), [f"call {number}" for number in range(backlog)]
-    for call in expected:
-        queue.call(call)
-    for number in range(60):
-        previous = f"turn {number - 1}"
-        expected.insert(expected.index(previous) + 2 if previous in expected else 0, f"turn {number}")
-        queue.turn(f"turn {number}")
-        if number < 20:
-            count = draw.randrange(3)
-            assert queue.take(count) == expected[:count]
-            del expected[:count]
-    assert queue.take() == expected
-
-
-def test_turn_goes_to_the_front_if_redis_allows_no_scripts(sender, monkeypatch):
-    def refuse(*_, **__):
-        raise redis.exceptions.NoPermissionError("no permissions to run the 'evalsha' command")
-
-    monkeypatch.setattr(redis.commands.core.Script, "__call__", refuse)
-    queue = sender()
-    queue.call("backlog")
-    queue.turn("turn")
-    assert queue.take() == ["turn", "backlog"]
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,14 @@
-"""Lets the beat and the dispatcher write messages to Redis with their own scripts (`beat/published_once.py`, `redis_front.py`)."""
+"""Lets the beat write messages to Redis with its own script (`beat/published_once.py`), and the dispatcher to a queue's front."""
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
 import kombu
+
+logger = logging.getLogger("coord.celery")
 
 
 class Writer(Protocol):
@@ -17,6 +20,20 @@ class Writer(Protocol):
 
     def give_up(self, why: str) -> None:
         """Set `is_possible` to False."""
+
+
+class FrontWriter:
+    """A `Writer` that puts messages at the front of their queue while `is_wanted` is set."""
+
+    is_possible = is_wanted = True
+
+    def send(self, channel: Any, command: str, queue: str, content: Any, message: Any) -> None:
+        with channel.conn_or_acquire() as client:
+            getattr(client, "rpush" if command == "lpush" and self.is_wanted else command)(queue, content)
+
+    def give_up(self, why: str) -> None:
+        self.is_possible = False
+        logger.warning("tasks that have waited go to the back of their queue, because %s", why)
 
 
 def write_messages_with(connection: Any, writer: Writer) -> None:

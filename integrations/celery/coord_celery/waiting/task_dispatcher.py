@@ -16,8 +16,7 @@ from contextlib import suppress
 from celery import Celery
 
 from coord_celery.adapter.broker_errors import is_outage, is_permanent
-from coord_celery.adapter.redis_front import FrontWriter
-from coord_celery.adapter.redis_writing import write_messages_with
+from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, producer_for, top_priority
 from coord_celery.paths import app_path
 from coord_celery.project import Project
