@@ -68,6 +68,8 @@ Limits (constants of `bounds` and of `coord_core.protocol`).  A request that wou
 | bytes of a piece's message, its key, its id | MESSAGE_, PIECE_KEY_, PIECE_ID_BYTES_MAX | 256 KiB, 512, 255 |
 | keys of a lot that a lock calls at a time   | KEYS_CALLED_MAX               |           1,000 |
 | positions remembered of a key               | POSITIONS_MAX                 | 64, then the oldest is removed |
+| needs of a job; pauses of a need            | NEEDS_MAX, PAUSES_MAX         |          128, 2 |
+| bytes of the needs of all parked jobs       | NEEDS_BYTES_MAX               |         256 MiB |
 | records that streams keep, together         | RING_RECORDS_MAX              |          65,536 |
 | their bytes                                 | RING_BYTES_MAX                |          16 MiB |
 
@@ -75,9 +77,13 @@ Other limits refuse no request, but drop or postpone something:
 
 - The last two rows drop old records.  A subscriber that has not read them gets the current state.
 - A session with NOTICES_MAX (1,000) revocations gets no notice of further breaks and transfers that don't wait.
-- An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.
+- An entry fires at most TIMERS_FIRED_MAX (1,000) timers.  The next entries fire the rest.  A job's timer counts as several.
 - An entry changes about ENTRY_WORK_MAX (2,000) items besides those that its command names.  Later entries do the rest.
 - After OVERTAKEN_MAX (100) others, the waiter with an order that has waited longest is next (`sorted_waiters`).
+- One `Recheck` handles at most KEYS_RECHECKED_MAX (100) keys, and one `CallNext` ends at most TURNS_ENDED_MAX (100) turns of jobs.
+- A job collects its needs after MOVES_MAX (2) moves between lines, for at most COLLECT_MS_MAX (3,600,000) ms (ADR 95).
+- A job gets firm claims after MISSES_MAX (2) turns in vain.
+- A route with late turns gets the next one after at most ROUTE_PAUSE_MS_MAX (30,000) ms.
 - A query lists at most WAITERS_NAMED_MAX (1,000) waiters.  One page of a listing scans about NAMES_LISTED_MAX (20,000) names.
 
 `Failed("InvalidRequest")` refuses numbers from 2**53 on, and durations outside their range: a session's TTL (500 ms to a day), the

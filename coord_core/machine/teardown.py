@@ -1,8 +1,8 @@
 """Frees a replaced state machine in small steps.
 
 To free a million locks at once takes as long as a full garbage collection.  The garbage collector would have to do it, because
-claims and timers refer to each other.  This file reads the private state of the package's classes.  The
-machine must not be used any more.
+claims and timers refer to each other, and so do jobs and their queues.  This file reads the private state of the package's classes.
+The machine must not be used any more.
 """
 
 from collections import deque
@@ -11,9 +11,12 @@ from typing import Any
 
 from coord_core.machine.base.names import NameIndex
 from coord_core.machine.base.sessions import Sessions
+from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.base.streams import StreamRecord
 from coord_core.machine.machine import Machine
+from coord_core.machine.parking.jobs import JobQueue
 from coord_core.machine.parking.parking_tables import ParkingTables
+from coord_core.machine.parking.rooms import Room
 
 #: Freeing this many cached responses takes as long as freeing one held lock.
 _RESPONSES_PER_ITEM = 8
@@ -31,6 +34,8 @@ def tear_down(machine: Machine, budget: int) -> bool:
     for claims in machine._claimed:
         for index in (claims._held, claims._waiting):
             budget -= _drop_claims(index, budget)
+    budget -= _drop_rooms(machine._parking.rooms.by_path, budget)
+    budget -= _drop_items(machine._parking.scheduler._by_done, budget)
     budget -= _drop_parked(machine._parking.tables, budget)
     streams = machine._streams
     for table in (
@@ -39,7 +44,6 @@ def tear_down(machine: Machine, budget: int) -> bool:
         machine._topics._consumer_groups._claims,
         machine._parking._consumer_groups._claims,
         machine._parking.tables.by_path,
-        machine._parking.rooms.by_path,
         machine._locks._last_holders.newer,
         machine._locks._last_holders.older,
         machine.logs,
@@ -97,13 +101,39 @@ def _drop_parked(lots: ParkingTables, budget: int) -> int:
         lock, of_lots = lots.by_lock.popitem()
         for waiting_queues in of_lots.values():
             spent += 1 + _drop_items(waiting_queues.called, budget - spent)
-            while waiting_queues.waiting and spent < budget:
-                spent += len(waiting_queues.waiting.pop_some(budget - spent))
+            spent += _drop_sorted(waiting_queues.waiting, budget - spent)
         if any(waiting_queues.waiting or waiting_queues.called for waiting_queues in of_lots.values()):
             lots.by_lock[lock] = of_lots
     for lot in lots.by_path.values():
-        for table in (lot.deliveries, lot.queues):
-            spent += _drop_items(table, budget - spent)
+        spent += _drop_items(lot.deliveries, budget - spent)
+        spent += _drop_sorted(lot.keys, budget - spent)
+        while lot.queues and spent < budget:
+            key, queue = lot.queues.popitem()
+            spent += _drop_list(queue.waiting, budget - spent)
+            for table in (queue.called, queue.pieces):
+                spent += _drop_items(table, budget - spent)
+            if isinstance(queue, JobQueue):
+                queue.first = None  # A job refers to its queue.
+            if queue.pieces:
+                lot.queues[key] = queue
+    return spent
+
+
+def _drop_rooms(rooms: dict[str, Room], budget: int) -> int:
+    """Empty the lines of each room first, because any number of jobs can wait in them."""
+    spent = 0
+    while rooms and spent < budget:
+        path, room = rooms.popitem()
+        spent += _drop_sorted(room.heads, budget - spent)
+        while room.lines and spent < budget:
+            route, line = room.lines.popitem()
+            spent += _drop_sorted(line.places, budget - spent)
+            spent += _drop_items(line.groups, budget - spent)
+            if line.groups:
+                room.lines[route] = line
+        if room.heads or room.lines:
+            rooms[path] = room
+        spent += 1
     return spent
 
 
@@ -123,6 +153,19 @@ def _drop_items(table: MutableMapping[Any, Any], budget: int) -> int:
     for _ in range(count):
         table.popitem()
     return count
+
+
+def _drop_list(items: list[Any], budget: int) -> int:
+    count = max(0, min(budget, len(items)))
+    del items[len(items) - count :]
+    return count
+
+
+def _drop_sorted(items: SortedList[Any], budget: int) -> int:
+    spent = 0
+    while items and spent < budget:
+        spent += len(items.pop_some(budget - spent))
+    return spent
 
 
 def _drop_records(ring: deque[StreamRecord], budget: int) -> int:

@@ -9,6 +9,7 @@ from coord_core.protocol import (
     counters,
     elections,
     groups,
+    jobs,
     limiters,
     locks,
     operations,
@@ -42,6 +43,7 @@ ROWS: dict[str, set[type]] = {
         parking.ParkingInfo,
         parking.ParkedList,
         parking.ParkingFetch,
+        jobs.PauseInfo,
     },
     "read and watch values, counters and topics": {
         values.ValueGet,
@@ -62,6 +64,8 @@ ROWS: dict[str, set[type]] = {
         limiters.RateAcquire,
         read_write.ReadWriteAcquire,
         barriers.BarrierWait,
+        jobs.AcquireAll,
+        jobs.Pause,
     },
     "write values, counters and topics, and consume topics as a group": {
         values.ValueSet,
@@ -89,7 +93,7 @@ ROWS: dict[str, set[type]] = {
         remote_calls.WorkAwait,
     },
     "send and receive on a message bus": set(),
-    "park work, and get it back": {parking.Park, parking.Unpark, parking.ParkingClaim, parking.ParkingCommit},
+    "park work, and get it back": {parking.Park, parking.Unpark, parking.ParkingClaim, parking.ParkingCommit, jobs.Recheck},
     "continue a detached session": {commands.OpenDetached, commands.HandOff, commands.ExtendDetached},
     "break a lock": {locks.LockBreak},
     "remove a member from a group": {groups.GroupRemove},

@@ -23,6 +23,10 @@ RECORDS = [kind for union in (Command, Operation, Query, Administration) for kin
 
 #: String fields that are not paths, or that the leader fills in (listings).
 NO_PATHS = {
+    "AcquireAll.id",
+    "AcquireAll.key",
+    "AcquireAll.route",
+    "AcquireAll.turn",
     "Attempt.instance",
     "CallNext.key",
     "GroupCursor.name",
@@ -31,6 +35,7 @@ NO_PATHS = {
     "LockList.kinds",
     "LockList.namespaces",
     "LockList.prefix",
+    "Need.kind",
     "OpenDetached.token_name",
     "OpenSession.token_name",
     "Owner.host",
@@ -39,6 +44,7 @@ NO_PATHS = {
     "Park.key",
     "ParkedList.key",
     "ParkingInfo.after",
+    "Recheck.after",
     "RecordLostWrites.cluster_id",
     "RecordLostWrites.kept",
     "RecordLostWrites.node",
@@ -54,6 +60,7 @@ NO_PATHS = {
     "TopicRelease.group",
     "Unpark.id",
     "Unpark.key",
+    "Wait.group",
     "WorkFinish.error",
     "WorkFinish.message",
     "WorkSubmit.name",

@@ -10,12 +10,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from coord_core.protocol.barriers import BarrierWait
 from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.counters import CounterAdd, CounterSet
 from coord_core.protocol.elections import ElectionEnter, ElectionResign, ElectionTransfer
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupRemove, GroupUpdate
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
@@ -333,7 +335,7 @@ def _park(it: "Everything") -> GeneratedRequest:
 
 
 def _unpark(it: "Everything") -> GeneratedRequest:
-    parked = it.last(Park)
+    parked = it.last(it.random.choice((Park, AcquireAll)))
     return it.anyone(), Unpark(parked.operation.path, parked.operation.key, parked.operation.id)
 
 
@@ -352,7 +354,51 @@ def _parking_release(it: "Everything") -> GeneratedRequest:
 
 
 def _call_next(it: "Everything") -> GeneratedRequest:
-    return it.anyone(), CallNext(it.path("parking"), it.random.choice(_KEYS)[0])
+    return it.anyone(), CallNext(it.path("parking"), it.random.choice((it.random.choice(_KEYS)[0], *_JOB_KEYS)))
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------------------
+
+_JOB_KEYS = ("job a", "job b", "job c")
+
+
+def _need(it: "Everything") -> Need:
+    draw = it.random
+    pauses = draw.choice(((), (it.path("pause", 2),), (it.path("pause", 2), it.path("semaphore"))))
+    lock = Need(LOCK, it.path("lock", 6), pauses=pauses)
+    permits = Need(PERMITS, it.path("semaphore", 6), draw.randint(1, 2), draw.randint(2, 4), pauses=pauses)
+    rate = Need(RATE, it.path("rate"), draw.randint(1, 3), draw.choice((3, 5)), 1, draw.choice((10, 100)), pauses)
+    return draw.choice((lock, permits, permits, rate, rate))
+
+
+def _acquire_all(it: "Everything") -> GeneratedRequest:
+    """Return a new job, a parked one that comes back, or the release of a need of one that was granted."""
+    draw = it.random
+    chance = draw.random()
+    if chance < 0.25:
+        granted = it.among(AcquireAll, lambda job: isinstance(job.answer, AllGranted) and bool(job.operation.held_paths))
+        path = draw.choice(granted.operation.held_paths)
+        return granted.process, (SemaphoreRelease if "semaphore" in path else LockRelease)(path, granted.answer.token)
+    times = draw.choice((None, None, 300)), draw.choice((2, 100)), draw.choice((10, 100, 2_000)), draw.choice((50, 1_000))
+    wait = Wait(draw.randbytes(3), *times, draw.choice(("", "", "group")), draw.random() < 0.1, draw.choice(("", it.path("done"))))
+    needs = tuple({need.path: need for need in (_need(it) for _ in range(draw.randint(1, 3)))}.values())
+    if chance < 0.6:
+        job = it.among(AcquireAll, lambda job: isinstance(job.answer, Blocked) and job.answer.is_parked).operation
+        job = replace(job, turn=draw.choice((job.key, job.key, "")), wait=draw.choice((wait, job.wait, job.wait, None)))
+        return it.anyone(), job if draw.random() < 0.8 else replace(job, key=draw.choice(_JOB_KEYS), needs=needs)
+    flags = draw.choice(("", "", "", "one")), draw.random() < 0.1, draw.random() < 0.3, draw.choice(("", "fast", "slow"))
+    copies = draw.choice(("", "", it.path("done"))), None, draw.choice(("", "", it.path("own"))), draw.random() < 0.2
+    names = it.path("parking", 3), draw.choice(_JOB_KEYS), f"piece {draw.randrange(8)}"
+    return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait)
+
+
+def _recheck(it: "Everything") -> GeneratedRequest:
+    return it.anyone(), Recheck(it.path("parking"), it.random.choice(("", *_JOB_KEYS)))
+
+
+def _pause(it: "Everything") -> GeneratedRequest:
+    path = it.random.choice((it.path("pause", 2), it.path("semaphore")))
+    return it.anyone(), Pause(path, it.random.choice((None, 0, 20, 200)), it.random.choice((0, 100)))
 
 
 # --- all other operations ---------------------------------------------------------------------------------------------------------
@@ -427,13 +473,16 @@ OPERATIONS: dict[type, "Callable[[Everything], GeneratedRequest]"] = {
     ParkingCommit: _parking_commit,
     ParkingRelease: _parking_release,
     CallNext: _call_next,
+    AcquireAll: _acquire_all,
+    Recheck: _recheck,
+    Pause: _pause,
 }
 
 for _kind in get_args(Operation):
     OPERATIONS.setdefault(_kind, partial(_random_operation, _kind))
 
 #: Operations that acquire something.  They are more frequent, so that a process holds several things when it ends.
-_ACQUIRING_OPERATIONS = (LockAcquire, SemaphoreAcquire, ReadWriteAcquire, WorkSubmit, ParkingClaim, Park, Subscribe)
+_ACQUIRING_OPERATIONS = (LockAcquire, SemaphoreAcquire, ReadWriteAcquire, WorkSubmit, ParkingClaim, Park, Subscribe, AcquireAll)
 
 #: More frequent too, because remote calls take several steps, and end early when their member does.
 _CALL_STEPS = (WorkBegin, WorkFinish)

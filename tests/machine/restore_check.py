@@ -41,6 +41,10 @@ SMALL_LIMITS = {
     "base.incremental_table.INCREMENTAL_AT": 4,
     "parking.key_queues.PARKED_SEGMENT_PIECES": 5,
     "parking.key_queues.POSITIONS_MAX": 2,
+    "parking.admission.KEYS_RECHECKED_MAX": 2,
+    "parking.scheduler.COLLECT_MS_MIN": 100,
+    "parking.scheduler.MISSES_MAX": 1,
+    "parking.scheduler.MOVES_MAX": 1,
     "base.names.NAMES_MAX": 90,
     "base.promises.OWN_PROMISES_MAX": 2,
     "base.promises.PROMISES_MAX": 3,
@@ -94,23 +98,24 @@ class RestoreComparison:
     def run(self, count: int) -> None:
         """Apply `count` entries to both machines.  Raises `MachinesDiverged`."""
         for _ in range(count):
-            self._apply_next_entry()
-            if self._snapshot is not None:
-                self._write_snapshot_step()
-            elif self._random.random() < 0.005:
-                self._begin_snapshot()
+            time_ms, command = self.entries.next()
+            applied = self.apply(time_ms, command)
+            self.entries.deliver_responses(self.index, command, applied)
         self._compare_states("the end")
 
-    def _apply_next_entry(self) -> None:
+    def apply(self, time_ms: int, command: Command) -> Applied:
+        """Apply an entry to both machines, and go on with the snapshots.  Raises `MachinesDiverged`."""
         # Raft's own entries never reach the machine, so the indexes have gaps.
         self.index = index = LogIndex(self.index + self._random.choice((1, 1, 1, 2)))
-        time_ms, command = self.entries.next()
         applied, again = self.live.apply(index, time_ms, command), self.twin.apply(index, time_ms, command)
         if self.live.rolling_hash != self.twin.rolling_hash or applied != again:
             raise MachinesDiverged(f"{self._describe_position(str(command))}\n{_describe_differences(applied, again)}")
         if self._snapshot is not None:
             self._since.append((index, time_ms, command))
-        self.entries.deliver_responses(index, command, applied)
+            self._write_snapshot_step()
+        elif self._random.random() < 0.005:
+            self._begin_snapshot()
+        return applied
 
     def _begin_snapshot(self) -> None:
         self._source = self._random.choice((self.live, self.twin))

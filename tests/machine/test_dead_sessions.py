@@ -6,9 +6,15 @@ import pytest
 
 from coord_core.machine import Machine
 from coord_core.machine.base.resources import Resource
+from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, AllGranted, Need, Pause, Wait
 from coord_core.protocol.parking import Park, ParkingClaim
 from coord_core.protocol.topics import Retention, TopicClaim, TopicCreate, TopicPublish
 from tests.machine.driver import OWNER, Log, Process
+
+
+def park_job(process: Process, path: str) -> object:
+    return process.call(AcquireAll(path, "key", "id", OWNER, (Need(LOCK, path + "/lock"),), wait=Wait(b"", replace=True)))
+
 
 #: For each kind of resource: how a process acquires it or waits for it.
 ACQUIRE_BY_KIND: dict[str, Callable[[Process, str], object]] = {
@@ -27,8 +33,11 @@ ACQUIRE_BY_KIND: dict[str, Callable[[Process, str], object]] = {
     "counter": lambda process, path: process.count(1, path),
     "bay": lambda process, path: process.call(Park(path, "key", "id", b"", path + "/gate")),
     "once": lambda process, path: process.call(TopicPublish(path, b"", once=path + "/id")),
+    "room": lambda process, path: process.call(Pause(path, 1_000)),
+    "job": park_job,
+    "job queue": park_job,
 }
-UNOWNED_KINDS = {"value", "counter", "bay", "once"}
+UNOWNED_KINDS = {"value", "counter", "bay", "once", "room", "job", "job queue"}
 
 #: The setup that some kinds need first.  What it creates stays.
 SETUP_BY_KIND: dict[str, Callable[[Process, str], object]] = {
@@ -90,3 +99,14 @@ def test_locks_of_a_dead_session_pass_only_to_waiters_of_live_sessions(kind: str
     text = repr(resources(log.machine)[kind].state())
     assert f"({dead.attachment}, " not in text
     assert log.session(alive.session).holdings == (0 if kind == "rate limiter" else 1)
+
+
+@pytest.mark.parametrize("end", ENDS)
+def test_all_needs_of_a_job_are_released_with_its_session(end: str) -> None:
+    log = Log()
+    process = log.open()
+    needs = Need(LOCK, "/a"), Need(PERMITS, "/s", 2, 3), Need(LOCK, "/b")
+    assert isinstance(process.call(AcquireAll("/lot", "key", "id", OWNER, needs, own_lock="/own")).result, AllGranted)
+    assert log.session(process.session).holdings == 4
+    ENDS[end](process)
+    assert len(log.machine._names) == 0

@@ -24,10 +24,12 @@ from coord_core.machine.locks.read_write import ReadWriteLock, ReadWriteLocks
 from coord_core.machine.locks.semaphores import Semaphores
 from coord_core.machine.locks.sorted_waiters import SortedWaiters
 from coord_core.machine.machine import Machine
+from coord_core.machine.parking.jobs import Job, JobQueue
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.parking.waiting_queues import WaitingQueues, has_capacity
 from coord_core.protocol.locks import LISTED_KINDS
 from coord_core.types import AttachmentId, SubscriptionId
+from tests.simulator.job_invariants import check_jobs
 
 R = TypeVar("R")
 
@@ -53,6 +55,7 @@ def check(machine: Machine) -> None:
     _check_groups(machine, owners)
     _check_topics(machine, owners)
     _check_parking(machine, owners)
+    check_jobs(machine)
     _check_logs(machine)
     _check_names(machine)
     _check_timers(machine)
@@ -319,11 +322,11 @@ def _check_parking(machine: Machine, attachments: dict[AttachmentId, Attachment]
     assert not machine._entry.awaited_locks.changed
     _check_waiting_queues(parking.tables.by_lock, [queue for _, queue in queues])
     calling = {queue.lock_path for _, queue in queues if queue.called}
-    claims = {}
+    claims, all_queues = {}, [*queues, *machine._names.of_type(JobQueue)]
     for path, lot in lots.items():
         group = lot.groups.get("consumer")
         assert lot.queues or (group is not None and group.claim is not None), f"{path} is kept for nobody"
-        assert {queue.name: queue for queue in lot.queues.values()} == {name: queue for name, queue in queues if queue.path == path}
+        assert {queue.name: queue for queue in lot.queues.values()} == {name: it for name, it in all_queues if it.path == path}
         _check_parked_message_index(lot)
         if group is not None and group.claim is not None:
             assert attachments.get(group.claim.attachment.id) is group.claim.attachment, f"{path} is consumed by the dead"
@@ -332,7 +335,7 @@ def _check_parking(machine: Machine, attachments: dict[AttachmentId, Attachment]
     for name, queue in queues:
         assert queue.name == name
         _check_parked_queue(machine, queue, calls_later=machine.version >= VERSION_SLICED and queue.lock_path in calling)
-    pieces = [piece for _, queue in queues for piece in queue.pieces.values() if not piece.committed]
+    pieces = [piece for _, queue in all_queues for piece in queue.pieces.values() if not piece.committed]
     assert (parking.tables.pieces, parking.tables.bytes) == (len(pieces), sum(piece.size for piece in pieces))
 
 
@@ -437,6 +440,7 @@ def _timers(machine: Machine) -> Iterator[Timer]:
     yield from (lock.closed.timer for _, lock in machine._locks.all() if lock.closed is not None and lock.closed.timer is not None)
     yield from (it.timer for of in machine._elections._candidacies.values() for it in of.values() if it.timer is not None)
     yield from (piece.timer for piece in _parked_messages(machine) if piece.timer is not None)
+    yield from (job.collecting for _, job in machine._names.of_type(Job) if job.collecting is not None)
     yield from (election.leaving for _, election in machine._elections.all() if election.leaving is not None)
     calls = (work for _, group in machine._groups.all() for work in group.calls.by_id.values())
     yield from (work.timer for work in calls if work.timer is not None)

@@ -129,6 +129,11 @@ class AwaitedLocks:
         if path in self.watched or path in self.rooms:
             self.changed.setdefault(path, 0)
 
+    def wake_jobs(self, path: str) -> None:
+        """Report that the jobs that wait for a path may be able to go on."""
+        if path in self.rooms:
+            self.changed.setdefault(path, 0)
+
     def is_awaited(self, path: str) -> bool:
         """Return whether parked work waits for a lock or semaphore, or is about to take it."""
         return path in self.watched or (path in self.rooms and self.rooms[path].is_wanted)

@@ -33,7 +33,7 @@ class Timer:
 
 
 class Timers:
-    __slots__ = ("next_id", "ordered", "quiet_until_ms")
+    __slots__ = ("_allowed", "next_id", "ordered", "quiet_until_ms")
 
     def __init__(self) -> None:
         #: All timers with their deadlines and numbers.  Read-only.
@@ -42,6 +42,7 @@ class Timers:
         self.next_id = 1
         #: No timer is due before this time, so `fire` has nothing to do.  It can be earlier than the first deadline.
         self.quiet_until_ms = 0
+        self._allowed = 0  # the number of timers that the running `fire` may fire
 
     def __len__(self) -> int:
         return len(self.ordered)
@@ -72,8 +73,8 @@ class Timers:
 
     def fire(self, time_ms: int) -> int:
         """Fire the timers that are due at `time_ms`, at most TIMERS_FIRED_MAX; return their number."""
-        fired, blocks = 0, self.ordered.blocks
-        while blocks and blocks[0][0][0] <= time_ms and fired < TIMERS_FIRED_MAX:
+        fired, blocks, self._allowed = 0, self.ordered.blocks, TIMERS_FIRED_MAX
+        while blocks and blocks[0][0][0] <= time_ms and fired < self._allowed:
             timer = blocks[0][0][2]
             on_due, timer.on_due = timer.on_due, None
             assert on_due is not None, "a cancelled timer is removed"
@@ -82,6 +83,10 @@ class Timers:
             fired += 1
         self.quiet_until_ms = blocks[0][0][0] if blocks else NUMBER_MAX
         return fired
+
+    def count_as(self, count: int) -> None:
+        """Let the timer that is firing count as this many more, because it causes much work."""
+        self._allowed -= count
 
     def state(self) -> tuple[Any, ...]:
         """Return the state as plain data, equal for equal states."""

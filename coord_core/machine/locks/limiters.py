@@ -180,6 +180,7 @@ class Limiters(Claims[Limiter]):
             if rate != limiter.settings:
                 is_new = self._entry.version >= VERSION_WIDEST_BURST
                 (limiter.change if is_new else limiter.change_in_first_version)(*rate)
+                self._entry.awaited_locks.wake_jobs(path)
                 self._serve_waiters(limiter)
             if limiter.waiters is None:
                 limiter.spill()
@@ -189,15 +190,14 @@ class Limiters(Claims[Limiter]):
         self._schedule_or_remove(path, limiter)
         return answer
 
-    def adjust(self, path: str, settings: tuple[int, int, int]) -> bool:
-        """Change the rate and the burst of a limiter if it exists; return whether they were others."""
+    def adjust(self, path: str, settings: tuple[int, int, int]) -> None:
+        """Change the rate and the burst of a limiter, if it exists."""
         limiter = self._names.find(path, Limiter)
-        if not isinstance(limiter, Limiter) or limiter.settings == settings:
-            return False
-        limiter.fill(self._entry.time_ms)
-        limiter.change(*settings)
-        self._refill_and_serve(path, limiter)
-        return True
+        if isinstance(limiter, Limiter) and limiter.settings != settings:
+            limiter.fill(self._entry.time_ms)
+            limiter.change(*settings)
+            self._entry.awaited_locks.wake_jobs(path)
+            self._refill_and_serve(path, limiter)
 
     def charge(self, path: str, bucket: Limiter, amount: int, delay_ms: int) -> None:
         """Take permits that are used after `delay_ms`.  `bucket`: a copy of the limiter as it counts now, which then has them."""
@@ -270,6 +270,7 @@ class Limiters(Claims[Limiter]):
     def _stop_waiting(self, limiter: Limiter, claim: Claim) -> None:
         super()._stop_waiting(limiter, claim)
         limiter.wanted -= claim.permits
+        self._entry.awaited_locks.wake_jobs(claim.path)
 
     def _handle_timeout(self, limiter: Limiter, claim: Claim) -> None:
         limiter.fill(self._entry.time_ms)

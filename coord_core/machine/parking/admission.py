@@ -96,21 +96,24 @@ class Admission:
         lot = _check(operation) or self._check_paths(operation) or self._names.find(operation.path, Lot)
         if isinstance(lot, Failed):
             return lot
-        if operation.done:
-            found = self._values.read(operation.done)
-            if isinstance(found, Failed) or found.version:
-                return found if isinstance(found, Failed) else _DONE
+        mark = self._values.read(operation.done) if operation.done else None
+        if isinstance(mark, Failed):
+            return mark
         queue, turn = _queue(lot, operation.key), _piece(lot, operation.turn, operation.id)
         if queue is not None and not isinstance(queue, JobQueue):
             return failures.invalid("key", "has pieces that wait for one lock")
-        for need in operation.needs:
-            self._adjust(need)
         if isinstance(turn, Job) and turn.id in turn.queue.called:
             self._scheduler.came_back(turn)
-            self._scheduler.start_grace(turn)
+        if mark is not None and mark.version:
+            self._end_turn(lot, operation)
+            return _DONE
+        for need in operation.needs:
+            self._adjust(need)
         answer = self._find_copy(operation) or self._decide(operation, lot, queue)
         if isinstance(answer, AllGranted):
-            return self._grant(attachment, request, operation, answer) or self._end_turn(lot, operation, answer)
+            if (failure := self._grant(attachment, request, operation, answer)) is None:
+                self._end_turn(lot, operation)
+            return failure or answer
         wait = operation.wait
         waiting = 0 if queue is None else len(queue.waiting) - _is_waiting(queue.pieces.get(operation.id))
         answer = replace(answer, waiting=waiting)
@@ -124,8 +127,8 @@ class Admission:
         """Let the numbers of the latest caller apply."""
         if need.kind == PERMITS:
             self._semaphores.adjust(need.path, need.limit)
-        elif need.kind == RATE and self._limiters.adjust(need.path, (need.permits, need.per_ms, need.limit)):
-            self._entry.awaited_locks.may_have_capacity(need.path)
+        elif need.kind == RATE:
+            self._limiters.adjust(need.path, (need.permits, need.per_ms, need.limit))
 
     def _find_copy(self, operation: AcquireAll) -> Blocked | None:
         """Return the answer if a copy of the job runs.  If that leaves no room, the job can wait for it as for any holder."""
@@ -220,18 +223,18 @@ class Admission:
 
     def withdraw(self, attachment: Attachment, request: RequestNumber, answer: Result) -> None:
         """Release what a cancelled request was granted.  Its rates are not given back."""
-        if type(attachment.window.answers.get(request)) is AllGranted:
-            for part in range(NEEDS_MAX + 1):
+        # A `Cancel` that is sent again can acknowledge the answer, which is forgotten then.
+        if type(attachment.window.answers.get(request)) is AllGranted or request not in attachment.window.answers:
+            for part in range(1, NEEDS_MAX + 1):  # The first need is held like that of any other request.
                 number = _request_of_part(request, part)
                 if not self._locks.withdraw(attachment, number, answer):
                     self._semaphores.withdraw(attachment, number, answer)
             attachment.window.settle(request, answer)
 
-    def _end_turn(self, lot: Lot | None, operation: AcquireAll, answer: AllGranted) -> AllGranted:
+    def _end_turn(self, lot: Lot | None, operation: AcquireAll) -> None:
         if lot is not None and (queue := self._take_out(lot, operation.turn, operation)) is not None:
             self._parking.go_on(lot, queue, probes=True)
             self._tables.drop_if_empty(operation.path, lot)
-        return answer
 
     def _take_out(self, lot: Lot, key: str, operation: AcquireAll) -> KeyQueue | None:
         """Remove the job from the queue of a key, and return that queue; None if it is not there."""
@@ -254,6 +257,8 @@ class Admission:
     def _park(self, operation: AcquireAll, wait: Wait, lot: Lot | None) -> Failed | None:
         entry, keys = self._entry, dict.fromkeys((operation.turn, operation.key))
         if _is_waiting(_piece(lot, operation.key, operation.id)) and not wait.replace:
+            if operation.turn != operation.key:
+                self._end_turn(lot, operation)
             return None
         terms = Terms(operation.needs, operation.ordered, operation.route, wait.group, wait.claim_ms)
         failure = self._tables.check_capacity(lot, size_of(operation.id, wait.message))
@@ -290,12 +295,14 @@ class Admission:
         lot = self._names.find(operation.path, Lot)
         if lot is None or isinstance(lot, Failed):
             return lot or Rechecked("")
-        for (key,) in (keys := list(islice(lot.keys.since((f"{operation.after}\0",)), KEYS_RECHECKED_MAX))):
+        for count, (key,) in enumerate(list(islice(lot.keys.since((f"{operation.after}\0",)), KEYS_RECHECKED_MAX)), 1):
             if isinstance(queue := lot.queues[key], JobQueue):
                 self._tables.look_up(queue)
                 queue.doubted = self._entry.index
                 self._scheduler.advance(queue, probes=True)
-        return Rechecked(keys[-1][0] if len(keys) == KEYS_RECHECKED_MAX else "")
+            if count == KEYS_RECHECKED_MAX or self._entry.work_left <= 0:
+                return Rechecked(key)
+        return Rechecked("")
 
     # --- checks ------------------------------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ import msgspec
 
 from coord_core import errors
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import ENTRY_WORK_MAX
+from coord_core.machine.base.bounds import TURNS_ENDED_MAX
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
 from coord_core.machine.base.sessions import Attachment
@@ -226,12 +226,12 @@ class Parking:
         self._names.get(queue.name)
         missing, before = [piece for piece in queue.called.values() if piece.committed], lot.end
         if isinstance(queue, JobQueue):
-            missing = sorted(missing, key=attrgetter("delivery"))[:ENTRY_WORK_MAX]
+            missing = sorted(missing, key=attrgetter("delivery"))[:TURNS_ENDED_MAX]
             for piece in missing:
                 self.remove(lot, queue, piece)
             self.scheduler.advance(queue, probes=True)
-            self.locks_changed()
             self.tables.drop_if_empty(operation.path, lot)
+            self.locks_changed()
         else:
             for piece in missing:
                 self._cancel_timer(piece)
@@ -499,10 +499,10 @@ class Parking:
         need = next((need for need in job.terms.needs if need.path == job.progress.room), None)
         if need is not None and need.kind == RATE and self.scheduler.wait_ms(need) != 0:
             return "rate", need.path
-        is_full = need is not None and need.kind != RATE and self.rooms.free(need) < need.amount
-        return "full" if is_full else "route" if self.rooms.is_slow(
-            job.route
-        ) else "turn", queue.lock_path if need is None else need.path
+        if need is not None and need.kind != RATE and self.rooms.free(need) < need.amount:
+            return "full", need.path
+        reason = "route" if self.rooms.is_slow(job.route) else "turn"
+        return reason, queue.lock_path if need is None else need.path
 
     def locate(self, query: ParkingFetch) -> tuple[ParkingFetched, list[StoredDelivery]] | Failed:
         """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""

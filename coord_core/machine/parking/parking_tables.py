@@ -172,8 +172,7 @@ class ParkingTables:
         lot.remove(queue)
         if isinstance(queue, JobQueue):
             return
-        if queue.lock_path in self._entry.awaited_locks.rooms:  # ordered jobs may wait behind this queue
-            self._entry.awaited_locks.may_have_capacity(queue.lock_path)
+        self._entry.awaited_locks.wake_jobs(queue.key)  # Ordered jobs may wait behind this queue.
         waiting_queues = self.waiting_queues(queue)
         waiting_queues.count -= 1
         waiting_queues.update(queue)

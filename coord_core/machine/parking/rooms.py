@@ -35,6 +35,8 @@ _BucketRow: TypeAlias = tuple[int, int, int, int, int]
 #: Jobs, sorted by a number.
 _Jobs: TypeAlias = SortedList[tuple[int, Job]]
 _ROOM_BYTES = 64
+#: The timer of a room counts as this many, so that an entry wakes no more rooms than it can serve.
+_WAKE_TIMERS = 16
 
 _rank = attrgetter("progress.rank")
 
@@ -223,6 +225,7 @@ class Rooms(WithoutHolders):
             room.timer = self._timers.set(due_ms, partial(self._wake, room.path))
 
     def _wake(self, path: str) -> None:
+        self._timers.count_as(_WAKE_TIMERS)
         self.touch(path).timer = None
 
     # --- pauses ------------------------------------------------------------------------------------------------------------------

@@ -38,7 +38,7 @@ from coord_core.machine.parking.parking_tables import ParkingTables
 from coord_core.machine.parking.rooms import Rooms
 from coord_core.protocol.jobs import CLAIM_MS_MAX, RATE, Need
 
-#: Looking at a job counts as this many changed items, and one more for each need.
+#: A step of a job counts as this many changed items, without its needs.
 _JOB_WORK = 4
 
 _decode_jobs = msgspec.msgpack.Decoder(list[JobRow]).decode
@@ -91,7 +91,8 @@ class Scheduler(WithoutHolders):
     def remove(self, job: Job) -> None:
         """Remove a job in any state, with its message.  Call `advance` afterwards."""
         queue, lot = job.queue, self._tables.look_up(job.queue)
-        self.end_claims(job)
+        self._entry.effects.work += _work_of(job)
+        self._end_claims(job)
         self._set_late(job, is_late=False)
         if job.delivery is None:
             self._stop_waiting(job)
@@ -136,7 +137,7 @@ class Scheduler(WithoutHolders):
         if job.expired:
             self.drop(job)
         elif not job.progress.claims:
-            self.start_grace(job)
+            self._start_grace(job)
 
     def came_back(self, job: Job) -> None:
         """A worker has the job's turn, which therefore needs no claim any more."""
@@ -147,7 +148,8 @@ class Scheduler(WithoutHolders):
             elif job.progress.claims and not is_paused:
                 route.backoff_ms = 0
         self._set_late(job, is_late=False)
-        self.end_claims(job)
+        self._end_claims(job)
+        self._start_grace(job)
 
     def granted_for(self, done: str) -> None:
         """`AcquireFor` has granted a lock for the job with this mark.  That ends its turn."""
@@ -157,7 +159,7 @@ class Scheduler(WithoutHolders):
             self.drop(job)
             self._tables.drop_if_empty(job.queue.path, lot)
 
-    def start_grace(self, job: Job) -> None:
+    def _start_grace(self, job: Job) -> None:
         """Remember a turn that has no claim for its grace period, which starts when it is committed."""
         job.timer = self._cancel(job.timer)
         if job.committed:
@@ -172,6 +174,7 @@ class Scheduler(WithoutHolders):
     def _on_timer(self, job: Job) -> None:
         lot = self._tables.look_up(job.queue)
         self._names.will_change(job.name, job)
+        self._timers.count_as(_work_of(job))
         job.timer = None
         if job.delivery is None:
             self._stop_waiting(job)
@@ -180,8 +183,8 @@ class Scheduler(WithoutHolders):
             self.advance(job.queue)
         elif job.progress.claims:
             self._set_late(job, is_late=True)
-            self.end_claims(job)
-            self.start_grace(job)
+            self._end_claims(job)
+            self._start_grace(job)
         else:
             self.drop(job)
             self._tables.drop_if_empty(job.queue.path, lot)
@@ -218,7 +221,7 @@ class Scheduler(WithoutHolders):
                 self.serve(job.progress.room)
             elif not self._rooms.takes_turns(job.route):
                 self._entry.effects.work += _JOB_WORK
-                self.end_claims(job)
+                self._end_claims(job)
                 self._rooms.set_stalled(job, is_stalled=True)
             elif (obstacle := self._find_obstacle(job)) is None:
                 self._call(job, is_probe=False)
@@ -226,7 +229,7 @@ class Scheduler(WithoutHolders):
                 self._move(job, obstacle)
             else:
                 if obstacle.need is None:
-                    self.end_claims(job)
+                    self._end_claims(job)
                 wait_ms = obstacle.wait_ms
                 break
         self._rooms.sleep(room, wait_ms)
@@ -234,7 +237,7 @@ class Scheduler(WithoutHolders):
     def _find_obstacle(self, job: Job) -> Obstacle | None:
         """Return what keeps a job from getting a turn; its present room, if that does."""
         needs, progress, lot_path = job.terms.needs, job.progress, job.queue.path
-        self._entry.effects.work += _JOB_WORK + len(needs)
+        self._entry.effects.work += _work_of(job)
         if path := self._rooms.find_pause(needs):
             return Obstacle(path)
         if job.terms.ordered and type(self._tables.by_path[lot_path].queues.get(needs[0].path)) is KeyQueue:
@@ -274,7 +277,7 @@ class Scheduler(WithoutHolders):
         self._rooms.join_line(job.terms.needs[0].path if obstacle is None else obstacle.path, job)
 
     def _leave_line(self, job: Job) -> None:
-        self.end_claims(job)
+        self._end_claims(job)
         self._rooms.leave_line(job)
         job.queue.first = None
 
@@ -287,7 +290,7 @@ class Scheduler(WithoutHolders):
         self._rooms.leave_line(job)
         self._rooms.join_line(obstacle.path, job)
         if not obstacle.need or progress.moves < MOVES_MAX:
-            self.end_claims(job)
+            self._end_claims(job)
             return
         self._claim(job, obstacle.need, is_firm=True)
         if job.collecting is None:
@@ -296,8 +299,9 @@ class Scheduler(WithoutHolders):
 
     def _stop_collecting(self, job: Job) -> None:
         self._names.will_change(job.name, job)
+        self._timers.count_as(_work_of(job))
         job.collecting, job.progress.moves = None, 0
-        self.end_claims(job)
+        self._end_claims(job)
 
     # --- turns and claims --------------------------------------------------------------------------------------------------------
 
@@ -305,7 +309,7 @@ class Scheduler(WithoutHolders):
         """Give the next job of a queue its turn."""
         queue, progress, now_ms = job.queue, job.progress, self._entry.time_ms
         self._names.will_change(job.name, job)
-        self._entry.effects.work += _JOB_WORK
+        self._entry.effects.work += _work_of(job)
         self._stop_waiting(job)
         self._add_called(job)
         self._tables.deliver(self._tables.look_up(queue), queue, job)
@@ -325,7 +329,7 @@ class Scheduler(WithoutHolders):
         if job.done:
             self._by_done.setdefault(job.done, set()).add(job)
 
-    def end_claims(self, job: Job) -> None:
+    def _end_claims(self, job: Job) -> None:
         self._names.will_change(job.name, job)
         job.collecting = self._cancel(job.collecting)
         self._claim(job, 0, is_firm=False)
@@ -413,6 +417,11 @@ class JobQueues(WithoutHolders):
             queue.lock_path, queue.doubted = row.lock_path, row.doubted
             self._names.restore(queue.name, queue)
         return len(found)
+
+
+def _work_of(job: Job) -> int:
+    """Return as how many changed items a step of a job counts."""
+    return _JOB_WORK + 2 * len(job.terms.needs)
 
 
 def _claims_of(job: Job) -> list[tuple[str, int]]:
