@@ -1,8 +1,9 @@
-"""`fetch_any_lock_state`: the state of a lock whose kind is not known, for operators."""
+"""The state of a lock whose kind is not known, and its pause, for operators."""
 
 from typing import TYPE_CHECKING
 
-from coord_core.errors import WrongType
+from coord_core.errors import UnsupportedVersion, WrongType
+from coord_core.protocol.jobs import PauseInfo
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -30,3 +31,11 @@ async def fetch_any_lock_state(client: "AsyncClient", path: str, named: int) -> 
                 raise
         holder = state.holders[0] if state.holders else None
     return state, None if holder is None else await client.session_lease_left_ms(holder.session)
+
+
+async def fetch_pause_left_s(client: "AsyncClient", path: str) -> float:
+    """Return for how many seconds the jobs that need a path are still paused; 0 if they are not."""
+    try:
+        return int((await client.driver().ask(PauseInfo(client.full_path(path)))).left_ms) / 1000
+    except UnsupportedVersion:  # such a cluster has no pauses
+        return 0.0

@@ -27,8 +27,9 @@ from coord_core.client.resources.topic_data import GroupStatus as GroupStatus
 from coord_core.client.resources.topic_data import TopicListed as TopicListed
 from coord_core.client.operators.listing import LockListing as LockListing
 
-# The console shows a lock without knowing its kind.
+# The console shows a lock without knowing its kind, and its pause.
 from coord_core.client.any_lock import fetch_any_lock_state as fetch_any_lock_state
+from coord_core.client.any_lock import fetch_pause_left_s as fetch_pause_left_s
 
 # These classes are public. But importing them from `coord_core` also loads the blocking client, which would slow down the start of
 # the console.

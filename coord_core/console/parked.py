@@ -73,10 +73,11 @@ async def _find_parked_queue_for_lock(client: AsyncClient, plugins: Plugins, lot
     if plugin is None or (key := plugin.key_in(lot, lock)) is None:
         return None
     path = lot.removeprefix(client.url.namespace)
-    state = await client.parking(path).info(1, key[:-1])
-    if state is None or not state.keys or state.keys[0].key != key or not state.keys[0].waiting:
-        return None
-    return _as_parked_key(path, state.keys[0], state.consumer)
+    for after in (key[:-1], key):  # a queue of jobs has the key, a space and a digest
+        state = await client.parking(path).info(1, after)
+        if state is not None and state.keys and (first := state.keys[0]).waiting and f"{first.key} ".startswith(f"{key} "):
+            return _as_parked_key(path, first, state.consumer)
+    return None
 
 
 def _as_parked_key(lot: str, status: ParkedKeyStatus, consumer: Owner | None) -> ParkedKey:

@@ -30,6 +30,15 @@ _END_REASON_TEXTS = {
     "replaced": "a later attempt of the same job took the lock",
 }
 
+#: The text for each value of `ParkedKey.reason`.
+WAIT_REASONS = {
+    "full": "no room",
+    "rate": "rate limit",
+    "paused": "paused",
+    "route": "slow to reach a worker",
+    "turn": "others go first",
+}
+
 
 def owner_text(owner: "Owner") -> str:
     """Return `host:pid label` for tables and JSON; without a pid for a program that uses HTTP."""
@@ -114,6 +123,11 @@ def explain_lock(name: str, state: "LockState", lease_left_ms: int | None) -> st
     if state.dismissed:
         sentences.append("The session is being ended, and the cluster waits for its work to stop.")
     return "  ".join(sentences)
+
+
+def explain_pause(left_s: float) -> str:
+    until = f"until {_format_time_of_day(left_s)} (for another {show_duration(left_s)})"
+    return f"Celery tasks with this limit are paused {until}.  Other programs can still take it."
 
 
 def explain_last_holder(last: "LastHolder") -> str:

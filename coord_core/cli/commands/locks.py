@@ -15,7 +15,7 @@ from coord_core.cli.names import LOCK
 from coord_core.cli.output import write_json, write_line
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import NotHolder, RequestError
-from coord_core.health.explain import explain, explain_last_holder, is_free, kind_of, owner_in_sentence, owner_text
+from coord_core.health.explain import explain, explain_last_holder, explain_pause, is_free, kind_of, owner_in_sentence, owner_text
 from coord_core.text import command_line
 
 if TYPE_CHECKING:
@@ -128,23 +128,29 @@ def why(settings: Settings, name: str) -> None:
 
     The sentence names the holder, since when it holds the lock, how long its lease still lasts, and how many wait.  If the lock
     is closed, it says why and until when.  A second line names the previous holder of a lock, if the cluster still knows it.
-    Another one says if `coord lock --once-per` skips its command, and until when.
+    Another one says if `coord lock --once-per` skips its command, or if Celery's tasks are paused, and until when.
     """
+    from coord_core.client.any_lock import fetch_pause_left_s
+
     client = client_of(settings)
 
-    async def fetch_details() -> "tuple[tuple[AnyLockState, int | None], str | None]":
-        return await _fetch_lock_state(client, name, 1), await _last_success(client, name)
+    async def fetch_details() -> "tuple[tuple[AnyLockState, int | None], str | None, float]":
+        return await _fetch_lock_state(client, name, 1), await _last_success(client, name), await fetch_pause_left_s(client, name)
 
-    (state, left_ms), done = run(client, fetch_details())
+    (state, left_ms), done, paused_s = run(client, fetch_details())
     sentence = explain(name, state, left_ms)
     if settings.output in ("json", "jsonl"):
         left = None if left_ms is None else left_ms / 1000
-        write_json({**_lock_as_json(name, state), "lease_left_seconds": left, "why": sentence, "done": done})
+        write_json(
+            {**_lock_as_json(name, state), "lease_left_seconds": left, "why": sentence, "done": done, "paused_seconds": paused_s}
+        )
     else:
         write_line(sentence)
+        if paused_s:
+            write_line(explain_pause(paused_s))
         if (last := getattr(state, "last", None)) is not None:
             write_line(explain_last_holder(last))
-        elif is_free(state) and done is None:
+        elif is_free(state) and done is None and not paused_s:
             settings.note(_namespace_hint(client, name))
         if done is not None:
             write_line(f"Its work is done: {done}.  `{command_line('coord locks forget', name)}` allows another run.")

@@ -1,8 +1,8 @@
 """`coord parking`: shows work that is parked until a lock is free, and skips or deletes a piece."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -13,14 +13,17 @@ from coord_core.cli.lists import limit_option, print_resources, write_rows
 from coord_core.cli.names import LOT
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings, output_option, pass_settings
-from coord_core.health.explain import owner_text
+from coord_core.health.explain import WAIT_REASONS, owner_text
 
 if TYPE_CHECKING:
-    from coord_core.client.resources.parking import AsyncParkingLot, CalledNext, ParkedKeyStatus, ParkingStatus
+    from coord_core.client.client import AsyncClient
+    from coord_core.client.resources.parking import AsyncParkingLot, ParkedKeyStatus, ParkingStatus
     from coord_core.protocol.locks import ListedLock
 
 #: Page size: the maximum number of keys or parked messages that one request fetches.
 ROWS = 1_000
+
+_T = TypeVar("_T")
 
 
 @click.group(
@@ -34,6 +37,7 @@ def parking() -> None:
     """Show the work that is parked until a lock is free, and skip or delete a piece.
 
     A parking lot has pieces of work, such as Celery tasks.  Pieces with the same key wait for the same lock, one behind the other.
+    For Celery's tasks, KEY can also be the path of their lock or limit.
     """
 
 
@@ -71,22 +75,62 @@ def show(settings: Settings, lot: str, key: str | None, limit: int | None) -> No
         _show_parked_messages(settings, lot, key, min(limit or ROWS, ROWS))
         return
     client = client_of(settings)
-    found = run(client, _fetch_keys(client.parking(lot), limit))
+
+    async def fetch() -> "tuple[tuple[ParkingStatus, list[ParkedKeyStatus]] | None, dict[str, float]]":
+        found = await _fetch_keys(client.parking(lot), limit)
+        return found, await _fetch_pauses(client, found[1] if found else [])
+
+    found, pauses = run(client, fetch())
     if found is None:
         raise CommandFailed(Exit.NOT_FOUND, f"the parking lot {lot} is empty and has no consumer")
     status, keys = found
     rows = [
         {"key": each.key, "lock": each.lock, "waiting": each.waiting, "called": each.called, "oldest_seconds": each.oldest}
+        | ({"reason": each.reason, "paused_seconds": pauses.get(each.lock, 0)} if each.reason and each.waiting else {})
         for each in keys
     ]
     consumer = None if status.consumer is None else owner_text(status.consumer)
     more = {"name": lot, "consumer": consumer, "pieces": status.pieces, "bytes": status.bytes, "uncommitted": status.uncommitted}
-    columns = {name: itemgetter(name) for name in ("key", "lock", "waiting", "called")}
-    write_rows(settings, "keys", rows, {**columns, "oldest": lambda row: show_duration(row["oldest_seconds"])}, **more)
+    columns: dict[str, Callable[[Any], object]] = {name: itemgetter(name) for name in ("key", "lock", "waiting", "called")}
+    columns["oldest"] = lambda row: show_duration(row["oldest_seconds"])
+    write_rows(settings, "keys", rows, columns | ({"why": _why} if any("reason" in row for row in rows) else {}), **more)
     if consumer is None:
         settings.note(f"{lot} has no consumer: pieces that are called wait until one starts")
     if status.keys_total > len(rows):
         settings.note(f"{len(rows)} of {status.keys_total} keys; to see more, use a greater --limit")
+
+
+def _why(row: Any) -> str | None:
+    if row.get("paused_seconds"):
+        return f"paused for {show_duration(row['paused_seconds'])}"
+    return WAIT_REASONS.get(row["reason"], row["reason"]) if "reason" in row else None
+
+
+async def _fetch_pauses(client: "AsyncClient", keys: "list[ParkedKeyStatus]") -> dict[str, float]:
+    from coord_core.client.any_lock import fetch_pause_left_s
+
+    paths = {each.lock for each in keys if each.reason == "paused"}
+    return {path: await fetch_pause_left_s(client, path.removeprefix(client.url.namespace)) for path in paths}
+
+
+async def _for_key(
+    client: "AsyncClient",
+    lot: str,
+    key: str,
+    act: "Callable[[AsyncParkingLot, str], Awaitable[_T]]",
+    is_found: Callable[[_T], object],
+) -> list[_T]:
+    """Act on a key, or else on the queues of jobs that belong to the lock with this path.  Return the results that found something.
+
+    The key of such a queue is a path, a space and a digest.
+    """
+    parking = client.parking(lot)
+    if is_found(result := await act(parking, key)):
+        return [result]
+    found = await _fetch_keys(parking, None) if key.startswith("/") else None
+    jobs = [each for each in (found[1] if found else ()) if each.reason]
+    keys = [each.key for each in jobs if each.key.rpartition(" ")[0] == key or each.lock == client.url.namespace + key]
+    return list(filter(is_found, [await act(parking, each) for each in keys]))
 
 
 async def _fetch_keys(lot: "AsyncParkingLot", limit: int | None) -> "tuple[ParkingStatus, list[ParkedKeyStatus]] | None":
@@ -105,7 +149,8 @@ async def _fetch_keys(lot: "AsyncParkingLot", limit: int | None) -> "tuple[Parki
 
 def _show_parked_messages(settings: Settings, lot: str, key: str, limit: int) -> None:
     client = client_of(settings)
-    pieces = run(client, client.parking(lot).waiting(key, limit))
+    queues = run(client, _for_key(client, lot, key, lambda parking, key: parking.waiting(key, limit), len))
+    pieces = [piece for queue in queues for piece in queue][:limit]
     rows: list[dict[str, Any]] = [
         {"id": each.id, "since_seconds": each.since, "expires_in_seconds": each.expires_in} for each in pieces
     ]
@@ -134,13 +179,14 @@ def call_next(settings: Settings, lot: str, key: str) -> None:
     Exit code 5: there is no such piece.
     """
     client = client_of(settings)
-    found: CalledNext = run(client, client.parking(lot).call_next(key))
-    if not found.missing:
+    found = run(client, _for_key(client, lot, key, lambda parking, key: parking.call_next(key), lambda each: each.missing))
+    missing, called = sum(each.missing for each in found), sum(each.called for each in found)
+    if not missing:
         raise CommandFailed(Exit.NOT_FOUND, f"there is nothing to skip: {lot} does not wait for a piece of {key} that was called")
     if settings.output in ("json", "jsonl"):
-        write_json({"name": lot, "key": key, "given_up": found.missing, "called": found.called})
+        write_json({"name": lot, "key": key, "given_up": missing, "called": called})
     else:
-        settings.note(f"skipped {found.missing}; called {found.called}")
+        settings.note(f"skipped {missing}; called {called}")
 
 
 @parking.command(epilog="Example:  coord parking drop /mail/lot alice digest-17")
@@ -155,7 +201,7 @@ def drop(settings: Settings, lot: str, key: str, piece: str) -> None:
     Exit code 5: there is no such piece.
     """
     client = client_of(settings)
-    was = run(client, client.parking(lot).unpark(key, piece))
+    was = next(iter(run(client, _for_key(client, lot, key, lambda parking, key: parking.unpark(key, piece), bool))), "")
     if not was:
         raise CommandFailed(Exit.NOT_FOUND, f"{lot} has no piece {piece} of {key}: it may have run already")
     if settings.output in ("json", "jsonl"):

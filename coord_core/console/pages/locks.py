@@ -8,12 +8,13 @@ from typing import Any
 
 from starlette.routing import Route
 
-from coord_core.client.for_plugins import fetch_any_lock_state
+from coord_core.client.for_plugins import AsyncClient, fetch_any_lock_state, fetch_pause_left_s
 from coord_core.console.parked import parked_for
 from coord_core.console.search import SEARCH_FRESH_S, Searches, SearchResult, TooManySearches, by_name, longest_queues
 from coord_core.console.visit import Page, Visit, page
-from coord_core.health.explain import explain, how_it_ended, is_free, kind_of, what_frees
-from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor
+from coord_core.errors import WrongType
+from coord_core.health.explain import explain, explain_pause, how_it_ended, is_free, kind_of, what_frees
+from coord_core.protocol.locks import BY_NAME, LastHolder, ListCursor, LockState
 
 #: Maximum number of holders, and of waiters, on the page of a lock.
 LISTED_MAX = 200
@@ -52,9 +53,19 @@ def _result_variables(visit: Visit, found: SearchResult) -> Mapping[str, Any]:
 async def lock(visit: Visit) -> Page:
     """Show one lock: its holder, the queue, and what would free it."""
     name = visit.given("name")
-    state, left_ms = await visit.ask(("lock", name), lambda client: fetch_any_lock_state(client, name, LISTED_MAX))
+
+    async def read(client: AsyncClient) -> tuple[Any, int | None, float | None]:
+        """The last one is the time left of its pause; None for a rate limiter, for which parked work can wait, too."""
+        try:
+            return *await fetch_any_lock_state(client, name, LISTED_MAX), await fetch_pause_left_s(client, name)
+        except WrongType as error:
+            if error.details.get("type") != "rate limiter":
+                raise
+            return LockState(None, (), 0), None, None
+
+    state, left_ms, paused_s = await visit.ask(("lock", name), read)
     kind = kind_of(state)
-    holders = [state.holder] if kind == "lock" and state.holder is not None else getattr(state, "holders", ())  # type: ignore[union-attr]
+    holders = [state.holder] if kind == "lock" and state.holder is not None else getattr(state, "holders", ())
     sessions = {}
     if holders:
         oldest = holders[0].session
@@ -79,7 +90,8 @@ async def lock(visit: Visit) -> Page:
         "holders_total": getattr(state, "holders_total", len(holders)),
         "session": sessions.get(holders[0].session) if holders else None,
         "last": _describe_last_holder(getattr(state, "last", None), visit),
-        "sentence": explain(name, state, left_ms),
+        "sentence": f"{name} is a rate limiter: nobody holds it." if paused_s is None else explain(name, state, left_ms),
+        "pause": explain_pause(paused_s) if paused_s else "",
         "remedy": what_frees(state, left_ms),
         "left_s": None if left_ms is None else left_ms / 1000,
         "work": visit.plugins.work_at(name),

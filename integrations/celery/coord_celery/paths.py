@@ -10,6 +10,7 @@
 /celery/shared/<name>/<key>/rate         RateLimiter of a `Limit`
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 /celery/apps/<app>/workers               DistributedMembershipGroup of the app's workers (`worker/membership.py`)
+/celery/apps/<app>/definitions           DistributedValue, tells the dispatcher of a deploy (`worker/deploys.py`)
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
@@ -51,6 +52,7 @@ _UUID = re.compile(r"[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 _EMPTY = "*"
 
 _TASK_PATH = re.compile(r"(.*)/celery/(?:singleton|limited)/([^/]+)/([^/]+)/(lock|queued|windows|permits|rate)(?:-[0-9a-f]{12})?")
+_SHARED_RATE_PATH = re.compile(r"(.*)/celery/shared/([^/]+)/([^/]+)/rate")
 _INTERNAL_PATH = re.compile(
     r".*/celery/(apps/[^/]+/(porter|called/[^/]+/lock|(refused|waiting-[0-9a-f]{12})/lock)|workflows/[^/]+/.+)"
 )
@@ -96,6 +98,12 @@ def shared_rate_path(name: str, key: str | None) -> str:
 def line_key(paths: Sequence[str]) -> str:
     """Return the key under which the tasks wait that have just these limits, the narrowest first (`running/shared_limits.py`)."""
     return f"{paths[0]} {hashlib.sha256(repr(list(paths)).encode()).hexdigest()[:12]}"
+
+
+def limit_of_rate(path: str) -> str | None:
+    """Return the `shared_path` of the limit and key that a rate limiter belongs to, with its namespace; None for another path."""
+    found = _SHARED_RATE_PATH.fullmatch(path)
+    return None if found is None else found[1] + shared_path(unquote(found[2]), None if found[3] == _EMPTY else unquote(found[3]))
 
 
 def windows_path(task_name: str, key: str) -> str:

@@ -33,7 +33,7 @@ class CeleryPlugin(Plugin):
         return paths.is_internal(path)
 
     def work_at(self, path: str) -> str:
-        found = paths.resource_at(path)
+        found = paths.resource_at(path) or paths.resource_at(path.rpartition(" ")[0])  # the key of a queue ends with a digest
         return "" if found is None else f"Celery task {found.task}" + (f", key {found.key}" if found.key else "")
 
     def owns_lot(self, lot: str) -> bool:

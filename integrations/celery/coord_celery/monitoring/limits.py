@@ -1,5 +1,6 @@
 """The limits of a kind of task, and how full they are."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -26,17 +27,21 @@ class LimitUse:
 
 async def read_limits(client: AsyncClient, found: Namespace, name: str, tasks: Sequence[TaskInfo]) -> Sequence[LimitUse]:
     """Return the limits that the events name, and those that the tasks hold or wait for."""
-    waiting = {gate.path: number for gate, number, _ in waiting_by_gate(found)}
+    waiting = Counter[str]()
+    for gate, number, _ in waiting_by_gate(found):
+        waiting[paths.limit_of_rate(gate.path) or gate.path] += number
     declared = {info.path: info for history in found.histories.values() for info in history.limits.get(name, ())}
     own_prefix = found.path + paths.task_prefixes(name)[1]
     gates = {path: gate for path, gate in found.snapshot.gates.items() if path.startswith(own_prefix)}
     uses = [_limit_usage(declared.pop("", LimitInfo()), gates, waiting)] if gates or "" in declared else []
-    for path in {task.path for task in tasks if task.path and task.state is State.WAITING and paths.resource_at(task.path) is None}:
+    awaited = {task.path for task in tasks if task.path and task.state is State.WAITING}
+    for path in {paths.limit_of_rate(path) or path for path in awaited if paths.resource_at(path) is None}:
         if not any(_is_below(path, found.path + root) for root in declared):
             declared[path.removeprefix(found.path)] = LimitInfo(path.removeprefix(found.path))
     for root, info in list(declared.items())[:_LIMITS_MAX]:
         rows = await listed(client, found.path + root, ("lock", "semaphore")) if root.startswith("/") else {}
-        gates = {path: Gate(path) for path in waiting} | {path: Gate.of(path, row) for path, row in rows.items()}
+        gates = {path: found.snapshot.gates.get(path) or Gate(path) for path in waiting}
+        gates |= {path: (gates.get(path) or Gate(path)).with_holders(row) for path, row in rows.items()}
         uses.append(
             _limit_usage(
                 info, {path: gate for path, gate in gates.items() if _is_below(path, found.path + root)}, waiting, found.path + root

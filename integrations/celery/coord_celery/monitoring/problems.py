@@ -14,7 +14,7 @@ from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
-from coord_celery.paths import resource_at
+from coord_celery.paths import limit_of_rate, resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.worker.membership import WorkerInfo
 from coord_core.text import command_line, show_duration
@@ -267,7 +267,7 @@ def gate_text(path: str, namespace: str) -> str:
     """Return the display name of a lock or limit."""
     resource = resource_at(path)
     if resource is None:
-        return path.removeprefix(namespace)
+        return (limit_of_rate(path) or path).removeprefix(namespace)
     return f"{resource.task} ({resource.key})" if resource.key else resource.task
 
 
@@ -277,12 +277,29 @@ def _check_queues(found: Namespace) -> Iterator[Problem]:
             continue  # `_check_missing_workers` already reports why these tasks are stuck
         name, is_lock = gate_text(gate.path, found.path), gate.limit <= 1 and not gate.path.endswith("/permits")
         waiting = _plural(number, "task waits", "tasks wait") + (f", the oldest for {_ago(tasks[0].since)}" if tasks else "")
-        if gate.closed_until is not None:
-            what = f"The lock of {name} is closed for {show_duration(max(0.0, gate.closed_until - time.time()))} more"
+        is_long = bool(tasks) and tasks[0].since < time.time() - LONG_S
+        if gate.paused_until is not None:
+            what, is_long = f"The limit {name} is {gate.obstacle}", False
+            to_do = "They go on by themselves. To end the pause now, see `celery -A APP coord resume --help`"
+        elif gate.closed_until is not None:
+            what, is_long = f"The lock of {name} is {gate.obstacle}", False
             to_do = "This is its cooldown, or its holder has died. It opens by itself"
+        elif gate.is_slow:
+            what = f"The tasks whose turn has come at {name} are slow to reach a worker"
+            to_do = "Their queue in the broker has a backlog, or no worker consumes it. Start more workers for that queue"
+        elif gate.is_rate:
+            what, to_do, is_long = f"The rate limit of {name} is reached", "They start as fast as the rate allows", False
+        elif "full" in gate.reasons and 0 < gate.taken < gate.limit:
+            what = (
+                f"The limit of {name} has too little room for the cost of the next task, {gate.taken:,} of {gate.limit:,} are taken"
+            )
+            to_do = "It starts when running tasks have ended"
+        elif "full" in gate.reasons and gate.is_set:
+            what = f"An operator has set the limit of {name} to {gate.limit:,}, which is too low for the next task"
+            to_do = "Raise it, or remove it with `set_limit(None)`"
         elif gate.taken < max(1, gate.limit):
             what = f"The task whose turn it is at {name} has not started yet"
-            to_do = "It waits for another of its limits, or for a worker. If its message is lost, the next task follows by itself"
+            to_do = "It waits for a worker, or for another limit. If its message is lost, the next task follows by itself"
         elif is_lock:
             what, to_do = f"The lock of {name} is held", "If its holder hangs, break the lock"
         else:
@@ -290,7 +307,6 @@ def _check_queues(found: Namespace) -> Iterator[Problem]:
                 f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
                 "Raise the limit, or make the tasks shorter",
             )
-        is_long = bool(tasks) and tasks[0].since < time.time() - LONG_S
         yield Problem("warning" if is_long else "notice", f"{what}: {waiting}", to_do, found.path, "lock", gate.path)
 
 

@@ -6,7 +6,7 @@ The parts are read one after the other.  So a task that moves meanwhile can be i
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
 
 from coord_celery import paths, revoked
@@ -16,11 +16,12 @@ from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
 from coord_core import AsyncClient, ParkingStatus, Versioned, errors
-from coord_core.client.for_plugins import ParkedKeyStatus
+from coord_core.client.for_plugins import ParkedKeyStatus, fetch_pause_left_s
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListedLock, LockParty
 from coord_core.protocol.parking import PIECES_NAMED_MAX
 from coord_core.protocol.semaphores import SemaphoreParty
+from coord_core.text import show_duration
 
 #: Maximum number of locks, of reserved or debounced keys, and of queues of waiting tasks that a snapshot reads.
 READ_MAX = 5_000
@@ -45,7 +46,7 @@ class Worker:
 
 @dataclass(slots=True)
 class Gate:
-    """A lock or semaphore that tasks hold or wait for."""
+    """A lock or semaphore that tasks hold or wait for, or a rate limiter or a paused path that they wait for."""
 
     path: str
     #: The number of permits; 0 if there is no holder, because then the cluster does not know it.
@@ -62,11 +63,38 @@ class Gate:
     called: int = 0
     #: Whether the tasks' app has a running worker that sends waiting tasks to the broker when the lock is free.
     has_dispatcher: bool = True
+    #: Why its queues wait: `ParkedKeyStatus.reason`.
+    reasons: set[str] = field(default_factory=set)
+    #: When its pause ends, if tasks wait for that.
+    paused_until: float | None = None
+    #: Whether it is a semaphore without holders.  That exists only if an operator has set its limit.
+    is_set: bool = False
 
-    @classmethod
-    def of(cls, path: str, row: ListedLock) -> "Gate":
+    def with_holders(self, row: ListedLock) -> "Gate":
         closed_until = None if row.closed is None else time.time() + row.closed.left_ms / 1000
-        return cls(path, row.limit, row.taken, "" if row.holder is None else row.holder.owner.label, closed_until)
+        holder = "" if row.holder is None else row.holder.owner.label
+        is_set = row.kind == "semaphore" and not row.taken
+        return replace(self, limit=row.limit, taken=row.taken, holder=holder, closed_until=closed_until, is_set=is_set)
+
+    @property
+    def is_rate(self) -> bool:
+        return self.path.endswith("/rate") and bool(paths.resource_at(self.path) or paths.limit_of_rate(self.path))
+
+    @property
+    def obstacle(self) -> str:
+        """What its tasks wait for, in a few words; "" if they wait for a holder, or for each other."""
+        if self.paused_until is not None:
+            return f"paused for {show_duration(max(0.0, self.paused_until - time.time()))} more"
+        if self.closed_until is not None:
+            return f"closed for {show_duration(max(0.0, self.closed_until - time.time()))} more"
+        if self.is_slow:
+            return "its queue in the broker is slow"
+        return "the rate limit is reached" if self.is_rate else ""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it has room, but tasks whose turn has come do not reach a worker."""
+        return "route" in self.reasons and self.reasons.isdisjoint(("full", "rate"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +137,8 @@ class Snapshot:
     holdings: dict[str, Holding] = field(default_factory=dict)
     reserved: dict[str, Reserved] = field(default_factory=dict)
     parked: list[Parked] = field(default_factory=list)
+    #: By the name of a task: a path that more of its calls wait for than were read.  `states.py` fills it in from the events.
+    long_queues: dict[str, str] = field(default_factory=dict)
     #: The state of the queues of waiting tasks, and of tasks that were refused or set aside (`waiting/refused.py`).
     lots: list[ParkingStatus] = field(default_factory=list)
     #: The records of revoked tasks, by `revoked.record_path`.
@@ -219,6 +249,10 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, found: Snapshot) -
         gate.unnamed += key.waiting - count + (key.called if status.consumer is None else 0)
         gate.called += key.called
         gate.has_dispatcher &= status.consumer is not None
+        is_new = key.reason not in gate.reasons
+        gate.reasons.add(key.reason)
+        if is_new and key.reason == "paused":
+            gate.paused_until = time.time() + await fetch_pause_left_s(client, lock)
         pieces = await lot.waiting(key.key, count) if count else ()
         for position, piece in enumerate(each for each in pieces if not paths.is_spare(each.id)):
             found.parked.append(Parked(piece.id, lock, time.time() - piece.since, position))
@@ -245,9 +279,7 @@ async def _read_locks_and_limits(client: AsyncClient, found: Snapshot) -> None:
         rows |= {path: row for row in listing.rows if (path := row.path.removeprefix(client.url.namespace)) in found.gates}
     for path, row in rows.items():
         if not paths.is_internal(path):
-            gate, parked = Gate.of(path, row), found.gates.get(path) or Gate(path)
-            gate.unnamed, gate.called, gate.has_dispatcher = parked.unnamed, parked.called, parked.has_dispatcher
-            found.gates[path] = gate
+            found.gates[path] = (found.gates.get(path) or Gate(path)).with_holders(row)
 
 
 async def _read_holders(client: AsyncClient, path: str) -> Sequence[LockParty | SemaphoreParty]:

@@ -57,6 +57,8 @@ def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord], parked: Mapp
     """Yield each task of which the cluster or the events know.  The caller must not change them."""
     in_cluster = snapshot.holdings.keys() | parked.keys() | snapshot.reserved.keys()
     liveness = Liveness(snapshot)
+    in_long_queues = (id for id in parked.keys() & records.keys() if snapshot.gates[parked[id].path].unnamed)
+    snapshot.long_queues = {records[id].name: parked[id].path for id in sorted(in_long_queues)}
     for record in records.values():
         if record.ended is not None and record.id not in in_cluster:
             yield record.ended
@@ -82,11 +84,9 @@ def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord,
         _set_state(task, State.RUNNING, holding.since, path=holding.path if resource_at(holding.path) else "")
         task.worker, task.is_in_worker = task.worker or _name_of_worker(snapshot, holding.owner.host), True
     elif parked is not None and ended < max(parked.since, snapshot.taken_at):
-        holder = snapshot.gates[parked.path].holder
-        _set_state(
-            task, State.WAITING, parked.since, f"{parked.position:,} ahead of it" if parked.position else "it is next", parked.path
-        )
-        task.other, task.is_in_worker = holder if holder != task.id else "", False
+        awaited, place = snapshot.gates[parked.path], f"{parked.position:,} ahead of it" if parked.position else "it is next"
+        _set_state(task, State.WAITING, parked.since, "; ".join(filter(None, (awaited.obstacle, place))), parked.path)
+        task.other, task.is_in_worker = awaited.holder if awaited.holder != task.id else "", False
     elif reserved is not None and (task.state is State.UNKNOWN or reserved.queued.since > ended > 0):
         queued = reserved.queued
         _set_state(
@@ -223,8 +223,12 @@ def _set_parked_state(task: TaskInfo, end: Delivery, snapshot: Snapshot) -> None
     """Set the state of a parked task that the snapshot may lack: it is far back, was parked since, or its turn has come."""
     path = snapshot.namespace + end.details.waits_for
     gate = snapshot.gates.get(path)
+    if not (gate and (gate.unnamed or gate.called)) and task.name in snapshot.long_queues:  # its queue waits for another limit now
+        gate = snapshot.gates[path := snapshot.long_queues[task.name]]
     if end.last > snapshot.taken_at or (gate is not None and gate.unnamed) or (gate is None and snapshot.is_cut):
-        _set_state(task, State.WAITING, end.last, "" if snapshot.has_dispatcher(path) else "no worker sends it", path)
+        _set_state(
+            task, State.WAITING, end.last, (gate.obstacle if gate.has_dispatcher else "no worker sends it") if gate else "", path
+        )
     elif gate is not None and gate.called:
         _set_state(task, State.QUEUED, end.last, "its turn has come, and the broker has its message", path)
     else:

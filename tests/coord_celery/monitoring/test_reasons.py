@@ -1,0 +1,124 @@
+"""What the commands and the console say of tasks that wait for a rate, a pause, a cost or a slow queue."""
+
+import json
+from urllib.parse import quote
+
+import pytest
+from coord_celery.paths import shared_rate_path
+
+from coord_core.client.jobs import NO_OWNER, Jobs, rate_need
+from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, Need, Wait
+from tests.coord_celery.command_line import invoke
+from tests.coord_celery.monitoring.stage import LOT, Stage, parked
+from tests.support.waiting import until
+
+RATE = rate_need(shared_rate_path("team", "a/b"), 1 / 3600, 1)
+CRM = Need(PERMITS, "/crm", 4, 5, pauses=("/crm",))
+
+
+@pytest.fixture
+def stage(app, monkeypatch):
+    """A worker.  Every queue counts as old enough for a warning."""
+    monkeypatch.setattr("coord_celery.monitoring.problems.LONG_S", -60)
+    stage = Stage(app.coord_link.client())
+    stage.worker()
+    return stage
+
+
+def arrive(stage, need, *ids, claim_ms=60_000):
+    """Let jobs take a need, or wait for it."""
+    for id in ids:
+        wait = Wait(b"", claim_ms=claim_ms, grace_ms=3_600_000)
+        job = AcquireAll(LOT, f"{need.path} 0123456789ab", id, NO_OWNER, (need,), route="celery", wait=wait)
+        Jobs(stage.client).acquire(job, id)
+
+
+def wait_for_rate(stage):
+    arrive(stage, RATE, "first", "a", "b")
+
+
+def wait_for_pause(stage):
+    Jobs(stage.client).pause("/crm", 7_300)
+    arrive(stage, CRM, "a", "b")
+
+
+def wait_for_room(stage):
+    arrive(stage, CRM, "first", "a", "b")
+
+
+def wait_for_operator(stage):
+    stage.client.semaphore("/crm", 5).set_limit(3)
+    arrive(stage, CRM, "a", "b")
+
+
+def wait_for_cooldown(stage):
+    lock = stage.client.lock("/report")
+    lock.acquire()
+    lock.release(quarantine=3_500)
+    arrive(stage, Need(LOCK, "/report"), "a", "b")
+
+
+def wait_for_worker(stage):
+    Jobs(stage.client).pause("/crm", 3_600)
+    arrive(stage, CRM, "late", "a", "b", claim_ms=1)
+    Jobs(stage.client).pause("/crm", None)
+    until(lambda: stage.client.parking(LOT).info().keys[0].reason == "route", "the turn is late")
+
+
+@pytest.mark.parametrize(
+    ("wait", "problem", "detail", "in_lot"),
+    [
+        (wait_for_rate, "notice: The rate limit of /team/a/b is reached: 2 tasks wait", "the rate limit is reached", "rate limit"),
+        (wait_for_pause, "notice: The limit /crm is paused for 2 h", "paused for 2 h", "paused"),
+        (wait_for_cooldown, "notice: The lock of /report is closed for 5", "closed for 5", "no room"),
+        (wait_for_room, "too little room for the cost of the next task, 4 of 5 are taken", "it is next", "no room"),
+        (wait_for_operator, "An operator has set the limit of /crm to 3", "it is next", "no room"),
+    ],
+)
+def test_reason_of_a_wait_is_shown(app, stage, consoles, wait, problem, detail, in_lot):
+    wait(stage)
+    code, why = invoke(app, "why")
+    assert (code, len(why.splitlines()), problem in why) == (0, 1, True), why
+    assert detail in invoke(app, "tasks", "--state", "waiting")[1]
+    assert in_lot in invoke(app, "parking", "show", LOT)[1]
+    console, path = consoles(app.conf.coord_url), stage.client.parking(LOT).info().keys[0].lock
+    assert problem.removeprefix("notice: ") in console.get("/work").text
+    assert in_lot in console.get(f"/work/parked?name={LOT}").text
+    page = console.get(f"/locks/show?name={quote(path.removeprefix(app.coord_link.settings.namespace))}")
+    assert (page.status, "2 pieces of work are parked" in page.text) == (200, True)
+
+
+def test_pause_is_shown_at_its_lock(app, stage, consoles):
+    wait_for_pause(stage)
+    assert "are paused until" in invoke(app, "locks", "why", "/crm")[1]
+    assert "are paused until" in consoles(app.conf.coord_url).get("/locks/show?name=/crm").text
+
+
+def test_slow_queue_is_named(app, stage):
+    wait_for_worker(stage)
+    until(lambda: "at /crm are slow to reach a worker" in invoke(app, "why")[1], "the command names the slow queue")
+
+
+def test_task_far_back_waits_although_its_queue_has_moved_to_another_limit(app, stage, monkeypatch):
+    monkeypatch.setattr("coord_celery.monitoring.snapshot.PARKED_MAX", 1)
+    stage.publish(parked("a"), parked("b"))
+    wait_for_pause(stage)
+    tasks = list(map(json.loads, invoke(app, "tasks", "--json")[1].splitlines()))
+    assert {task["id"]: (task["state"], task["path"]) for task in tasks} == dict.fromkeys("ab", ("waiting", "/crm"))
+
+
+def test_commands_find_a_queue_of_jobs_by_the_path_of_its_lock(app):
+    stage = Stage(app.coord_link.client())
+    stage.hold("other", "/report")
+    arrive(stage, Need(LOCK, "/report"), "lost", "a", "b")
+    stage.hold("other", "/report-2")
+    arrive(stage, Need(LOCK, "/report-2"), "c")
+    assert [line.split()[0] for line in invoke(app, "parking", "show", LOT, "/report")[1].splitlines()[1:]] == ["lost", "a", "b"]
+    assert invoke(app, "parking", "drop", LOT, "/report", "c")[0] == 5
+    assert invoke(app, "parking", "drop", LOT, "/report", "b")[0] == 0
+    stage._kept[0].release()
+    with stage.client.parking(LOT).consume() as pieces:
+        assert next(pieces).id == "lost"
+        pieces.commit()
+        assert invoke(app, "parking", "call-next", LOT, "/report")[0] == 0
+        assert next(pieces).id == "a"
