@@ -6,27 +6,35 @@ Rule: a name has one set of numbers in an app.  The cluster uses those of the la
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
 from decimal import Decimal
 from functools import cached_property
 from numbers import Real
 from typing import Any, NamedTuple, TypeGuard
 from weakref import WeakKeyDictionary
 
-from celery import Celery, current_app
+from celery import Celery, current_app, current_task
+from celery.exceptions import ImproperlyConfigured
 from celery.utils.time import rate
 
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.hashed_keys import hashed
+from coord_celery.errors import CoordUnavailable
 from coord_celery.paths import NAME_BYTES_MAX, shared_path
+from coord_celery.setting_names import misconfigured
 from coord_core import errors
 from coord_core.client import arguments
+from coord_core.client.jobs import Jobs
 from coord_core.protocol.limiters import BURST_MAX, RATE_PER_MS_MAX
 from coord_core.protocol.semaphores import PERMITS_MAX
+from coord_core.text import parse_duration
 
 #: The periods of a `rate_limit` by their units.
 _PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 #: Allowed delay between the rate limiter's permission and the start of the task, in seconds.
 _START_JITTER_S = 0.05
+#: The longest pause, and the longest time for which the cluster remembers its end, in seconds.
+_PAUSE_S_MAX = 365 * 86400
 
 #: The limits of each app's tasks, by the name of the task.
 _limits_by_app: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
@@ -54,7 +62,7 @@ class Limit:
     limit: int | None = None
     #: How often tasks may start, as in `LimitedOptions`.
     rate_limit: str | float | None = None
-    #: How many tasks may start at the same time after a pause.
+    #: How many tasks may start at the same time after an idle time.
     burst: int = 1
     #: Format string over the task's arguments, or a function of them.  The limit applies to each key separately.  None: it applies
     #: to all calls together.
@@ -83,6 +91,41 @@ class Limit:
             raise TypeError(f"the limit {self.name!r} has no key" if self.key is None else f"the limit {self.name!r} needs a key")
         return shared_path(self.name, None if key is None else hashed(app or current_app, str(key)))
 
+    def pause(self, duration: float | timedelta | str, key: object = None, app: Celery | None = None) -> float:
+        """Start no task that has this limit for a while, on any worker.  Return for how many seconds it is paused now.
+
+            if response.status_code == 429:
+                crm.pause(response.headers.get("Retry-After", 30))
+
+        Running tasks go on.  Of two pauses, the later end counts.  With `task_always_eager` it does nothing.
+
+        `duration`: seconds, a `timedelta`, or text such as "30" or "5m".  `key`: pause only this key; by default all keys.
+        `app`: by default the one whose tasks have this limit, or else the current app.
+
+        Raises `ValueError` for an invalid duration, and `CoordUnavailable` if the cluster does not answer.
+        """
+        seconds = parse_duration(duration) if isinstance(duration, str) else arguments.seconds(duration)
+        if not 0 <= seconds <= _PAUSE_S_MAX:
+            raise errors.InvalidRequest(f"a pause must be from 0 seconds to a year, not {duration!r}", field="duration")
+        return self._set_pause(seconds, key, app)
+
+    def resume(self, key: object = None, app: Celery | None = None) -> None:
+        """End the pause that `pause` has started with the same `key`.  Raises as `pause` does."""
+        self._set_pause(None, key, app)
+
+    def _set_pause(self, seconds: float | None, key: object, app: Celery | None) -> float:
+        if app is None:
+            owners = [each for each in list(_limits_by_app) if self.root in limits_of(each)]
+            app = owners[0] if len(owners) == 1 else current_task.app if current_task else current_app
+        path = self.root if key is None else self.path(key, app)
+        if not _uses_cluster(app):
+            return 0.0
+        fill_s = min(self.burst / self.starts_a_second, _PAUSE_S_MAX) if self.starts_a_second else 0
+        try:
+            return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=fill_s)
+        except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
+            raise CoordUnavailable(path, None, str(error)) from error
+
     def pause_paths(self, key: str | None) -> tuple[str, ...]:
         """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
         return (self.root,) if key is None else (self.root, shared_path(self.name, key))
@@ -95,7 +138,8 @@ class Limit:
         return max(1, amount)
 
     def _cost_errors(self, cost: Any) -> Iterable[str]:
-        if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
+        is_valid_type = isinstance(cost, Real | Decimal) and not isinstance(cost, bool)
+        if not is_valid_type:
             yield f"the cost must be a number, not {type(cost).__name__}"
         elif cost != cost or cost < 0:  # only NaN differs from itself
             yield f"the cost must be a number from 0, not {cost}"
@@ -142,6 +186,27 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
                     " make one Limit, and give it to both tasks"
                 )
     tasks[task_name] = limits
+
+
+def limits_of(app: Celery) -> dict[str, Limit]:
+    """Return the limits of an app's tasks, by their `root`."""
+    return {limit.root: limit for limits in list(_limits_by_app.get(app, {}).values()) for limit in limits}
+
+
+def _uses_cluster(app: Celery) -> bool:
+    """Return False in a test whose tasks take no limits: they are eager, or are called directly in an app without a cluster."""
+    if app.conf.task_always_eager and not app.conf.get("coord_eager"):
+        return False
+    if not hasattr(app, "coord_link"):
+        app.finalize(auto=True)  # binds the tasks, which adds the plugin
+    try:
+        if not hasattr(app, "coord_link"):
+            raise misconfigured(f"the app {app.main} has no task with a limit: call init_app(app), and pass that app", app.conf)
+        return bool(app.coord_link.settings)
+    except ImproperlyConfigured:
+        if current_task and current_task.app == app:  # a worker does not start without the settings
+            return False
+        raise
 
 
 def _describe_limit(limit: Limit) -> str:

@@ -1,0 +1,58 @@
+"""`celery coord pause` and `resume`: stop the tasks of a `Limit` from starting, for a while."""
+
+import click
+from celery import Celery
+
+from coord_celery.definition.limit import Limit, limits_of
+from coord_celery.paths import shared_path
+from coord_core.cli.durations import DURATION, show_duration
+from coord_core.text import escaped
+
+_name = click.argument("name")
+_key = click.option("--key", help="Only this key of a limit that has keys.")
+
+
+def _find_limit(app: Celery, name: str, key: str | None) -> Limit:
+    app.finalize(auto=True)
+    limits = limits_of(app)
+    if (limit := limits.get(shared_path(name, None))) is None:
+        known = f"its limits are {', '.join(sorted(each.name for each in limits.values()))}" if limits else "it has no Limit"
+        raise click.ClickException(escaped(f"no task of this app has the limit {name!r}: {known}"))
+    if key is not None and limit.key is None:
+        raise click.ClickException(escaped(f"the limit {name!r} has no key: leave out --key"))
+    return limit
+
+
+def _describe(name: str, key: str | None) -> str:
+    return escaped(name if key is None else f"{name} ({key})")
+
+
+@click.command()
+@_name
+@click.argument("duration", type=DURATION)
+@_key
+@click.pass_context
+def pause(ctx: click.Context, name: str, duration: float, key: str | None) -> None:
+    """Start no task that has the limit NAME for DURATION.
+
+    Running tasks go on, and others wait.  If the limit is paused already, the later end counts.
+
+    \b
+    Example:
+      celery -A shop coord pause crm 10m
+    """
+    left_s = _find_limit(ctx.obj.app, name, key).pause(duration, key, ctx.obj.app)
+    click.echo(f"{_describe(name, key)} is paused for {show_duration(left_s)}")
+
+
+@click.command()
+@_name
+@_key
+@click.pass_context
+def resume(ctx: click.Context, name: str, key: str | None) -> None:
+    """End the pause of the limit NAME now.
+
+    The pause of a whole limit and those of its keys are separate: each needs its own resume.
+    """
+    _find_limit(ctx.obj.app, name, key).resume(key, ctx.obj.app)
+    click.echo(f"the pause of {_describe(name, key)} is over")

@@ -1,0 +1,101 @@
+"""`Limit.pause`, `Limit.resume` and their commands: which path they pause, and in which app."""
+
+import math
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+from coord_celery import CoordUnavailable, Limit, limited_task
+from coord_celery.testing import without_servers
+
+from coord_core import errors
+from coord_core.client.jobs import Jobs
+from tests.coord_celery.command_line import invoke
+
+
+def query(team): ...
+
+
+@pytest.fixture
+def team(app):
+    limit = Limit(f"team-{uuid.uuid4().hex}", rate_limit="1/s", burst=5, key="{team}")
+    limited_task(app, name="query", shared=False, limits=[limit])(query)
+    return limit
+
+
+def paused_hours(app, path):
+    return round(Jobs(app.coord_link.client()).paused_s(path) / 3600)
+
+
+@pytest.mark.parametrize("duration", [7200, 7200.0, timedelta(hours=2), "7200", " 7200 ", "2h"])
+def test_pause_takes_each_form_of_a_duration(app, team, duration):
+    assert team.pause(duration) == 7200
+    assert paused_hours(app, team.root) == 2
+
+
+@pytest.mark.parametrize("duration", [None, -1, math.nan, math.inf, True, "", "soon", "Wed, 21 Oct 2015 07:28:00 GMT"])
+def test_invalid_duration_is_refused_and_ends_no_pause(app, team, duration):
+    team.pause("1h")
+    with pytest.raises(ValueError, match=r"duration|a pause must be"):
+        team.pause(duration)
+    assert paused_hours(app, team.root) == 1
+
+
+@pytest.mark.parametrize("hashes", [False, True])
+def test_pause_of_a_key_has_the_path_that_its_tasks_name(app, team, hashes):
+    app.conf.coord_hash_keys = hashes
+    paths = team.pause_paths(app.tasks["query"].coord_limit_key(team, (7,), {}))
+    team.pause("2h", key=7)
+    team.pause("1h", key=7)
+    assert [paused_hours(app, path) for path in paths] == [0, 2]
+    team.resume(key=7)
+    assert [paused_hours(app, path) for path in paths] == [0, 0]
+
+
+def test_pause_finds_its_app_in_any_thread(app, team):
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(team.pause, "1h").result()
+    assert paused_hours(app, team.root) == 1
+
+
+def test_pause_raises_if_the_cluster_does_not_answer(team, monkeypatch):
+    def fail(*_, **__):
+        raise errors.Unavailable("no leader")
+
+    monkeypatch.setattr(Jobs, "pause", fail)
+    with pytest.raises(CoordUnavailable):
+        team.pause(30)
+
+
+def test_pause_needs_no_cluster_in_a_test_of_a_task(monkeypatch):
+    monkeypatch.delenv("COORD_URL", raising=False)
+    app, crm = Celery("alone", set_as_current=False), Limit(f"crm-{uuid.uuid4().hex}", limit=5)
+
+    @limited_task(app, name="export", shared=False, limits=[crm])
+    def export():
+        return crm.pause(30)
+
+    with pytest.raises(ImproperlyConfigured, match="coord_url"):
+        crm.pause(30)
+    assert (export(), export.apply().get()) == (0, 0)
+    app.conf.task_always_eager = True
+    assert (export.delay().get(), crm.pause(30)) == (0, 0)
+    with without_servers(app):
+        assert export() == 30
+
+
+def test_commands_pause_and_resume_a_limit_of_the_app(app, team):
+    assert invoke(app, "pause", team.name, "2h", "--key", "acme") == (0, f"{team.name} (acme) is paused for 2 h 0 m\n")
+    assert invoke(app, "pause", team.root, "1h")[0] == 0
+    assert invoke(app, "resume", team.name)[0] == 0
+    assert [paused_hours(app, path) for path in team.pause_paths("acme")] == [0, 2]
+
+
+def test_commands_refuse_an_unknown_name_and_a_key_of_a_limit_without_keys(app):
+    limited_task(app, name="export", shared=False, limits=[Limit("crm", limit=5)])(query)
+    for words, message in (("pause cmr 1m", "its limits are crm"), ("resume cmr", "no task"), ("pause crm 1m --key a", "no key")):
+        code, output = invoke(app, *words.split())
+        assert (code, message in output) == (1, True), output
