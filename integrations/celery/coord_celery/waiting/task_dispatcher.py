@@ -24,6 +24,7 @@ from coord_celery.signing import Keyring, KeysUnusable
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
+from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.session import WorkerSession
 from coord_core import Client, DistributedLock, Piece, errors
 
@@ -104,7 +105,7 @@ class TaskDispatcher:
     def _dispatch(self, client: Client, lock: DistributedLock) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends, or another worker takes over."""
         refused, lot = RefusedTasks(self._app, client), client.parking(parking_path(self._app))
-        with lot.consume() as pieces, LostTurns(self._app, client) as turns:
+        with lot.consume() as pieces, LostTurns(self._app, client) as turns, DeployWatch(self._app.main, client):
             has_sent_kept = self._send_kept_tasks(client)
             if number := len(refused):
                 logger.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)

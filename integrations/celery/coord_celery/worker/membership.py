@@ -1,14 +1,19 @@
 """Makes a worker a member of its app's group, for as long as its session lives.
 
-Nothing in a worker depends on it.  Operators see which workers run, and that a task whose worker has left the group is lost.
+Operators see which workers run, and that a task whose worker has left the group is lost.  The dispatcher sees deploys
+(`deploys.py`).
 """
 
+import dataclasses
+import hashlib
+import inspect
 import os
 from typing import Any
 
 import msgspec
 
 from coord_celery.cleanup import cleanup
+from coord_celery.definition.hashed_keys import hashed
 from coord_celery.paths import app_path
 from coord_core import Client
 
@@ -28,12 +33,16 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     events_topic: str = ""
     #: The queues that the worker was started with.  The last one is "..." if the list is truncated.
     queues: tuple[str, ...] = ()
+    #: A digest of the names and options of its guarded tasks; "" in release 0.4.
+    definitions: str = ""
 
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":
         app, pool = worker.app, worker.pool_cls.__module__.rpartition(".")[2]
         topic, queues = app.coord_link.settings.events_topic, sorted(app.amqp.queues.consume_from)
-        found = cls(os.urandom(8).hex(), worker.hostname, pool, int(worker.concurrency or 0), topic, tuple(queues))
+        found = cls(
+            os.urandom(8).hex(), worker.hostname, pool, int(worker.concurrency or 0), topic, tuple(queues), definitions_of(app)
+        )
         while queues and len(msgspec.json.encode(found)) > _BYTES_MAX:
             queues = queues[: len(queues) // 2]
             found = msgspec.structs.replace(found, queues=(*queues, "..."))
@@ -45,6 +54,26 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             return msgspec.json.decode(metadata, type=cls)
         except (msgspec.MsgspecError, UnicodeError):
             return None
+
+
+def definitions_of(app: Any) -> str:
+    """Return a digest of what decides the locks and limits of the app's tasks.  It is equal for workers with the same code."""
+    tasks = [
+        (name, _stable_value(task.coord_options)) for name, task in sorted(app.tasks.items()) if hasattr(task, "coord_options")
+    ]
+    return hashlib.sha256(ascii((tasks, hashed(app, ""))).encode()).hexdigest()[:16]
+
+
+def _stable_value(option: Any) -> object:
+    """Return an option without what differs between processes.  A function is known by its source code."""
+    if callable(option):
+        try:
+            return inspect.getsource(option)
+        except Exception:  # noqa: BLE001 - it has no source, or its file has changed and cannot be parsed
+            return getattr(option, "__qualname__", type(option).__qualname__)
+    if dataclasses.is_dataclass(option):
+        return [_stable_value(getattr(option, field.name)) for field in dataclasses.fields(option)]
+    return [_stable_value(each) for each in option] if isinstance(option, list | tuple) else str(option)
 
 
 def join_later(app_name: str | None, info: WorkerInfo, client: Client) -> None:

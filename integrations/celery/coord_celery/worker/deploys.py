@@ -1,0 +1,67 @@
+"""Notices deploys, after which waiting tasks may have other limits than those that they were parked with (ADR 95).
+
+Each worker's membership has a digest of its tasks' options.  When the set of these digests changes, the first task of each queue is
+sent to a worker, which parks it with its present limits or runs it.  In a rolling deploy that happens twice: when the first new
+worker has started, and when the last old one has stopped.
+"""
+
+import hashlib
+import logging
+import threading
+
+from coord_celery.paths import app_path
+from coord_celery.worker.membership import WorkerInfo
+from coord_core import Client, errors
+from coord_core.client.jobs import Jobs
+
+logger = logging.getLogger("coord.celery")
+
+#: How often the workers are read, in seconds.
+CHECK_S = 2.0
+
+#: No further queues are rechecked while the dispatcher has this many tasks to send.
+UNSENT_MAX = 200
+_UNSENT_POLL_S = 0.1
+
+
+class DeployWatch:
+    """A thread that runs while the dispatcher is active: `with DeployWatch(app.main, client): ...`."""
+
+    def __init__(self, app_name: str | None, client: Client) -> None:
+        self._jobs, self._lot = Jobs(client), client.parking(app_path(app_name, "waiting"))
+        self._workers = client.group(app_path(app_name, "workers"))
+        #: The digest of the last set that was handled completely.  The next dispatcher continues from it.
+        self._stored = client.value(app_path(app_name, "definitions"))
+        self._handled = b""
+        self._stopping = threading.Event()
+
+    def __enter__(self) -> "DeployWatch":
+        threading.Thread(target=self._run, name="coord-deploys", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()
+
+    def check(self) -> None:
+        """Recheck the waiting tasks if the workers' definitions have changed.  Raises the errors of the cluster."""
+        workers = filter(None, (WorkerInfo.decode(member.metadata) for member in self._workers.members()))
+        definitions = sorted({worker.definitions for worker in workers})
+        digest = hashlib.sha256(repr(definitions).encode()).hexdigest().encode()
+        if not definitions or digest == self._handled:
+            return
+        if (stored := self._stored.get()) is None or stored.value != digest:
+            after = ""
+            while after := self._jobs.recheck(self._lot.path, after):
+                while (status := self._lot.info(0)) is not None and status.uncommitted >= UNSENT_MAX:
+                    if self._stopping.wait(_UNSENT_POLL_S):
+                        return
+            self._stored.set(digest)
+        self._handled = digest
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            try:
+                self.check()
+            except errors.CoordError as error:
+                logger.debug("the limits of waiting tasks are checked later: %s", error)
+            self._stopping.wait(CHECK_S)
