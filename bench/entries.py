@@ -15,9 +15,10 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import CloseSession, ExpireSession, OpenAttachment, OpenSession, SetMachineVersion, Tick
 from coord_core.protocol.elections import ElectionEnter
 from coord_core.protocol.groups import GroupJoin
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockRelease
-from coord_core.protocol.parking import Park
+from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit
 from coord_core.protocol.remote_calls import WorkSubmit
 from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreSetLimit
 from coord_core.protocol.streams import Subscribe
@@ -169,9 +170,78 @@ def _(cluster: Cluster) -> Command:
     return cluster.call(session, TopicDelete("/t"))
 
 
-def _entry_durations(cluster: Cluster, command: Command) -> Iterator[float]:
-    """Yield the duration of each entry in ms, until nothing is due within a second."""
-    until_ms = cluster.time_ms + 60_000
+_PAUSED = ("/pause",)
+_LIMIT = Need(PERMITS, "/s", 1, 10_000, pauses=_PAUSED)
+
+
+def _park_jobs(cluster: Cluster, number: int, needs: Callable[[int], tuple[Need, ...]], wait_ms: int | None = None) -> int:
+    """Park jobs during a pause, with one key for each first need.  Return the session of the lot's consumer."""
+    session = cluster.open()
+    cluster.do(session, ParkingClaim("/p", _OWNER))
+    cluster.do(session, Pause("/pause", 1_000_000))
+    for at in range(number):
+        of_job = needs(at)
+        cluster.do(session, AcquireAll("/p", of_job[0].path, str(at), _OWNER, of_job, route="queue", wait=Wait(b"", wait_ms)))
+    return session
+
+
+def _of_key(number: int) -> tuple[Need, ...]:
+    return Need(LOCK, f"/l/{number}"), _LIMIT
+
+
+def _many_needs(number: int) -> tuple[Need, ...]:
+    return tuple(Need(RATE if at % 2 else LOCK, f"/l/{number}/{at}", 1, 1, 1, 1_000, _PAUSED) for at in range(128))
+
+
+@case("a pause ends for 100,000 jobs of one key, with room for 10,000")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 100_000, lambda _: (_LIMIT,)), Pause("/pause", None))
+
+
+@case("a pause ends for jobs with 100,000 keys at one limit, with room for 10,000")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 100_000, _of_key), Pause("/pause", None))
+
+
+@case("a pause ends for 1,000 jobs with 128 needs each")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 1_000, _many_needs), Pause("/pause", None))
+
+
+@case("100,000 jobs of one key time out")
+def _(cluster: Cluster) -> Command:
+    _park_jobs(cluster, 100_000, lambda _: (_LIMIT,), wait_ms=100)
+    cluster.time_ms += 100
+    return Tick()
+
+
+@case("the deliveries of 1,000 jobs that have timed out are committed")
+def _(cluster: Cluster) -> Command:
+    session = _park_jobs(cluster, 1_000, _of_key, wait_ms=100)
+    cluster.time_ms += 100
+    list(_entry_durations(cluster, Tick()))
+    return cluster.call(session, ParkingCommit("/p", 1_000))
+
+
+@case("the first of 10,000 keys of jobs are rechecked")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 10_000, _of_key), Recheck("/p"))
+
+
+@case("the next jobs are called of a key that has thousands of turns")
+def _(cluster: Cluster) -> Command:
+    session = _park_jobs(cluster, 20_000, lambda _: (_LIMIT,))
+    cluster.do(session, SemaphoreSetLimit("/s", 10_000))
+    cluster.do(session, Pause("/pause", None))
+    list(_entry_durations(cluster, Tick(), 1_900))
+    for offset in range(0, cluster.machine.parking.lots["/p"].end, 1_000):
+        cluster.do(session, ParkingCommit("/p", offset))
+    return cluster.call(session, CallNext("/p", "/s"))
+
+
+def _entry_durations(cluster: Cluster, command: Command, duration_ms: int = 60_000) -> Iterator[float]:
+    """Yield the duration of each entry in ms, until nothing more is due within `duration_ms` from now."""
+    until_ms = cluster.time_ms + duration_ms
     while True:
         begin = time.thread_time_ns()
         cluster.apply(command)

@@ -9,10 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coord_core.protocol.commands import ExtendDetached
 from coord_core.protocol.elections import ElectionResign
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupUpdate
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Need, Wait
 from coord_core.protocol.locks import Granted, SessionList
 from coord_core.protocol.parking import Park, ParkingClaim, ParkingCommit, ParkingInfo, Unpark
 from coord_core.protocol.remote_calls import WorkCancel, WorkSubmit
@@ -136,6 +138,41 @@ def one_of_many_pieces_is_committed(log: Log, process: Process, count: int) -> C
         park(process, "one", str(number), f"/l/{number}")
     offsets = iter((1, 2))
     return lambda: process.call(ParkingCommit("/lot", next(offsets)))
+
+
+def start_jobs(log: Log, process: Process, keys: list[str], group: str = "") -> Callable[[], Any]:
+    """Park a job for each key at one limit and one rate.  Return an action that starts the next job, and ends it."""
+    needs = Need(PERMITS, "/s", 1, 1), Need(RATE, "/r", 1, 1_000, 1, 1_000)
+    token = process.taken(limit=1)
+    jobs = [
+        AcquireAll("/lot", key, str(number), OWNER, (Need(LOCK, f"/l/{key}"), *needs), route="queue", wait=Wait(b"", group=group))
+        for number, key in enumerate(keys)
+    ]
+    for job in jobs:
+        process.call(job)
+    process.give(token)
+
+    def run_once() -> None:
+        job = jobs.pop(0)
+        assert isinstance(process.call(replace(job, turn=job.key)).result, AllGranted)
+        process.cancel(process.last_request)
+
+    return run_once
+
+
+@scenario
+def one_of_many_jobs_of_one_key_starts(log: Log, process: Process, count: int) -> Callable[[], Any]:
+    return start_jobs(log, process, ["key"] * count)
+
+
+@scenario
+def a_job_of_one_of_many_keys_starts(log: Log, process: Process, count: int) -> Callable[[], Any]:
+    return start_jobs(log, process, list(map(str, range(count))))
+
+
+@scenario
+def a_job_of_one_of_many_keys_of_a_group_starts(log: Log, process: Process, count: int) -> Callable[[], Any]:
+    return start_jobs(log, process, list(map(str, range(count))), "group")
 
 
 # --- locks and other resources with queues ----------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from operator import attrgetter
 
 from coord_core.machine.base.bounds import SLICE_EVERY_MS
 from coord_core.machine.machine import Machine
-from coord_core.machine.parking.jobs import Job, JobQueue
+from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, contest_path
 from coord_core.machine.parking.key_queues import KeyQueue
 from coord_core.machine.parking.rooms import Room
 from coord_core.protocol.jobs import RATE
@@ -47,10 +47,14 @@ def _check_job(job: Job) -> None:
     progress = job.progress
     assert bool(progress.room) == (job is job.queue.first)
     assert progress.room or not progress.is_stalled
+    if progress.contest:
+        assert progress.contest == contest_path(job)
+        assert progress.room in [job.terms.needs[index].path for index in progress.contested], "others wait behind it in vain"
+        assert not progress.is_stalled
     if job.delivery is None:
         assert not any((job.committed, job.expired, progress.is_late))
         assert bool(progress.claims) == progress.is_firm == (job.collecting is not None), "a job collects for a limited time"
-        assert progress.room or not progress.claims
+        assert progress.contest or not progress.claims
     elif job.expired:
         assert not any((job.committed, job.timer, job.collecting, progress.claims, progress.is_late))
     else:
@@ -65,6 +69,8 @@ def _check_counts(rooms: dict[str, Room], jobs: list[Job]) -> None:
         claims = {need.path: need.amount for need in job.terms.needs[: job.progress.claims]}
         if claims and job.route and job.delivery is not None:
             claims[job.route] = 1
+        if job.progress.contest:
+            claims[job.progress.contest] = 1
         claimed.update(claims)
         firm.update(claims if job.progress.is_firm else {})
     late = Counter(job.route for job in jobs if job.progress.is_late)
@@ -104,6 +110,9 @@ def _check_room_is_served(machine: Machine, room: Room) -> None:
         return
     if room.path == job.route:
         assert not rooms.takes_turns(room.path), f"{job.id} waits for {room.path}, which takes turns"
+        return
+    if room.path.startswith(CONTEST):
+        assert room.claimed == 1, f"{job.id} waits behind nobody"
         return
     is_behind_pieces = job.terms.ordered and type(machine.parking.lots[job.queue.path].queues.get(room.path)) is KeyQueue
     if rooms.paused_ms(room.path) or is_behind_pieces:

@@ -286,7 +286,7 @@ class Admission:
 
     def _progress_after(self, former: Job) -> Progress:
         """Return the progress of a job that is parked again."""
-        progress = replace(former.progress)
+        progress = replace(former.progress, contested=(), moves=0)  # Its needs may be others now.
         if former.delivery is not None and not progress.is_probe:
             progress.misses, progress.trip_ms = progress.misses + 1, self._entry.time_ms - progress.called_ms
         return progress

@@ -5,6 +5,7 @@ lists of jobs are sorted by fields of the jobs, and a restore rebuilds them.
 """
 
 from bisect import bisect_left, insort
+from hashlib import sha256
 from operator import attrgetter
 from typing import ClassVar
 
@@ -17,6 +18,9 @@ from coord_core.types import LogIndex
 
 #: The approximate size of a job without its needs, and of a need without its paths.
 _JOB_BYTES, _NEED_BYTES = 128, 32
+
+#: The name of each room of a contest starts like this, and no path does.
+CONTEST = "contest:"
 
 _order = attrgetter("position", "number")
 
@@ -46,8 +50,11 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
     room: str = ""
     #: Whether it waits for its route, too (`Rooms.set_stalled`).
     is_stalled: bool = False
-    #: How often it has moved from the line of one need to that of another.
+    #: The indexes of the needs that it competes for, and how often it has moved between their lines.
+    contested: tuple[int, ...] = ()
     moves: int = 0
+    #: The room of the contest for these needs, if it is the one job that moves between their lines.
+    contest: str = ""
     #: It claims this many of its needs, from the first on.  Even jobs that have a turn respect a firm claim.
     claims: int = 0
     is_firm: bool = False
@@ -136,9 +143,17 @@ def job_row(job: Job) -> tuple[JobRow, int]:
     # A row can be encoded later, so it needs a copy of what changes.
     progress = msgspec.structs.replace(job.progress)
     row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done)
-    return row, _JOB_BYTES + sum(map(len, (queue.path, queue.key, job.id, progress.room, job.done))) + job.terms.size
+    return row, _JOB_BYTES + sum(
+        map(len, (queue.path, queue.key, job.id, progress.room, progress.contest, job.done))
+    ) + job.terms.size
 
 
 def route_path(lot_path: str, route: str) -> str:
     """Return the name of a route's room; "" if the route is unknown.  No path starts like this."""
     return route and f"route:{len(lot_path)}:{lot_path}{route}"
+
+
+def contest_path(job: Job) -> str:
+    """Return the name of the room for all jobs that compete for the same needs as this one."""
+    paths = [job.terms.needs[index].path for index in job.progress.contested]
+    return CONTEST + sha256(msgspec.msgpack.encode(paths)).hexdigest()[:32]

@@ -496,13 +496,14 @@ class Parking:
             return "turn", queue.lock_path
         if path := self.rooms.find_pause(job.terms.needs):
             return "paused", path
-        need = next((need for need in job.terms.needs if need.path == job.progress.room), None)
-        if need is not None and need.kind == RATE and self.scheduler.wait_ms(need) != 0:
-            return "rate", need.path
-        if need is not None and need.kind != RATE and self.rooms.free(need) < need.amount:
-            return "full", need.path
-        reason = "route" if self.rooms.is_slow(job.route) else "turn"
-        return reason, queue.lock_path if need is None else need.path
+        needs, progress = job.terms.needs, job.progress
+        awaited = [need for need in needs if need.path == progress.room] or [needs[index] for index in progress.contested]
+        for need in awaited:
+            if need.kind == RATE and self.scheduler.wait_ms(need) != 0:
+                return "rate", need.path
+            if need.kind != RATE and self.rooms.free(need) < need.amount:
+                return "full", need.path
+        return "route" if self.rooms.is_slow(job.route) else "turn", awaited[0].path if awaited else queue.lock_path
 
     def locate(self, query: ParkingFetch) -> tuple[ParkingFetched, list[StoredDelivery]] | Failed:
         """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""

@@ -1,7 +1,7 @@
-"""Rooms: what the scheduler knows of a path, besides the lock, semaphore or rate limiter there.  A route has a room, too.
+"""Rooms: what the scheduler knows of a path, besides the lock, semaphore or rate limiter there.
 
-A room has *lines* of the jobs that wait for it, the amounts that jobs claim, and a pause.  It exists while it has any of these.
-Whoever changes a room, or may have made room, calls `touch`.  At the end of the entry, `scheduler` then serves its lines.
+Routes and contests have rooms, too.  A room has *lines* of the jobs that wait for it, the amounts that jobs claim, and a pause.  It
+exists while it has any of these.  Code that changes a room calls `touch`, and `scheduler` serves its lines at the end of the entry.
 """
 
 from bisect import bisect_left, insort
@@ -259,13 +259,16 @@ class Rooms(WithoutHolders):
         """Return a path that pauses one of these needs; "" if there is none."""
         return next((path for need in needs for path in need.pauses if self.paused_ms(path)), "")
 
+    def is_claimed(self, path: str) -> bool:
+        return path in self.by_path and self.by_path[path].claimed > 0
+
     def is_slow(self, route: str) -> bool:
         """Return whether a turn of a route is late, and nothing has shown since that turns arrive in time."""
         return route in self.by_path and self.by_path[route].backoff_ms > 0
 
     def takes_turns(self, route: str) -> bool:
         """A slow route takes none during its pause, and then one at a time."""
-        return not self.is_slow(route) or not (self.paused_ms(route) or self.by_path[route].claimed)
+        return not self.is_slow(route) or not (self.paused_ms(route) or self.is_claimed(route))
 
     # --- how much room there is --------------------------------------------------------------------------------------------------
 

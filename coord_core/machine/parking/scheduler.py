@@ -32,7 +32,7 @@ from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.timers import Timer
-from coord_core.machine.parking.jobs import Job, JobQueue, JobQueueRow, JobRow, job_row
+from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, job_row
 from coord_core.machine.parking.key_queues import KeyQueue, restore_piece
 from coord_core.machine.parking.parking_tables import ParkingTables
 from coord_core.machine.parking.rooms import Rooms
@@ -50,7 +50,7 @@ class Obstacle(NamedTuple):
 
     #: The room to wait for.
     path: str
-    #: The index of the need.  None: a pause, or pieces that were parked earlier.
+    #: The index of the need.  None: a pause, a contest, or pieces that were parked earlier.
     need: int | None = None
     #: For a rate: when to look again.
     wait_ms: int | None = None
@@ -240,6 +240,8 @@ class Scheduler(WithoutHolders):
         self._entry.effects.work += _work_of(job)
         if path := self._rooms.find_pause(needs):
             return Obstacle(path)
+        if progress.room.startswith(CONTEST) and self._rooms.is_claimed(progress.room):
+            return Obstacle(progress.room)
         if job.terms.ordered and type(self._tables.by_path[lot_path].queues.get(needs[0].path)) is KeyQueue:
             return Obstacle(needs[0].path)
         for index, need in sorted(enumerate(needs), key=lambda each: each[1].path != progress.room):
@@ -282,18 +284,34 @@ class Scheduler(WithoutHolders):
         job.queue.first = None
 
     def _move(self, job: Job, obstacle: Obstacle) -> None:
-        """Move a job to another line.  If it has moved often, it claims the needs before the one that it waits for."""
+        """Move a job to another line.  From its first move back to an earlier need on, it competes for its needs."""
         self._names.will_change(job.name, job)
         progress = job.progress
-        if obstacle.need is not None and any(need.path == progress.room for need in job.terms.needs):
-            progress.moves += 1
+        left = [index for index, need in enumerate(job.terms.needs) if need.path == progress.room]
         self._rooms.leave_line(job)
-        self._rooms.join_line(obstacle.path, job)
-        if not obstacle.need or progress.moves < MOVES_MAX:
+        if obstacle.need is not None and (progress.contested or (left and obstacle.need < left[0])):
+            progress.contested = tuple(sorted({*progress.contested, *left, obstacle.need}))
+            progress.moves += len(left)
+            self._compete(job, obstacle.need)
+        else:
             self._end_claims(job)
+            self._rooms.join_line(obstacle.path, job)
+
+    def _compete(self, job: Job, awaited: int) -> None:
+        """Only one job of a contest waits for a need.  If it has moved often and is the first there, it collects."""
+        progress, contest = job.progress, contest_path(job)
+        if contest != progress.contest and self._rooms.is_claimed(contest):
+            progress.moves = 0
+            self._end_claims(job)
+            self._rooms.join_line(contest, job)
             return
-        self._claim(job, obstacle.need, is_firm=True)
-        if job.collecting is None:
+        path = job.terms.needs[awaited].path
+        self._rooms.join_line(path, job)
+        count = awaited if progress.moves >= MOVES_MAX and self._rooms.by_path[path].first is job else 0
+        self._claim(job, count, is_firm=count > 0, contest=contest)
+        if not count:
+            job.collecting = self._cancel(job.collecting)
+        elif job.collecting is None:
             patience_ms = min(COLLECT_MS_MAX, max(COLLECT_MS_MIN, self._entry.time_ms - job.since_ms))
             job.collecting = self._timers.set(self._entry.time_ms + patience_ms, partial(self._stop_collecting, job))
 
@@ -334,15 +352,15 @@ class Scheduler(WithoutHolders):
         job.collecting = self._cancel(job.collecting)
         self._claim(job, 0, is_firm=False)
 
-    def _claim(self, job: Job, count: int, *, is_firm: bool) -> None:
-        """Let a job claim its first `count` needs, instead of those that it has claimed."""
+    def _claim(self, job: Job, count: int, *, is_firm: bool, contest: str = "") -> None:
+        """Let a job claim its first `count` needs and a contest, instead of what it has claimed."""
         progress = job.progress
         for sign in (-1, 1):
             for path, amount in _claims_of(job):
                 room = self._rooms.touch(path)
                 room.claimed += sign * amount
                 room.firm += sign * amount * progress.is_firm
-            progress.claims, progress.is_firm = count, is_firm
+            progress.claims, progress.is_firm, progress.contest = count, is_firm, contest
 
     def _cancel(self, timer: Timer | None) -> Timer | None:
         if timer is not None:
@@ -427,7 +445,8 @@ def _work_of(job: Job) -> int:
 def _claims_of(job: Job) -> list[tuple[str, int]]:
     """Return the rooms that a job claims, with the amounts."""
     claims = [(need.path, need.amount) for need in job.terms.needs[: job.progress.claims]]
-    return [*claims, (job.route, 1)] if claims and job.delivery is not None and job.terms.route else claims
+    other = job.route if claims and job.delivery is not None else job.progress.contest
+    return [*claims, (other, 1)] if other else claims
 
 
 def _restored_queue(tables: ParkingTables, path: str, key: str) -> JobQueue:
