@@ -31,6 +31,7 @@ from tests.simulator.checkers.claims import ClaimChecks
 from tests.simulator.checkers.consensus import ConsensusChecks
 from tests.simulator.checkers.deliveries import DeliveryChecks
 from tests.simulator.checkers.detached_sessions import DetachedSessionChecks
+from tests.simulator.checkers.jobs import JobChecks
 from tests.simulator.checkers.leases import LeaseChecks
 from tests.simulator.checkers.liveness import LivenessChecks
 from tests.simulator.checkers.mutual_exclusion import MutualExclusionChecks
@@ -97,6 +98,8 @@ class Checkers:
         self.claims = ClaimChecks(CLOSING_LOCKS, SEMAPHORES, LIMITERS, mix.habits.bursts)
         self.parking = ParkingChecks()
         self._has_parkers = mix.habits.parking_workers > 0
+        self.jobs = JobChecks()
+        self._has_job_workers = mix.habits.job_workers > 0
         self.barrier_checks = BarrierChecks(COUNTERS, READ_WRITE, [path for path, _ in BARRIERS])
         self._has_barrier_workers = mix.habits.barrier_workers > 0
         self.deliveries = DeliveryChecks()
@@ -152,6 +155,8 @@ class Checkers:
         self.claims.applied(machine, index, command, applied)
         if self._has_parkers:
             self.parking.applied(machine, index, command, applied)
+        if self._has_job_workers:
+            self.jobs.applied(machine, index, command, applied)
         if self._has_barrier_workers:
             self.barrier_checks.applied(machine, index, command, applied)
         self.detached_sessions.applied(index, machine.time_ms, command, applied)
@@ -178,10 +183,10 @@ class Cluster:
         self.nodes: dict[NodeId, Node] = {}
         # Usually all nodes support the newest state machine version from the start.  In the other seeds, all or some of the nodes
         # are upgraded during the run.  A run with large clients always starts with the newest version, because before version 2,
-        # removing a client with many locks blocks the whole cluster.
+        # removing a client with many locks blocks the whole cluster.  So does a run with jobs, which need version 5.
         releases = simulator.stream("releases")
         choice = releases.random()
-        is_new = choice < 0.7 or bool(mix.habits.large_clients) or mix.shared or mix.addressed
+        is_new = choice < 0.7 or bool(mix.habits.large_clients or mix.habits.job_workers) or mix.shared or mix.addressed
         version = VERSION_MAX if is_new else VERSION_FIRST
         self._upgrade = RollingUpgrade(simulator, self, releases) if 0.7 <= choice < 0.95 and not mix.shared else None
         self._members = tuple(_make_member(number, version) for number in range(1, mix.nodes + 1))
@@ -190,7 +195,11 @@ class Cluster:
         all_checks = self.all_checks
         told = all_checks.applied.acknowledged, all_checks.beliefs, all_checks.streams
         self.shared_records = SharedRecords(
-            *told, parking=all_checks.parking, barrier_checks=all_checks.barrier_checks, deliveries=all_checks.deliveries
+            *told,
+            parking=all_checks.parking,
+            jobs=all_checks.jobs,
+            barrier_checks=all_checks.barrier_checks,
+            deliveries=all_checks.deliveries,
         )
         self.calls = CallOutcomes()
         self.tick_ms = 50

@@ -197,6 +197,8 @@ PARKING = replace(
         parking_workers=3,
     ),
 )
+#: The same for tasks that need a lock, a limit and a rate, or some of these.
+JOBS = replace(PARKING, habits=replace(PARKING.habits, think_us_max=100 * MILLISECOND, parking_workers=0, job_workers=3))
 #: Detached sessions pass from process to process and from attempt to attempt, with new leaders and frequent snapshots.
 DETACHED_SESSIONS = replace(
     SNAPSHOTS,
@@ -458,6 +460,7 @@ NAMED_MIXES = {
     **DRAWN,
     "topics": TOPICS,
     "parking": PARKING,
+    "jobs": JOBS,
     "relays": DETACHED_SESSIONS,
     "calls": CALLS,
     "gatherings": BARRIERS,

@@ -122,6 +122,8 @@ class Report:
     messages: dict[str, int] = field(default_factory=dict)
     #: Event counts for parked messages (`ParkingChecks`).
     parking: dict[str, int] = field(default_factory=dict)
+    #: The same for jobs (`JobChecks`).
+    jobs: dict[str, int] = field(default_factory=dict)
     #: Numbers of events of detached sessions (`DetachedSessionChecks`).
     detached_sessions: dict[str, int] = field(default_factory=dict)
     #: Numbers of outcomes of calls between members (`CallOutcomes`).
@@ -212,6 +214,7 @@ class _Run:
             claims=dict(all_checks.claims.seen),
             messages=shared_records.records.counts,
             parking=dict(shared_records.parking.seen),
+            jobs=dict(shared_records.jobs.seen),
             detached_sessions=all_checks.detached_sessions.seen,
             calls=self._cluster.calls.seen,
             barrier_checks=all_checks.barrier_checks.seen,
@@ -387,6 +390,7 @@ class _Run:
                 raise Violation(f"{name!r} took effect at {at}; its client was told that it was not applied")
         self._check_write_order()
         shared_records.parking.check_final()
+        shared_records.jobs.check_final()
         shared_records.barrier_checks.check_final()
         # With detached sessions, processes are killed and stopped on purpose.
         expired = set(cluster.all_checks.leases.expired) - shared_records.dismissed

@@ -5,7 +5,7 @@
 - `revocations`: locks, leaderships and sessions that operators revoke, waiting for their holders.
 - `barriers`: counters, barriers and read-write locks.
 - `streams`: watches, elections and groups.
-- `topics`, `consumer_groups`, `parking`: messages and parked work.
+- `topics`, `consumer_groups`, `parking`, `jobs`: messages and parked work.
 - `calls`: calls between members of a group.
 - `attachments`, `detached_sessions`: sessions that several processes use, at the same time or one after the other.
 - `detached_leases`: processes that work under a grant of a detached session, and extend it.

@@ -17,6 +17,7 @@ from tests.simulator.workloads.barriers import BarrierWorker
 from tests.simulator.workloads.calls import CallOutcomes, CallWorker
 from tests.simulator.workloads.claims import ClaimWorker
 from tests.simulator.workloads.consumer_groups import GroupConsumer
+from tests.simulator.workloads.jobs import JobWorker
 from tests.simulator.workloads.locks import Habits, SharedRecords, Worker
 from tests.simulator.workloads.parking import ParkingWorker
 from tests.simulator.workloads.revocations import RevokedHolder, Revoker
@@ -74,8 +75,8 @@ class ProcessFamily:
             for _ in range(self._habits.claim_workers)
         ]
         self.workers += [
-            ParkingWorker(self.parent, self._shared_records, self._habits, self._parking_rng)
-            for _ in range(self._habits.parking_workers)
+            kind(self.parent, self._shared_records, self._habits, self._parking_rng)
+            for kind in [ParkingWorker] * self._habits.parking_workers + [JobWorker] * self._habits.job_workers
         ]
         self.workers += [
             CallWorker(self.parent, self._shared_records, self._calls, self._habits, self._calls_rng)

@@ -22,6 +22,7 @@ from coord_core.types import FencingToken, MemberId, SessionId
 from tests.simulator import models
 from tests.simulator.checkers.barriers import BarrierChecks
 from tests.simulator.checkers.deliveries import DeliveryChecks
+from tests.simulator.checkers.jobs import JobChecks
 from tests.simulator.checkers.mutual_exclusion import Belief, MutualExclusionChecks
 from tests.simulator.checkers.parking import ParkingChecks
 from tests.simulator.checkers.records import RecordChecks
@@ -69,6 +70,7 @@ class SharedRecords:
     streams: StreamChecks
     records: RecordChecks = field(default_factory=RecordChecks)
     parking: ParkingChecks = field(default_factory=ParkingChecks)
+    jobs: JobChecks = field(default_factory=JobChecks)
     barrier_checks: BarrierChecks = field(default_factory=BarrierChecks)
     deliveries: DeliveryChecks = field(default_factory=DeliveryChecks)
     registers: Registers = field(default_factory=History)
@@ -127,6 +129,8 @@ class Habits:
     topics: float = 0.0
     #: Threads of a process that run tasks, and park them if their lock is taken.
     parking_workers: int = 0
+    #: Threads of a process that run tasks with several needs (`jobs`).
+    job_workers: int = 0
     #: Number of jobs that pass from process to process (`detached_sessions`).
     detached_jobs: int = 0
     #: The kinds of resources under which processes work with the leases of a detached session (`detached_leases`).

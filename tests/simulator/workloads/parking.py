@@ -44,10 +44,11 @@ FINAL_PAUSE_US = 40 * MILLISECOND
 class ParkingWorker:
     """One thread of a process."""
 
+    _lot = LOT
+
     def __init__(self, process: ClientProcess, shared_records: SharedRecords, habits: Habits, rng: random.Random) -> None:
         self._process = process
         self._shared_records = shared_records
-        self._checks: ParkingChecks = shared_records.parking
         self._habits = habits
         self._rng = rng
         self._doing = ""
@@ -55,6 +56,10 @@ class ParkingWorker:
         self._is_consumer = False
         # The message that the worker has taken from the broker.
         self._message: int | None = None
+
+    @property
+    def _checks(self) -> ParkingChecks:
+        return self._shared_records.parking
 
     @property
     def doing(self) -> str:
@@ -121,25 +126,29 @@ class ParkingWorker:
             return
         self._message = number
         message = self._checks.broker.messages[number]
+        self._run_task(message.key, message.id)
+
+    def _run_task(self, key: str, name: str) -> None:
+        process = self._process
         owner = Owner("simulated", 1, self._shared_records.name(process))
 
         def then(outcome: Outcome) -> None:
             match outcome:
                 case Granted(token=token):
                     hold_us = FINAL_PAUSE_US if self._shared_records.is_finishing else self._habits.hold_us_max
-                    process.later(self._rng.randint(MILLISECOND, hold_us), self._finish_task, message.key, message.id, token)
+                    process.later(self._rng.randint(MILLISECOND, hold_us), self._finish_task, key, name, token)
                 case NotGranted(reason="done"):
                     self._checks.count_event("a copy")
                     self._acknowledge_to_broker()
                     self._schedule_next_action()
                 case NotGranted():
-                    self._park(message.key, message.id)
+                    self._park(key, name)
                 case CoordError():
                     self._schedule_next_action()
                 case _:
                     raise Violation(f"{process.name}: {owner.label} came back as {outcome}")
 
-        self._call(AcquireFor(LockAcquire(gate_of(message.key), 0, owner), done_path(message.id)), then)
+        self._call(AcquireFor(LockAcquire(gate_of(key), 0, owner), done_path(name)), then)
 
     def _finish_task(self, key: str, name: str, token: FencingToken) -> None:
         self._checks.over.add(name)
@@ -195,7 +204,7 @@ class ParkingWorker:
         if self._is_consumer:
             self._fetch_delivered_tasks()
         else:
-            self._call(ParkingClaim(LOT, Owner("simulated", 1)), self._on_became_consumer)
+            self._call(ParkingClaim(self._lot, Owner("simulated", 1)), self._on_became_consumer)
 
     def _on_became_consumer(self, outcome: Outcome) -> None:
         match outcome:
@@ -209,7 +218,7 @@ class ParkingWorker:
 
     def _fetch_delivered_tasks(self) -> None:
         self._doing = "fetch what is called"
-        query = ParkingFetch(LOT, 0, self._rng.choice((1, 3, 100)), self._rng.choice((1, 100_000)))
+        query = ParkingFetch(self._lot, 0, self._rng.choice((1, 3, 100)), self._rng.choice((1, 100_000)))
         self._process.ask(query, self._on_fetched)
 
     def _on_fetched(self, outcome: Outcome) -> None:
@@ -222,7 +231,7 @@ class ParkingWorker:
                     else:
                         self._checks.broker.send(delivery.key, delivery.id)
                 # A forwarded task may have run and be parked again before the commit.
-                commit = ParkingCommit(LOT, deliveries[-1].offset + 1)
+                commit = ParkingCommit(self._lot, deliveries[-1].offset + 1)
                 pause_us = FINAL_PAUSE_US if self._shared_records.is_finishing else self._habits.hold_us_max
                 self._process.later(self._rng.randint(MILLISECOND, pause_us), self._call, commit, self._on_committed)
                 return

@@ -1,0 +1,16 @@
+"""Jobs under kills and crashes: no limit is exceeded, none starves or circles through the broker, and none is lost (ADR 95)."""
+
+from collections import Counter
+
+import pytest
+
+from tests.simulator.named_mixes import JOBS
+from tests.simulator.run import run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("first", range(1, 17, 4))
+def test_promises_of_jobs_hold_despite_crashes(first: int) -> None:
+    seen = sum((Counter(run(seed, mix=JOBS).jobs) for seed in range(first, first + 4)), Counter[str]())
+    assert min(seen["parked"], seen["called"], seen["ran"]) > 50, "too little for a verdict"
