@@ -38,7 +38,7 @@ def rate_need(path: str, per_s: float, burst: int, amount: int = 1, pauses: tupl
     return Need(RATE, path, amount, burst, permits, per_ms, pauses)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Part:
     """A lock or the permits of a semaphore, as one of a job's needs."""
 
@@ -62,8 +62,13 @@ class Jobs:
         self._client = client
         self._core = client._inner
 
-    def acquire(self, job: AcquireAll, label: str) -> Taken | Blocked:
-        """Take all needs, or none.  If the caller is interrupted, nothing stays held."""
+    @classmethod
+    def of(cls, part: Part) -> "Jobs":
+        """Return the jobs of the client that holds a part."""
+        return cls(part.grant._client)
+
+    def acquire(self, job: AcquireAll, label: str, into: list[Part] | None = None) -> Taken | Blocked:
+        """Take all needs, or none.  If the caller is interrupted, nothing stays held, or it is in the list `into`."""
         full = self._core.full_path
         operation = replace(
             job,
@@ -77,9 +82,9 @@ class Jobs:
         )
         held = [(need.path, need.kind == LOCK) for need in job.needs if need.kind != RATE]
         held += [(job.own_lock, True)] if job.own_lock else []
-        return self._client.run(partial(self._acquire, operation, held), self._undo)
+        return self._client.run(partial(self._acquire, operation, held, [] if into is None else into), self._undo)
 
-    async def _acquire(self, operation: AcquireAll, held: list[tuple[str, bool]]) -> Taken | Blocked:
+    async def _acquire(self, operation: AcquireAll, held: list[tuple[str, bool]], into: list[Part]) -> Taken | Blocked:
         driver = self._core.driver()
         if driver.work.is_stopping:
             self._core.check_caller_works()
@@ -94,7 +99,9 @@ class Jobs:
             raise
         if isinstance(answer, Blocked):
             return replace(answer, path=answer.path.removeprefix(self._core.url.namespace))
-        return Taken([self._part(path, answer.token, is_lock=is_lock) for path, is_lock in held], answer.delay_ms / 1000)
+        parts = [self._part(path, answer.token, is_lock=is_lock) for path, is_lock in held]
+        into += parts
+        return Taken(parts, answer.delay_ms / 1000)
 
     def _part(self, path: str, token: FencingToken, *, is_lock: bool) -> Part:
         core, session = self._core, self._core.driver().session

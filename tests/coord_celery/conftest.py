@@ -44,7 +44,8 @@ SHORT_TIMEOUTS = (
     "events.consumers.START_TIMEOUT_S",
     "events.consumers.STOP_TIMEOUT_S",
     "publishing.ended.RESPONSE_TIMEOUT_S",
-    "running.admission.SAME_TASK_WAIT_S",
+    "running.direct_calls.SAME_TASK_WAIT_S",
+    "waiting.parking.CLAIM_S",
     "waiting.task_dispatcher.STOP_S",
     "workflows.duplicates.RELEASE_S",
     "workflows.pending.WAIT_S",
@@ -56,7 +57,8 @@ WORKER_TIMEOUTS = {
     "pool.arrival_order.ARRIVAL_S": 45,
     "pool.arrival_order.RESPONSE_TIMEOUT_S": 45,
     "publishing.ended.RESPONSE_TIMEOUT_S": 45,
-    "running.admission.SAME_TASK_WAIT_S": 3600,
+    "running.direct_calls.SAME_TASK_WAIT_S": 3600,
+    "waiting.parking.CLAIM_S": 60,
     "waiting.lost_turns.LOST_S": 3600,
 }
 

@@ -11,18 +11,20 @@ from typing import Any, TypeVar
 
 from celery import Celery
 from coord_celery.cleanup import CleanupThread
-from coord_celery.running import conflict_policy
+from coord_celery.running import finish
 
 from coord_core import Client, DistributedLock, DistributedValue, ParkingLot
+from coord_core.client.jobs import Jobs
 
 #: The methods that send a request.  A simulated process pauses before each of them, so that another process can run.
 REQUESTS = (
     (Client, "gather"),
     (DistributedValue, "get", "set", "compare_and_set", "delete"),
     (DistributedLock, "acquire", "release", "holder", "closure"),
+    (Jobs, "acquire", "release"),
     (ParkingLot, "park", "unpark"),
     (Celery, "send_task"),
-    (conflict_policy, "publish_again"),
+    (finish, "publish_again"),
     (CleanupThread, "put"),
 )
 

@@ -29,8 +29,8 @@ from coord_celery import SingletonTask, init_app, limited_task, singleton_task
 from coord_celery.link import PoolChildConnection, ProducerConnection
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.reservations.reservation import KeyTaken
-from coord_celery.running.conflict_policy import result_of
-from coord_celery.running.run_state import RunState
+from coord_celery.running.results import result_of
+from coord_celery.running.run_state import Run
 from coord_celery.settings import SETTINGS, Settings
 from coord_celery.tasks.task import GuardedTask
 
@@ -445,4 +445,4 @@ def test_event_loop_of_a_worker_publishes_without_contacting_the_cluster():
 
 def test_on_conflict_join_finds_no_result_without_a_result_backend():
     app = make_app({"SHOP_RESULTS": "disabled://"})
-    assert result_of(RunState(app.tasks["tests.coord_celery.shop.joined"], "second", (("k",), {})), "first") is None
+    assert result_of(Run(app.tasks["tests.coord_celery.shop.joined"], "second", (("k",), {})), "first") is None

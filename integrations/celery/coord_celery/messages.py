@@ -80,9 +80,11 @@ PARKED_HEADER = "coord_called"
 #: The id of the task whose result this task waits for (on_conflict="join").
 JOINED_HEADER = "coord_joined"
 
-#: For a task that waits for a shared limit: the key of a second queue of waiting tasks.  The task keeps its place in that queue
-#: while it waits for the limit (`running/shared_limits.py`).
+#: For a task that release 0.4 has parked at a shared limit: the key of a second queue, in which it has a turn.
 LINE_HEADER = "coord_line"
+
+#: For a spare (`waiting/parking.py`): the id under which it is parked.
+SPARE_HEADER = "coord_spare"
 
 #: When the task's `wait_timeout` expires, as a Unix time.
 DEADLINE_HEADER = "coord_waits_until"
@@ -124,7 +126,7 @@ _PER_MESSAGE_HEADERS = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
         *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, RECORDED, TICKET),
-        STAND_IN_HEADER,
+        *(STAND_IN_HEADER, SPARE_HEADER),
     }
 )
 

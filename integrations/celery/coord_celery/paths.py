@@ -20,7 +20,7 @@
 import functools
 import hashlib
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -95,9 +95,9 @@ def shared_rate_path(name: str, key: str | None) -> str:
     return f"{_task_prefix(SHARED_ROOT, name.removeprefix('/'))}{_segment(key or '', KEY_BYTES_MAX)}/rate"
 
 
-def line_key(paths: Sequence[str]) -> str:
-    """Return the key under which the tasks wait that have just these limits, the narrowest first (`running/shared_limits.py`)."""
-    return f"{paths[0]} {hashlib.sha256(repr(list(paths)).encode()).hexdigest()[:12]}"
+def queue_key(path: str, digest: str = "next") -> str:
+    """Return the key of a queue of tasks whose first need is at `path`.  Release 0.4 parks under the path itself."""
+    return f"{path} {digest}"
 
 
 def limit_of_rate(path: str) -> str | None:

@@ -302,7 +302,7 @@ def test_real_workers_see_resent_tasks_as_they_were_published(make_shop, kind):
     settings = {"accept_content": ["json", "pickle", "yaml"], "task_default_queue": queue, "result_extended": False}
     if kind == "quorum":
         settings |= {"task_default_queue_type": "quorum", "task_default_exchange_type": "topic"}
-    short_pauses = json.dumps({"running.conflict_policy.REQUEUE_S_MAX": 1})
+    short_pauses = json.dumps({"running.finish.REQUEUE_S_MAX": 1})
     shop = make_shop(
         SHOP_SETTINGS=json.dumps(settings), SHOP_QUEUES=json.dumps(queues), SHOP_CONSTANTS=short_pauses, C_FORCE_ROOT="1"
     )

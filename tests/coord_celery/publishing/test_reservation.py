@@ -4,7 +4,6 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from celery.exceptions import Ignore
 from coord_celery.copies import run_record_path
 from coord_celery.messages import CONDITION_HEADER, Condition, Reservation
 from coord_celery.project import Project
@@ -17,7 +16,8 @@ from coord_celery.reservations.reservation import (
     withdraw_task_later,
 )
 from coord_celery.running import replacing
-from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.running.decide import Do
+from coord_celery.running.run_state import Run
 
 PATH = "/sync/queued"
 NOW = 1000.0
@@ -98,9 +98,8 @@ def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_fi
     task = SimpleNamespace(name="sync", request=request, coord_link=link, app=SimpleNamespace(main="shop"))
 
     def run():
-        return RunState(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")
+        return Run(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")
 
-    assert replacing.check(run()) == AlternativeResult(None)
+    assert replacing.check(run()).do is Do.RETURN
     values.value(run_record_path(task, "7")).compare_and_set(0, b"", ttl=600)
-    with pytest.raises(Ignore):
-        replacing.check(run())
+    assert replacing.check(run()).do is Do.DROP

@@ -4,10 +4,8 @@ The tasks run in the test's process, from the messages that their publish has le
 """
 
 import random
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime
 from unittest.mock import Mock
 
 import pytest
@@ -20,7 +18,7 @@ from coord_celery.messages import NUMBER_HEADER
 from coord_celery.settings import VISIBILITY_TIMEOUT_S
 from coord_celery.waiting.parking import parking_path
 
-from tests.coord_celery.queued import request_of, run, take
+from tests.coord_celery.queued import dispatch, request_of, run, take
 
 #: A time for which a worker keeps a message until its ETA, far beyond the visibility timeout.
 LONG = 10 * VISIBILITY_TIMEOUT_S
@@ -235,9 +233,8 @@ def test_rate_limited_task_runs_once_if_its_original_message_is_redelivered(app,
         original = take(task)
         run(task, original)
         sent += 1
-    later = take(task)
-    time.sleep(max(0, datetime.fromisoformat(later.headers["eta"]).timestamp() - time.time()))
-    run(task, later)
+    dispatch(app)
+    run(task, take(task))
     run(task, original, redelivered=True)
     assert len(runs) == sent
 
@@ -278,7 +275,7 @@ def test_task_that_cannot_be_sent_back_is_rejected_if_the_broker_still_has_it_an
     text = random.Random(0).randbytes(300_000).hex()  # too large for the cluster, so the task must wait at the broker
     task.delay(text)
     message = take(task)
-    monkeypatch.setattr("coord_celery.running.conflict_policy.publish_again", Mock(side_effect=OSError("the broker is down")))
+    monkeypatch.setattr("coord_celery.running.finish.publish_again", Mock(side_effect=OSError("the broker is down")))
     request = request_of(task, message)
     with app.coord_link.client().lock(task.coord_options.gate_path(task.name, task.coord_key((text,), {}))):
         outcome = build_tracer(task.name, task, app=app)(request["id"], (text,), {}, request)

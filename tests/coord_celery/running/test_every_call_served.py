@@ -18,11 +18,11 @@ from celery.worker.control import Panel
 from coord_celery import CoordUnavailable, Limit, limited_task, revoked, singleton_task
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.copies import run_record_path
-from coord_celery.definition.run_lock import KeyPermit
 from coord_celery.reservations.reservation import confirm, reserve
-from coord_celery.running import conflict_policy, replacing
+from coord_celery.running import admission, replacing
 
 from coord_core import errors
+from coord_core.client.jobs import Jobs
 from tests.coord_celery.publishing.queue_length import waiting
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take, worker_request
 from tests.support.waiting import until
@@ -193,7 +193,7 @@ def test_retry_runs_despite_late_cleanup_of_the_first_attempts_reservation(app, 
 
 def test_task_frees_its_key_even_if_an_older_message_is_dropped_concurrently(declare, ran, monkeypatch):
     """A reservation that stayed would take the place of every later retry."""
-    sync, check_turn = declare(on_duplicate="replace"), conflict_policy.check_turn
+    sync, check_turn = declare(on_duplicate="replace"), admission._check_turn
     sync.delay(7, "new")
     sync.apply_async((7, "old"), retries=1)
     new, old = take(sync), take(sync)
@@ -204,7 +204,7 @@ def test_task_frees_its_key_even_if_an_older_message_is_dropped_concurrently(dec
             other_worker.submit(run, sync, old).result()
         return check_turn(state)
 
-    monkeypatch.setattr(conflict_policy, "check_turn", drop_the_old_one)
+    monkeypatch.setattr(admission, "_check_turn", drop_the_old_one)
     run(sync, new)
     sync.apply_async((7, "later retry"), retries=1)
     run_next(sync)
@@ -338,13 +338,13 @@ def test_redelivered_copy_does_not_run_if_the_original_has_just_finished(app, ra
     def work():
         ran.append("ran")
 
-    def original_ends(permit):
+    def original_ends(*args):
         app.coord_link.client().value(run_record_path(work, message.headers["coord_number"])).set(b"")
-        return False
+        return acquire(*args)
 
     work.delay()
-    message = take(work)
-    monkeypatch.setattr(KeyPermit, "is_second", original_ends)
+    message, acquire = take(work), Jobs.acquire
+    monkeypatch.setattr(Jobs, "acquire", original_ends)
     run(work, message, redelivered=True)
     assert ran == []
 

@@ -3,24 +3,22 @@
 The task runs in the test's process, from the message that its publish has left with a broker in memory.
 """
 
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from itertools import pairwise
 
 import msgspec
 import pytest
 from celery.exceptions import Ignore
-from coord_celery import singleton_task
+from coord_celery import limited_task, singleton_task
 from coord_celery.adapter.request import UNREPORTED_END
-from coord_celery.definition.run_lock import KeyLock
 from coord_celery.publishing.many import BATCH_CALLS
 from coord_celery.reservations.read_first import Reads
+from coord_celery.running import admission
 from coord_celery.waiting.parking import decode_message, parking_path
 
 import coord_core
+from coord_core.client.jobs import Jobs
 from coord_core.client.runtime.driver import Driver
-from tests.coord_celery.queued import lock_of, request_of, run, run_next, take, tracer_of
-from tests.support.waiting import until
+from tests.coord_celery.queued import dispatch, lock_of, request_of, run, run_next, take, tracer_of
 
 
 @pytest.fixture
@@ -62,7 +60,7 @@ def test_singleton_costs_one_round_trip_to_publish_one_to_start_and_one_to_end(t
     task.delay()
     assert sent_requests == ["ValueSet"]
     run_next(task)
-    assert sent_requests == ["ValueSet", "AcquireFor", "LockRelease"]
+    assert sent_requests == ["ValueSet", "AcquireAll", "LockRelease"]
 
 
 @pytest.fixture
@@ -121,10 +119,8 @@ def test_many_new_calls_cost_one_round_trip_for_each_batch(declare, trips):
 
 def test_lock_release_is_awaited_only_if_an_ack_or_event_follows(task, monkeypatch):
     waited = []
-    release = KeyLock.release
-    monkeypatch.setattr(
-        KeyLock, "release", lambda *args, wait, **options: waited.append(wait) or release(*args, **options, wait=wait)
-    )
+    release = Jobs.release
+    monkeypatch.setattr(Jobs, "release", lambda *args, wait, **options: waited.append(wait) or release(*args, **options, wait=wait))
     for unreported in (False, True):
         task.delay()
         message = take(task)
@@ -146,7 +142,7 @@ def test_pool_process_sends_no_traceback_for_a_task_that_waits(app, waits):
         lock_of(task).acquire()
     request = request_of(task, take(task))
     failure = tracer_of(task)(request["id"], (), {}, request).retval
-    assert (failure.type, failure.tb is None, "conflict_policy" in failure.traceback) == (Ignore, waits, False)
+    assert (failure.type, failure.tb is None, "admission" in failure.traceback) == (Ignore, waits, False)
 
 
 def test_task_that_has_waited_costs_only_one_extra_request(task, sent_requests, client):
@@ -157,23 +153,35 @@ def test_task_that_has_waited_costs_only_one_extra_request(task, sent_requests, 
         decode_message(next(pieces).message).with_turn(expired=False).publish(task.app, producer)
     sent_requests.clear()
     run_next(task)
-    assert sent_requests == ["AcquireFor", "Unpark", "ReleaseFor"]
+    assert sent_requests == ["AcquireAll", "Unpark", "ReleaseFor"]
 
 
-def test_waiting_task_releases_its_lock_after_on_conflict_was_changed(task, client):
-    """A deploy has changed `on_conflict` meanwhile, and the attempt before this retry is just ending."""
-    sent = task.apply_async(retries=1)
-    path = task.guard.gate_path(task.name, task.coord_key((), {}))
-    earlier = client.lock(path, label=sent.id)
-    with client.lock(path):
+def test_backlog_is_parked_with_one_request_and_starts_with_another(app, sent_requests, monkeypatch):
+    monkeypatch.setattr(admission, "BACKLOG_S", 3600)
+    book = limited_task(app, name="book", limit=1, shared=False)(lambda: None)
+    with app.coord_link.client().semaphore(book.limited.gate_path("book", "*"), 1):
+        for _ in range(admission.BACKLOG_MIN + 2):
+            book.delay()
+            sent_requests.clear()
+            run_next(book)
+        assert sent_requests == ["AcquireAll"]
+    dispatch(app)
+    message = take(book)
+    sent_requests.clear()
+    run(book, message)
+    assert [name for name in sent_requests if not name.startswith(("Parking", "Unsub"))] == ["AcquireAll", "ReleaseFor"]
+
+
+def test_retry_waits_for_its_earlier_attempt_and_is_not_overtaken_by_a_call_that_would_be_skipped(app, ran):
+    @singleton_task(app, name="task", shared=False, scope="running", on_conflict="skip", unique_on=())
+    def task(text):
+        ran.append(text)
+
+    sent = task.apply_async(("retry",), retries=1)
+    with lock_of(task, "", label=sent.id):
         run_next(task)
-    with client.parking(parking_path(task.app)).consume() as pieces, task.app.producer_pool.acquire() as producer:
-        decode_message(next(pieces).message).with_turn(expired=False).publish(task.app, producer)
-    task.singleton = replace(task.singleton, on_conflict="skip")
-    earlier.acquire()
-    with ThreadPoolExecutor(1) as worker:
-        running = worker.submit(run_next, task)
-        until(earlier.waiters, "it waits for its earlier attempt")
-        earlier.release()
-        running.result(60)
-    assert client.lock(path).holder() is None
+    task.delay("new")
+    run_next(task)
+    dispatch(app)
+    run_next(task)
+    assert ran == ["retry"]

@@ -207,9 +207,8 @@ def test_task_that_waits_for_one_limit_does_not_block_the_other(make, client, ra
             one.delay("shop")
             run_next(both)
             run_next(one)
-        resume(both)
         resume(one)
-        assert result.info["key"] == "/wide"
+        assert result.state == "WAITING"
     resume(both)
     assert ran == ["one shop", "both shop"]
     assert not parked(both.app)
@@ -221,7 +220,8 @@ def test_task_that_can_be_replaced_keeps_its_place_among_other_tasks(app, make, 
     with client.lock(REPOSITORY.path("shop")):
         pull.delay("shop")
         run_next(pull)
-        assert [piece.expires_in for piece in client.parking(parking_path(app)).waiting(REPOSITORY.path("shop"))] == [None]
+        lot = client.parking(parking_path(app))
+        assert [piece.expires_in for key in lot.info().keys for piece in lot.waiting(key.key)] == [None]
 
 
 def test_new_task_does_not_overtake_those_that_wait(make, client, ran):
@@ -312,7 +312,6 @@ def test_tasks_of_one_key_keep_their_order_while_they_wait_for_a_limit(app, make
         for text in "abc":
             book.delay("shop", text)
             run_next(book)
-        resume(book)
     for _ in "abc":
         assert client.parking(parking_path(app)).info().uncommitted == 1
         resume(book)
@@ -329,7 +328,7 @@ def test_tasks_of_one_key_keep_their_order_although_their_other_limits_differ(ma
     book = make(decorator, "book", limits=[limit], **options)
     with client.lock(limit.path("a")) if width == 1 else client.semaphore(limit.path("a"), width, permits=width):
         book.delay("a"), book.delay("b")
-        run_next(book), resume(book), run_next(book)
+        run_next(book), run_next(book)
         assert ran == []
     resume(book), resume(book)
     assert ran == ["book a", "book b"]
@@ -347,11 +346,11 @@ def test_task_that_calls_itself_for_another_key_takes_that_lock(app, client):
 
 def test_wait_timeout_counts_for_all_waits_together(make, client, monkeypatch):
     both = make(limited_task, "both", limits=[Limit("wide", limit=2), REPOSITORY], wait_timeout=600)
-    with client.semaphore("/wide", 2, permits=2):
-        with client.lock(REPOSITORY.path("shop")):
-            result = both.delay("shop")
-            run_next(both)
-        monkeypatch.setattr("coord_celery.running.conflict_policy.time", SimpleNamespace(time=lambda: 2**40))
+    with client.lock(REPOSITORY.path("shop")):
+        result = both.delay("shop")
+        run_next(both)
+    with client.semaphore("/wide", 2, permits=2):  # another program is faster than the task's turn
+        monkeypatch.setattr("coord_celery.running.admission.time", SimpleNamespace(time=lambda: 2**40, monotonic=lambda: 0))
         resume(both)
     assert isinstance(result.result, SingletonConflict)
     assert not parked(both.app)
@@ -364,7 +363,7 @@ def test_task_waits_while_the_semaphore_of_its_old_limit_is_held(make, client, r
         result = pull.delay("shop")
         run_next(pull)
         assert (result.state, ran) == ("WAITING", [])
-    run_next(pull)
+    resume(pull)
     assert ran == ["pull shop"]
 
 
@@ -489,8 +488,12 @@ class Simulation:
     def check(self):
         taken = Counter(path for call in self.running for path in self.needs[call])
         assert all(taken[path] <= limit for call in self.running for path, limit in self.needs[call].items()), "over the limit"
-        for call in () if self.messages else self.needs.keys() - {*self.running, *self.ended}:
-            assert any(taken[path] == limit for path, limit in self.needs[call].items()), f"call {call} waits for nothing"
+        waiting = () if self.messages else self.needs.keys() - {*self.running, *self.ended}
+        blocked = [call for call in waiting if any(taken[path] == limit for path, limit in self.needs[call].items())]
+        assert blocked or not waiting, "all calls wait for nothing"
+        for call in set(waiting) - set(blocked):  # a call with several limits may collect them, or be first in an ordered queue
+            others = [self.needs[other] for other in waiting if other != call and len(self.needs[other]) > 1]
+            assert any(needs.keys() & self.needs[call].keys() for needs in others), f"call {call} waits for nothing"
 
 
 @pytest.mark.quick(1, more=2)
@@ -518,4 +521,4 @@ def test_backlog_does_not_bounce_between_two_limits(app, options):
     while simulation.step(calls=60, is_slow=True):
         pass
     assert len(simulation.ended) == 60
-    assert simulation.deliveries <= 4 * 60
+    assert simulation.deliveries <= 2 * 60

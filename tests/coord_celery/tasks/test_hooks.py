@@ -202,9 +202,7 @@ def test_redelivered_message_does_not_change_the_stored_result(app, declare, log
     if in_the_way == "a lock":
         lock_of(task, 7).acquire()
     if in_the_way == "an outage":
-        monkeypatch.setattr(
-            "coord_celery.running.admission._acquire_lock_or_permit", mock.Mock(side_effect=errors.Unavailable("no leader"))
-        )
+        monkeypatch.setattr("coord_celery.running.admission._ask", mock.Mock(side_effect=errors.Unavailable("no leader")))
     run(task, message, redelivered=True)
     assert (log, result.state, type(result.result)) == ([], states.FAILURE, ValueError)
 

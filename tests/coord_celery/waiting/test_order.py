@@ -7,12 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 from coord_celery import singleton_task
+from coord_celery.paths import queue_key
 from coord_celery.pool import arrival_order
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.waiting import lost_turns
 from coord_celery.waiting.lost_turns import LostTurns
 
-from coord_core import ParkingLot
+from coord_core.client.jobs import Jobs
 from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.queued import dispatch, lock_of, run_next, take
 from tests.support.waiting import until
@@ -75,12 +76,12 @@ def book(app):
 
 
 def test_waiting_task_keeps_its_place_for_a_day_after_it_is_sent_to_the_broker(book, monkeypatch):
-    asked, park = [], ParkingLot.park
-    monkeypatch.setattr(ParkingLot, "park", lambda *args, **options: asked.append(options["grace"]) or park(*args, **options))
+    asked, acquire = [], Jobs.acquire
+    monkeypatch.setattr(Jobs, "acquire", lambda jobs, job, *more: asked.append(job.wait) or acquire(jobs, job, *more))
     with lock_of(book, 1):
         book.delay(1)
         run_next(book)
-    assert asked == [86400]
+    assert asked[-1].grace_ms == 86400_000
 
 
 @pytest.mark.parametrize("where", ["just sent", "in the queue", "prefetched", "lost"])
@@ -91,7 +92,7 @@ def test_dispatcher_skips_a_sent_task_only_if_its_message_is_lost(app, book, mon
         for number in (1, 2):
             book.delay(number)
             run_next(book)
-    turns, key = LostTurns(app, app.coord_link.client()), book.guard.gate_path("book", "*")
+    turns, key = LostTurns(app, app.coord_link.client()), queue_key(book.guard.gate_path("book", "*"))
     turns.record_sent(key, dispatch(app))
     if where != "in the queue":
         take(book)

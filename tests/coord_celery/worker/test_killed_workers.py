@@ -14,7 +14,7 @@ from celery.app.trace import trace_task
 from coord_celery import LockLost
 from coord_celery.adapter.request import DELIVERY
 from coord_celery.pool.shared_state import SharedState, process_started
-from coord_celery.running import conflict_policy
+from coord_celery.running import admission, results
 from kombu import Message
 
 from tests.coord_celery.conftest import assert_no_overlap
@@ -341,7 +341,7 @@ def test_joining_task_fails_with_lock_lost_if_the_running_task_lost_its_lock(mon
     task = app.tasks["tests.coord_celery.shop.guarded"]
     joined = SimpleNamespace(state=states.FAILURE, result=LockLost("k", None, "the lease is about to end"))
     monkeypatch.setattr(type(task), "AsyncResult", lambda *_: joined)
-    monkeypatch.setattr(conflict_policy, "check_turn", lambda run: conflict_policy.result_of(run, "joined"))
+    monkeypatch.setattr(admission, "_check_turn", lambda run: results.result_of(run, "joined"))
     outcome = trace_task(task, "joining", ("k",), {}, {"id": "joining", "delivery_info": {}}, app=app).info
     assert (outcome.state, type(outcome.retval)) == (states.FAILURE, LockLost)
 

@@ -192,7 +192,7 @@ def test_worker_of_release_0_3_fails_a_locked_workflow_and_does_not_release_its_
 @pytest.mark.slow
 def test_outage_stops_running_steps_and_delays_queued_ones(make_shop, start_dev):
     nodes = start_dev("--nodes", "1")
-    shop = make_shop(url=nodes.url, ttl="4", margin="1", SHOP_CONSTANTS='{"running.conflict_policy.REQUEUE_S_MAX": 2}')
+    shop = make_shop(url=nodes.url, ttl="4", margin="1", SHOP_CONSTANTS='{"running.finish.REQUEUE_S_MAX": 2}')
     worker = shop.start_worker("-c", "1", *STEPS)
     gate = shop.gate()
     header = [step(shop, 0, "safe_step", gate=gate), step(shop, 0), step(shop, 0, "single_step")]

@@ -10,7 +10,7 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import cached_property
 from numbers import Real
-from typing import Any, NamedTuple, TypeGuard
+from typing import Any, TypeGuard
 from weakref import WeakKeyDictionary
 
 from celery import Celery, current_app, current_task
@@ -157,19 +157,6 @@ class Limit:
     def root(self) -> str:
         """The name as a path."""
         return shared_path(self.name, None)
-
-
-class Gate(NamedTuple):
-    """A lock or semaphore that a call needs.  Sorts by the lowest limit first, and a task's own permit before a shared lock."""
-
-    limit: int
-    is_lock: bool
-    path: str
-
-
-def gates_of(limits: Iterable[tuple[Limit, str | None]]) -> list[Gate]:
-    """Return the locks and semaphores of limits with their keys, the narrowest first."""
-    return sorted(Gate(each.limit, each.limit == 1, shared_path(each.name, key)) for each, key in limits if each.limit is not None)
 
 
 def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> None:

@@ -1,4 +1,4 @@
-"""The lock of a key, or one of the key's permits, as a run holds it.
+"""The lock of a key, or one of the key's permits, as a direct call or another program takes it.
 
 Both use a handle of the client, labelled with the task id.  The same round trip that takes or releases them also updates the
 values that record that the task is queued or has run.
@@ -89,6 +89,6 @@ def key_lock(client: Client, path: str, task_id: str, *, after_parked: bool) -> 
     return KeyLock(client.lock(path, label=task_id, after_parked=after_parked))
 
 
-def key_permit(client: Client, path: str, task_id: str, *, after_parked: bool, limit: int) -> KeyPermit:
+def key_permit(client: Client, path: str, task_id: str, *, after_parked: bool, limit: int, permits: int = 1) -> KeyPermit:
     """Return the permit of a limited task.  The limit that was given last counts, so it can change while tasks run."""
-    return KeyPermit(client.semaphore(path, limit, label=task_id, after_parked=after_parked, adjust=True), task_id)
+    return KeyPermit(client.semaphore(path, limit, permits=permits, label=task_id, after_parked=after_parked, adjust=True), task_id)

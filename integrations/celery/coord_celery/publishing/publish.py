@@ -15,7 +15,7 @@ A task that is revoked, has expired or has its result is no reason to drop a cal
 again.
 
 Eager calls, `send_task` and other producers reserve nothing: the run decides.  Nor do tasks that a worker sends back to the broker
-(`conflict_policy.py`): they keep their reservation.
+(`running/decide.py`): they keep their reservation.
 """
 
 import functools
@@ -54,6 +54,7 @@ from coord_celery.paths import reservation_path, singleton_paths
 from coord_celery.project import Project
 from coord_celery.publishing import debounce
 from coord_celery.publishing.ended import has_ended
+from coord_celery.publishing.from_tasks import headers_from_caller
 from coord_celery.publishing.monitored import send_to_be_skipped
 from coord_celery.publishing.sent_again import cannot_send_again, options_to_store, send_again
 from coord_celery.publishing.singleton import Singleton
@@ -73,7 +74,6 @@ from coord_celery.reservations.reservation import (
 from coord_celery.revoked import record_path, will_not_serve
 from coord_celery.running import ending
 from coord_celery.running.results import is_readable
-from coord_celery.running.shared_limits import headers_from_caller
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 from typing import Any, Literal
 
 from coord_celery.definition.call_key import as_received, key_of_message, set_tenant_header
-from coord_celery.definition.limit import gates_of
+from coord_celery.definition.needs import Use, demand_of
 from coord_celery.definition.options import names_in_key
 from coord_celery.definition.parameters import Given
 from coord_celery.errors import CoordUnavailable
-from coord_celery.paths import is_spare, line_key, project_path, singleton_paths, task_ids_of
+from coord_celery.paths import is_spare, project_path, queue_key, singleton_paths, task_ids_of
 from coord_celery.project import Project
 from coord_celery.publishing.debounce import find_windows
 from coord_celery.publishing.singleton import Singleton
@@ -48,9 +48,9 @@ class StatusQuery:
         self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
         self._lock, self._reservation = singleton_paths(task.name, self._key)
         received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
-        paths = [gate.path for gate in gates_of((each, task.coord_limit_key(each, *received)) for each in task.singleton.limits)]
-        #: The keys of the queues in which the task can wait for its limits.
-        self._limits = [line_key(paths), *paths[1:]] if len(paths) > 1 else paths
+        uses = [Use(each, task.coord_limit_key(each, *received)) for each in task.singleton.limits]
+        #: The path with which the keys of the queues start in which the task can wait.
+        self._first_need = demand_of(task.singleton, task.name, self._key, None, uses, "").key.rpartition(" ")[0]
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""
@@ -87,8 +87,11 @@ class StatusQuery:
     def _find_waiting(self, client: Client, queued: TaskStatus | None) -> TaskStatus | None:
         """Return the parked task.  Other tasks wait at a shared limit, too, so only the one that reserved the key counts there."""
         lot = client.parking(parking_path(self._task.app))
-        for path in (self._lock, *(self._limits if queued else ())):
-            for piece in lot.waiting(path, PIECES_NAMED_MAX):
+        keys = [self._lock, queue_key(self._lock)]
+        if queued and self._first_need != self._lock and (status := lot.info(after=self._first_need)):
+            keys += [each.key for each in status.keys if each.key.startswith(queue_key(self._first_need, ""))]
+        for key in keys:
+            for piece in lot.waiting(key, PIECES_NAMED_MAX):
                 ids = task_ids_of(piece.id)
                 task_id = min(ids, key=len) if queued is None else queued.task_id
                 if task_id in ids and not is_spare(piece.id) and not is_revoked(client, task_id):

@@ -7,17 +7,21 @@ P2. All of a run is under its lock: `before_start`, the body, `on_success`, `on_
     that waits, is skipped, or is dropped as a copy calls no hook, and stores no state over a real one.
 P3. Without a conflict, a task is a plain task: the same arguments work, and it gives the same states, hooks, signals and results.
 
-Each message takes the same steps (`runner.py`):
+Celery calls `runner.py`, and each message takes the same steps:
 
-    admit      get the lock (`admission.py`) and the limits (`shared_limits.py`, `rate_limit.py`), or find another outcome
-               (`conflict_policy.py`, `replacing.py`, `debouncing.py`, `standing_in.py`, `copies.py`)
-    start      only if admitted: acknowledge, store STARTED, call `before_start` and the body.  Celery then calls the other hooks
-    end        always: give up the reservation, the turn and the lock (`RunState.release`)
+    admit      `admission.py`: drop it if a later call has replaced it (`debouncing.py`, `replacing.py`) or it is a duplicate after
+               all (`standing_in.py`).  Otherwise ask the cluster for all its needs at once.  If it gets them, the outcome is RUN
+    decide     `decide.py`, if something is in the way: WAIT, JOIN, RETURN None, FAIL, DROP or REQUEUE.  For WAIT, `admission.py`
+               asks again with the message, which the cluster then parks, unless it can grant the needs by now
+    carry out  `finish.carry_out`.  For RUN: acknowledge, store STARTED, call `before_start`.  Celery then calls the body, stores
+               the result and calls the other hooks.  Otherwise: pass the message on, or free its key
+    end        `finish.end`, always: stop its copies, give up its turn, release its locks, acknowledge
 
-`unstarted.py` ends the messages that never take these steps.
+A parked message comes back through the broker when the cluster gives it a turn (ADR 95), and takes these steps again.
+`direct_calls.py` admits direct and eager calls.  `unstarted.py` ends the messages that never take these steps.
 
 P1 is at stake wherever a call is given up for another task.  There are five such places, and each first asks whether that task
-will run: `publishing/publish.py` for duplicates, `publishing/debounce.py`, `conflict_policy.py` for tasks that cannot wait,
-`replacing.py` and `standing_in.py`.  P2 rests on `RunState.calls_hooks`, and on `results.py` for the states.
+will run: `publishing/publish.py` for duplicates, `publishing/debounce.py`, `admission.py` for tasks that cannot wait,
+`replacing.py` and `standing_in.py`.  P2 rests on `Run.calls_hooks`, and on `results.py` for the states.
 `tests/coord_celery/generated` tests all three with real workers.
 """

@@ -1,190 +1,268 @@
-"""Decides whether a message runs now: takes the lock of its key or a permit, and then the limits that it shares.
+"""Finds the outcome of a message: asks the cluster for all that it needs, and lets `decide.py` interpret a refusal.
 
-The lock belongs to this process's own attachment to the worker's session.  `conflict_policy.py` decides what happens to a task
-that does not get it.
+The grants belong to this process's own attachment to the worker's session.
+
+A task is skipped if `max_waiting` tasks wait that are neither revoked nor expired.  If that limit is only the default of a
+singleton task, the skipped call relies on the one that waits, which may still be revoked or expire.  So it leaves a spare
+(`waiting/parking.py`).
 """
 
-import contextlib
+import logging
+import time
 from collections.abc import Sequence
+from dataclasses import replace
 
-from coord_celery.copies import run_record_path
-from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
-from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import CONDITION_HEADER, DUPLICATE_HEADER, is_second_number
-from coord_celery.paths import is_lock_of
+from coord_celery.copies import is_redelivered, run_record_path
+from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.messages import (
+    ATTEMPT_HEADER,
+    CONDITION_HEADER,
+    DEADLINE_HEADER,
+    DUPLICATE_HEADER,
+    FOLLOWS_HEADER,
+    JOINED_HEADER,
+    STAND_IN_HEADER,
+    is_second_number,
+    turn_keys,
+)
+from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
 from coord_celery.pool import arrival_order
-from coord_celery.pool.shared_state import LeaseFence
-from coord_celery.reservations.reservation import withdraw
-from coord_celery.running import conflict_policy, debouncing, replacing, standing_in
-from coord_celery.running.rate_limit import apply_rate_limit
-from coord_celery.running.run_state import AlternativeResult, RunState
-from coord_celery.running.shared_limits import take_limits
-from coord_celery.waiting.parking import unpark_spare
-from coord_core import Grant, Job, errors
+from coord_celery.project import Project
+from coord_celery.revoked import is_revoked
+from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in
+from coord_celery.running.decide import (
+    RUN,
+    Do,
+    Message,
+    Outcome,
+    Seen,
+    Whose,
+    decide,
+    requeue,
+    skip,
+    timed_out,
+    when_queue_is_full,
+)
+from coord_celery.running.run_state import Run
+from coord_celery.stamps import WorkflowRun, stamp_in
+from coord_celery.waiting import parking
+from coord_core import errors
+from coord_core.client.jobs import NO_OWNER, Jobs
+from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, AcquireAll, Blocked, Wait
 
-#: How long a retry waits in the lock's queue, in seconds, if the previous attempt holds the lock.  That attempt is just ending: the
-#: retry was faster than the release.
-SAME_TASK_WAIT_S = 3.0
+logger = logging.getLogger("coord.celery")
 
-#: Maximum number of attempts to acquire a lock that is busy, but is free again when its holder is looked up.
-ATTEMPTS = 3
+#: Maximum number of requests for a message while its key's queue keeps changing.  Then the task goes back to the broker.
+_ATTEMPTS = 7
+#: Before a task is skipped because other tasks already wait, at most this many of the waiting tasks are checked for revocation.
+_REVOKED_CHECKS_MAX = 100
+#: A duplicate that should copy another task's result can arrive before that task has run.  It is requeued at most this many times,
+#: and then runs its own body.
+_EARLY_REQUEUES_MAX = 5
+
+#: If this many tasks waited for a key this many seconds ago, the next one will wait, too.  So its first request has the message.
+BACKLOG_MIN, BACKLOG_S = 5, 0.5
+#: When this process has last parked a task behind a backlog, and what was in its way, by the app's link and the key.
+_backlogs: dict[tuple[object, str], tuple[float, Seen]] = {}
+_BACKLOGS_MAX = 1_000
 
 
-def admit(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
-    """Return None if the body can be called.  Otherwise return or raise the outcome of the message.
-
-    `callers`: the runs in this thread.
-    """
+def admit(run: Run, callers: Sequence[Run]) -> Outcome:
+    """Return the outcome of a message.  If it is `WAIT`, the message is parked.  `callers`: the runs in this thread."""
     try:
-        debouncing.check(run)
-        _compute_key_and_limits(run)
-        # A worker of release 0.4 ignores the header, and may have parked or retried the task.  Then other calls rely on it.
-        if DUPLICATE_HEADER in run.headers and not (run.parked_header or run.request.retries):
-            return conflict_policy.skip(run, f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
-        _wait_for_earlier_messages(run)
-        alternative = replacing.check(run) or standing_in.check(run) or conflict_policy.check_turn(run)
-        if alternative is not None:
-            return alternative
-        if run.gates and run.parked_header is not None and (alternative := take_limits(run, callers)) is not None:
-            return alternative
-        holder = _take_lock(run, callers)
-        if holder is None:
-            return _check_under_lock(run, callers)
-        run.release_lock()
-        standing_in.wait_for(run, holder.task_id)
-        return conflict_policy.apply_policy(run, holder)
-    except CoordUnavailable:
-        raise  # `requeue` has decided that the task fails
+        outcome = debouncing.check(run) or _check_message(run)
+        if outcome is None and run.is_call:
+            outcome = direct_calls.acquire(run, callers)
+        elif outcome is None:
+            if run.demand.ordered:  # let the messages go first that have reached this worker earlier
+                arrival_order.wait_for_earlier(run.request, run.demand.key)
+            outcome = replacing.check(run) or standing_in.check(run) or _check_turn(run) or _acquire(run)
+        return _check_under_lock(run) if outcome is RUN else outcome
+    except errors.UnsupportedVersion as error:
+        logger.error("Task %s[%s] cannot run yet; upgrade the nodes first: %s", run.task.name, run.task_id, error)
+        return requeue(run.options, SingletonConflict(run.key, None, "the plugin needs newer nodes: upgrade the nodes first"))
+    except errors.WrongType as error:
+        logger.warning("Task %s[%s] cannot take its limits, and tries again: %s", run.task.name, run.task_id, error)
+        return requeue(run.options, SingletonConflict(run.key, None, str(error)))
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
-        conflict_policy.requeue(run, CoordUnavailable(run.key, None, str(error)))
+        return requeue(run.options, CoordUnavailable(run.key, None, str(error)))
     finally:
         arrival_order.finish(run.request)
 
 
-def _compute_key_and_limits(run: RunState) -> None:
-    try:
-        run.identify()
-    except Exception:
-        # If the arguments do not fit the task's signature, the task fails like a plain Celery task: Celery calls its hooks, and no
-        # lock is taken.
-        run.calls_hooks = not run.task.coord_class.has_functions
-        raise
-
-
-def _wait_for_earlier_messages(run: RunState) -> None:
-    """Let the messages go first that have reached this worker earlier, and need the same lock.  Permits have no such order."""
-    limit, _, path = run.gates[0] if run.gates and not run.options.locks else (run.limit, None, run.lock_path)
-    if limit in (None, 1):
-        arrival_order.wait_for_earlier(run.request, path)
-
-
-def _take_lock(run: RunState, callers: Sequence[RunState]) -> conflict_policy.Holder | None:
-    """Take the lock or the permit if the run needs one, or return the task that holds it."""
-    if not run.takes_lock:
-        _delete_reservation(run)  # a missing reservation may reveal that the message is a copy
-    if run.is_call:
-        run.caller = next((each for each in callers if _shares_lock(each, run)), None)
-    return _acquire_lock_or_permit(run) if run.takes_lock and run.caller is None else None
-
-
-def _shares_lock(caller: RunState, run: RunState) -> bool:
-    """Whether an eager call runs under the lock of a run in its own thread: it cannot wait until that has ended."""
-    has_lock = caller.lock is not None and caller.grant is not None and caller.lock_path == run.lock_path
-    return has_lock and (run.options.conflict in ("wait", "join") or caller.is_ending)
-
-
-def _check_under_lock(run: RunState, callers: Sequence[RunState]) -> AlternativeResult | None:
-    """Make the checks that need the lock."""
-    conflict_policy.check_first(run)
-    if run.gates and not run.shared and (alternative := take_limits(run, callers)) is not None:
-        return alternative
-    if run.gates:
-        # Remove this task from the queues of waiting tasks explicitly.  When the cluster grants a limit, it assumes that the grant
-        # is for the first waiting task that it has sent back to the broker.  But that first task may be a different one, which may
-        # never request this limit.
-        conflict_policy.give_up_turns(run)
-    elif run.parked_header is not None and is_lock_of(run.task.name, run.parked_header.key):
-        conflict_policy.give_up_turns(run, run.lock_path)  # a deploy may have changed the key, and then the grant ends no turn
-    apply_rate_limit(run)
-    if (alternative := replacing.check_at_start(run) or debouncing.check_at_start(run)) is not None:
-        return alternative
-    if run.limits and not is_second_number(run.number):
-        _delete_reservation(run)
-    if run.parked_header is not None and run.options.merges_waiting:
-        unpark_spare(run.task, run.task.coord_link.client(), run.parked_header.key)
+def _check_message(run: Run) -> Outcome | None:
+    run.identify()
+    run.connection = run.task.coord_link.connection()
+    # A worker of release 0.4 ignores the header, and may have parked or retried the task.  Then other calls rely on it.
+    if DUPLICATE_HEADER in run.headers and not (run.parked_header or run.request.retries):
+        return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
     return None
 
 
-def _delete_reservation(run: RunState) -> None:
-    """Delete the reservation if no grant deletes it.  After that no publisher resends the task, but one may have done so."""
-    reservation = run.reservation
-    if reservation is None:
-        return
-    if withdraw(run.task.coord_link, reservation, run.replaceable_number()) and conflict_policy.check_copies(run):
-        # The lock's release normally records the message's id as finished.  That id has changed, so it must not be recorded.
-        run.release_records_run = False
-    else:
+def _check_turn(run: Run) -> Outcome | None:
+    """Return the outcome of a task that has waited for `wait_timeout`, or has joined another one that has left a result."""
+    parked_header, joined = run.parked_header, None if STAND_IN_HEADER in run.headers else run.headers.get(JOINED_HEADER)
+    if parked_header is not None and parked_header.expired and run.options.wait_timeout is not None:
+        return run.check_copies() or timed_out(run.options, run.key)
+    if joined is None:
+        return None
+    if (dropped := run.check_copies()) is not None:
+        return dropped
+    if parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _EARLY_REQUEUES_MAX and results.is_queued(run, str(joined)):
+        return requeue(run.options, SingletonConflict(run.key, joined, "that task has not started yet"))
+    return results.result_of(run, str(joined))
+
+
+def _acquire(run: Run) -> Outcome:
+    """Take all needs, or park the message with them, unless the decision is another."""
+    message, turn, backlog = _message_of(run), _use_turn(run), (run.task.coord_link, run.demand.key)
+    seen_s, seen = _backlogs.get(backlog, (0.0, None))
+    waiting, idle = None, 0
+    if seen is not None and time.monotonic() < seen_s + BACKLOG_S and not (run.number or message.is_retry):
+        guess = decide(run.options, message, seen)
+        waiting = guess if guess.do is Do.WAIT and guess.waiting_max is None and not is_redelivered(run.request) else None
+    for _ in range(_ATTEMPTS):
+        try:
+            answer = _ask(run, turn, None if waiting is None else _prepare_wait(run, waiting, idle))
+        except (errors.LimitExceeded, errors.InvalidRequest) as error:
+            if waiting is None:
+                raise
+            return requeue(run.options, CoordUnavailable(run.key, None, f"the task cannot wait in the cluster: {error}"))
+        if answer is None:
+            return RUN
+        if answer.reason == "done":
+            if (dropped := run.check_copies()) is not None:
+                return dropped
+            message, waiting = _message_of(run), None
+        elif waiting is None or answer.reason == "copy":
+            waiting = decide(run.options, message, seen := _look_at(run, answer))
+            if waiting.do is not Do.WAIT:
+                return waiting
+        elif answer.is_parked:
+            if len(_backlogs) >= _BACKLOGS_MAX:
+                _backlogs.clear()
+            if answer.waiting >= BACKLOG_MIN and seen is not None and not (seen.is_ending or seen.is_foreign):
+                _backlogs[backlog] = time.monotonic(), replace(seen, holder=None if answer.holder is None else answer.holder.label)
+            return waiting
+        elif waiting.waiting_max is not None:
+            known, (idle, ahead) = idle, _count_waiting(run)
+            if ahead and (len(ahead) >= waiting.waiting_max or (len(ahead) + idle == _REVOKED_CHECKS_MAX and idle == known)):
+                if run.options.merges_waiting and seen is not None and not seen.is_foreign:
+                    _ask(run, "", parking.spare_wait(run.task, run.demand, ahead[0]))
+                return when_queue_is_full(run.options, run.key, waiting)
+    return requeue(run.options, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
+
+
+def _use_turn(run: Run) -> str:
+    """Return the key of the turn with which the message asks, and give up any other."""
+    header = run.parked_header
+    if header is None or (run.task.name == WORKFLOW_TASK and not header.key.startswith(run.lock_path)):
+        return ""  # the turn at a workflow's lock ends when the body takes that
+    # A stand-in that has waited beside the queue of its key goes after the tasks in it.
+    turn = "" if header.expired or (STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers) else header.key
+    for key in turn_keys(run.headers) - {turn}:
+        parking.unpark(run.task, key)
+    return turn
+
+
+def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None:
+    """Send `AcquireAll`, and return None if it is granted.  `parked`: the id and the message with which to park it."""
+    task, demand, reservation, number = run.task, run.demand, run.reservation, run.checked_number
+    own_lock = run.lock_path if run.takes_lock and not run.options.locks else ""
+    if not (demand.needs or own_lock or reservation):
+        return None
+    id, wait = parked or (parking.piece_id(run.request), None)
+    job = AcquireAll(
+        parking.parking_path(task.app),
+        demand.key,
+        id,
+        NO_OWNER,
+        demand.needs,
+        turn=turn,
+        # A call that has replaced the tasks that wait need not wait for them.
+        overtakes=CONDITION_HEADER in run.headers and not (run.options.limits or STAND_IN_HEADER in run.headers),
+        ordered=demand.ordered,
+        route=demand.route,
+        done="" if number is None or (wait is not None and wait.replace) else run_record_path(task, number),
+        queued=None if reservation is None else (reservation.path, reservation.version),
+        own_lock=own_lock,
+        checks_label=run.options.locks and (run.number is not None or is_redelivered(run.request)),
+        wait=wait,
+    )
+    run.add_fence()
+    answer = Jobs(task.coord_link.client()).acquire(job, run.task_id, run.held)
+    if isinstance(answer, Blocked):
+        run.remove_fence()
+        return answer
+    if not is_second_number(run.number):  # a resent task's reservation may have been rewritten for another message
         run.reservation = None
+    if answer.delay_s:
+        time.sleep(answer.delay_s)
+    return None
 
 
-def _acquire_lock_or_permit(run: RunState) -> conflict_policy.Holder | None:
-    """Take the lock or the permit, or return the task that holds it.  The fence is set before the lock is requested."""
-    connection, options = run.task.coord_link.connection(), run.options
-    # Tasks that wait in the cluster get the lock before this task, unless this task has just come from that queue, or has replaced
-    # the waiting tasks.
-    after_parked = conflict_policy.parks_in_order(run) and run.parked_header is None and CONDITION_HEADER not in run.headers
-    after_parked = after_parked or standing_in.silent_holder(run) is not None
-    client, path = connection.client(), run.lock_path
-    lock: RunLock
-    if run.limit is not None:
-        lock = key_permit(client, path, run.task_id, after_parked=after_parked, limit=run.limit)
-    else:
-        lock = key_lock(client, path, run.task_id, after_parked=after_parked)
-    run.lock = lock
-    run.add_fence(connection, None if options.locks else LeaseFence.NONE)
-    grant, holder = _request_lock(run, lock)
-    if grant is not None and grant.is_held_locally():
-        return None
-    run.remove_fence()
-    if grant is not None:  # the lock was granted too late: its lease has ended or is about to end
-        with contextlib.suppress(errors.CoordError):
-            lock.release()
-    if grant is not None or holder is None:
+def _prepare_wait(run: Run, waiting: Outcome, idle: int) -> tuple[str, Wait]:
+    """`idle`: how many of the tasks that wait will not run."""
+    results.store_waiting(run, waiting)
+    waiting_max = JOBS_WAITING_MAX if waiting.waiting_max is None else waiting.waiting_max + idle
+    headers = {} if waiting.deadline is None else {DEADLINE_HEADER: waiting.deadline}
+    return parking.wait_of(run.task, run.demand, headers, timeout=waiting.timeout, waiting_max=waiting_max)
+
+
+def _count_waiting(run: Run) -> tuple[int, list[str]]:
+    """Return how many of the first tasks that wait will not run, and the ids of the others."""
+    client = run.task.coord_link.client()
+    ids = [piece.id for piece in client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)]
+    will_run = [each for each in ids if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
+    return len(ids) - len(will_run), will_run
+
+
+def _message_of(run: Run) -> Message:
+    request, has_waited = run.request, run.parked_header is not None
+    deadline, stamp = run.headers.get(DEADLINE_HEADER), stamp_in(vars(request))
+    is_resent = is_second_number(run.number)
+    return Message(
+        run.task_id,
+        run.key,
+        time.time(),
+        deadline if has_waited and isinstance(deadline, int | float) else None,
+        has_waited=has_waited,
+        is_retry=bool(request.retries),
+        is_resent=is_resent,
+        may_be_copy=is_redelivered(request) or is_resent or not (request.retries or request.replaced_task_nesting),
+        has_parent=bool(request.parent_id),
+        has_rate=run.demand.has_rate,
+        is_stand_in=standing_in.silent_holder(run) is not None,
+        joins=None if has_waited else run.headers.get(JOINED_HEADER),
+        workflow=WorkflowRun.parse(stamp).path if stamp else "",
+    )
+
+
+def _look_at(run: Run, answer: Blocked) -> Seen:
+    """Return what is in the way.  Reads more than the answer has only if the decision depends on it."""
+    options, path, project = run.options, answer.path, run.task.coord_link.settings.project
+    need = next((need for need in run.demand.needs if need.path == path), None)
+    is_own = options.locks and path == run.lock_path and need is not None
+    whose = Whose.SHARED if need is None or not is_own else Whose.KEY if need.kind == LOCK else Whose.OWN
+    seen = Seen(answer.reason, path, whose, None if answer.holder is None else answer.holder.label)
+    if answer.holder is None or seen.holder == run.task_id or need is None:
+        return seen
+    if is_own and project.is_other(other := Project.of_owner(answer.holder)):
+        return replace(seen, holder=None, is_foreign=True, shares_queue=other.app == project.app)
+    if not (ending.needs_marker(run) if is_own else options.when_limit_is_full != "wait"):
+        return seen
+    holders = [answer.holder.label]
+    if need.kind != LOCK and need.limit > 1:
+        holders = [party.owner.label for party in run.task.coord_link.client().semaphore(path, 1).state(100, 0).holders]
+    if not holders or run.task_id in holders or (not is_own and run.headers.get(FOLLOWS_HEADER) in holders):
+        return replace(seen, is_ending=True)
+    return replace(seen, is_ending=ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders))
+
+
+def _check_under_lock(run: Run) -> Outcome:
+    if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
-    return holder
-
-
-def _request_lock(run: RunState, lock: RunLock) -> tuple[Grant | None, conflict_policy.Holder | None]:
-    """Return the grant, or the holder; neither, if other tasks took and released the lock meanwhile."""
-    queue_timeout_s = conflict_policy.queue_timeout_s(run)
-    for _ in range(ATTEMPTS):
-        job = _checks_for_acquire(run) if queue_timeout_s == 0 else None
-        grant = lock.take(queue_timeout_s, job)
-        if grant is not None:
-            if job is not None:
-                run.release_records_run = job.done is not None
-                if job.queued is not None:
-                    run.mark_started()
-            return grant, None
-        if conflict_policy.check_copies(run):
-            continue
-        holder = conflict_policy.holder_among(run, lock.holders())
-        if holder is not None and holder.task_id == run.task_id:
-            return lock.take(SAME_TASK_WAIT_S) if conflict_policy.awaits_release(run) else None, holder
-        if holder is not None and conflict_policy.blocks_call(run, holder):
-            return lock.take(run.options.wait_timeout), holder
-        if holder is not None or conflict_policy.parks_in_order(run) or standing_in.silent_holder(run):
-            return None, holder or conflict_policy.Holder(None)
-        # The lock has just become free, or the cluster did not answer in time.
-    return None, None
-
-
-def _checks_for_acquire(run: RunState) -> Job | None:
-    """Return the values to check and delete together with the grant: the task's reservation, and the record that it has run."""
-    reservation, number = run.reservation, run.checked_number
-    if reservation is None and number is None:
-        return None
-    # A task that may still have to wait for a shared limit keeps its key reserved, so that calls made meanwhile count as its
-    # duplicates.
-    queued = None if reservation is None or run.limits else (reservation.path, reservation.version)
-    return Job(None if number is None else run_record_path(run.task, number), queued)
+    outcome = replacing.check_at_start(run) or debouncing.check_at_start(run)
+    if outcome is None and run.parked_header is not None and run.options.merges_waiting:
+        parking.unpark_spare(run.task, run.parked_header.key)
+    return outcome or RUN

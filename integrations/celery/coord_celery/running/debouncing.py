@@ -6,14 +6,12 @@ Older arguments never run after newer ones.  If a later window has overtaken thi
 result of that window's run.
 """
 
-import logging
+import dataclasses
 import math
 import time
-from typing import NoReturn
 
 from celery import states
 from celery.backends.base import DisabledBackend
-from celery.exceptions import Ignore
 from msgspec.structs import replace
 
 from coord_celery.copies import is_redelivered
@@ -21,23 +19,21 @@ from coord_celery.errors import SingletonConflict
 from coord_celery.messages import WindowHeader, number_of
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import Window, Windows
-from coord_celery.running.conflict_policy import result_of
-from coord_celery.running.results import is_readable, stored_state
-from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.running.decide import Do, Outcome, fail, skip
+from coord_celery.running.results import is_readable, result_of, stored_state
+from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
 
-logger = logging.getLogger("coord.celery")
 
-
-def check(run: RunState) -> None:
-    """Raise `Ignore` if a later call has replaced the message."""
+def check(run: Run) -> Outcome | None:
+    """Return the outcome if a later call has replaced the message."""
     header, link = run.window, run.task.coord_link
     if header is None:
-        return
+        return None
     run.connection = link.connection()
     version, found = windows.read(link, header.path)
     if not _is_replaced(run, header, found):
-        return
+        return None
     own = found.find(run.task_id)
     # Behind a backlog, each message may be replaced before a worker gets it.  The run is overdue, so close the debounce window to
     # new calls, and its last message will run.
@@ -48,35 +44,38 @@ def check(run: RunState) -> None:
         and link.client().lock(header.lock_path).holder() is None
     ):
         windows.write(link, header.path, version, found.changed(replace(own, is_sealed=True)))
-    _drop_message(run)
+    return _drop_message(run)
 
 
-def check_at_start(run: RunState) -> AlternativeResult | None:
-    """Under the lock: close the window, and return None if the body is called.  Raises `Ignore` as `check` does."""
+def check_at_start(run: Run) -> Outcome | None:
+    """Under the lock: close the window, and return None if the body is called."""
     header = run.window
     if header is None:
         return None
 
+    is_replaced = False
+
     def start(found: Windows) -> Windows:
-        if _is_replaced(run, header, found):
-            _drop_message(run)
-        if found.started > header.ticket:
+        nonlocal is_replaced
+        if (is_replaced := _is_replaced(run, header, found)) or found.started > header.ticket:
             return found
         number = number_of(run.request) or ""
         return replace(found.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
 
     found = windows.update(run.task.coord_link, header.path, start)
+    if is_replaced:
+        return _drop_message(run)
     if found.started > header.ticket:
         return _take_over_result(run, found.started_id)
     run.window = None
     return None
 
 
-def _is_window_overdue(run: RunState, window: Window) -> bool:
+def _is_window_overdue(run: Run, window: Window) -> bool:
     return min(window.due, window.since + (getattr(run.options, "max_wait", None) or math.inf)) <= time.time()
 
 
-def _is_replaced(run: RunState, header: WindowHeader, found: Windows) -> bool:
+def _is_replaced(run: Run, header: WindowHeader, found: Windows) -> bool:
     """Whether another message with this task id gives the result."""
     own = found.find(run.task_id)
     if own is not None:
@@ -98,17 +97,15 @@ def _is_replaced(run: RunState, header: WindowHeader, found: Windows) -> bool:
     return has_successor and (found.started_id == run.task_id or run.task.ignore_result or state not in (states.PENDING, WAITING))
 
 
-def _take_over_result(run: RunState, task_id: str) -> AlternativeResult:
-    logger.info("Task %s[%s] does not run: task %s has run with newer arguments", run.task.name, run.task_id, task_id)
-    run.other_task_id, run.reason = task_id, "another task has run with newer arguments"
+def _take_over_result(run: Run, task_id: str) -> Outcome:
+    why = "another task has run with newer arguments"
     if run.task.ignore_result or isinstance(run.task.backend, DisabledBackend):
-        return AlternativeResult()
-    result = result_of(run, task_id) if is_readable(run.task.backend) else None
-    return result or AlternativeResult(error=SingletonConflict(run.key, task_id, "that task has run with newer arguments"))
+        return skip(why, other=task_id)
+    outcome = result_of(run, task_id) if is_readable(run.task.backend) else None
+    outcome = outcome or fail(SingletonConflict(run.key, task_id, "that task has run with newer arguments"), other=task_id)
+    return dataclasses.replace(outcome, reason=outcome.reason or why)
 
 
-def _drop_message(run: RunState) -> NoReturn:
+def _drop_message(run: Run) -> Outcome:
     run.window = None
-    logger.debug("Task %s[%s] does not run: a later call has replaced it", run.task.name, run.task_id)
-    run.other_task_id, run.reason = run.task_id, "a later call has replaced it"
-    raise Ignore(run.reason)
+    return Outcome(Do.DROP, other=run.task_id, reason="a later call has replaced it")

@@ -15,7 +15,7 @@ from celery import states
 
 from coord_celery.revoked import is_terminated
 from coord_celery.running.results import has_followers, stored_state
-from coord_celery.running.run_state import RunState
+from coord_celery.running.run_state import Phase, Run
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
@@ -27,16 +27,18 @@ MARK_S = 600.0
 _NEWEST_HOLDERS_MAX = 4
 
 
-def mark_if_followed(run: RunState) -> None:
-    """Call `mark` if Celery is about to publish other tasks."""
+def after_body(run: Run) -> None:
+    """The body has ended without a retry.  Call `mark` if Celery is about to publish other tasks."""
     if has_followers(run.request):
         mark(run)
+    elif run.phase is not Phase.ENDING:
+        run.phase = Phase.RETURNED
 
 
-def mark(run: RunState) -> None:
+def mark(run: Run) -> None:
     """Record that the body has ended."""
-    was_ending, run.is_ending = run.is_ending, True
-    if was_ending or run.is_call or run.grant is None or not _needs_marker(run):
+    former, run.phase = run.phase, Phase.ENDING
+    if former is Phase.ENDING or run.is_call or run.grant is None or not needs_marker(run):
         return
     try:
         run.task.coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
@@ -44,15 +46,15 @@ def mark(run: RunState) -> None:
         logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, error)
 
 
-def is_any_ending(run: RunState, holders: Sequence[str]) -> bool:
+def is_any_ending(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
-    if not (holders and _needs_marker(run)):
+    if not (holders and needs_marker(run)):
         return False
     marked = run.task.coord_link.client().value(_marker_path(run)).get()
     return (marked is not None and marked.value.decode(errors="replace") in holders) or has_any_ended(run, holders)
 
 
-def has_any_ended(run: RunState, holders: Sequence[str]) -> bool:
+def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks that block `run` has its result, or is being terminated."""
     return any(
         stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
@@ -60,11 +62,11 @@ def has_any_ended(run: RunState, holders: Sequence[str]) -> bool:
     )
 
 
-def _needs_marker(run: RunState) -> bool:
+def needs_marker(run: Run) -> bool:
     """Whether other tasks need the marker.  Those that wait without a timeout do not, and a cooldown is a conflict in any case."""
     options = run.options
     return not options.cooldown_s and (options.conflict != "wait" or options.wait_timeout is not None)
 
 
-def _marker_path(run: RunState) -> str:
+def _marker_path(run: Run) -> str:
     return f"{run.lock_path}/ending"

@@ -11,26 +11,21 @@ Messages are ordered by the versions of their reservations.  A message that star
 not run any more.
 """
 
-import logging
 import math
 import time
 from dataclasses import replace
-
-from celery.exceptions import Ignore
 
 from coord_celery.copies import is_redelivered
 from coord_celery.definition.run_lock import key_lock
 from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, number_of
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
-from coord_celery.running.conflict_policy import check_copies
-from coord_celery.running.run_state import AlternativeResult, RunState
-
-logger = logging.getLogger("coord.celery")
+from coord_celery.running.decide import Do, Outcome, skip
+from coord_celery.running.run_state import Run
 
 
-def check(run: RunState) -> AlternativeResult | None:
-    """Return the result of a message that a newer call has replaced; None if it can request the lock.
+def check(run: Run) -> Outcome | None:
+    """Return the outcome of a message that a newer call has replaced; None if it can request the lock.
 
     If the reservation is missing, another task may have started in its place.  But this very message may have started, too, and its
     worker was killed.  So if the broker or a worker has sent it before, it runs: better twice than not at all.
@@ -38,8 +33,7 @@ def check(run: RunState) -> AlternativeResult | None:
     condition, own = Condition.from_headers(run.headers), run.reservation
     if condition is None or own is None:
         return None
-    run.connection = run.task.coord_link.connection()
-    present = run.connection.client().value(own.path).get()
+    present = run.task.coord_link.client().value(own.path).get()
     if present is None:
         has_been_sent = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
         return None if has_been_sent or time.time() >= condition.until else _drop_message(run)
@@ -57,8 +51,8 @@ def check(run: RunState) -> AlternativeResult | None:
     return _drop_message(run, queued.task_id)
 
 
-def check_at_start(run: RunState) -> AlternativeResult | None:
-    """Under the lock: return the result of a replaced message if a newer one has started meanwhile.  Otherwise stop older ones."""
+def check_at_start(run: Run) -> Outcome | None:
+    """Under the lock: return the outcome of a replaced message if a newer one has started meanwhile.  Otherwise stop older ones."""
     own = Reservation.from_headers(run.headers)
     if own is None or Condition.from_headers(run.headers) is None:
         return None
@@ -79,7 +73,7 @@ def check_at_start(run: RunState) -> AlternativeResult | None:
             return None
 
 
-def _runs_despite_newer(run: RunState, own: Reservation, newest: QueuedTask) -> bool:
+def _runs_despite_newer(run: Run, own: Reservation, newest: QueuedTask) -> bool:
     """Whether a message runs although a newer call has the reservation."""
     # The version is 0 for a retry that was published after the newest call.
     if own.version and not 0 < newest.oldest <= own.version:
@@ -91,21 +85,20 @@ def _runs_despite_newer(run: RunState, own: Reservation, newest: QueuedTask) -> 
     return may_expire or is_revoked(run.task.coord_link.client(), last_sent)
 
 
-def _holder_task_ids(run: RunState) -> list[str]:
+def _holder_task_ids(run: Run) -> list[str]:
     lock = key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False)
     return [owner.label for owner in lock.holders()] if run.takes_lock else []
 
 
-def _write_reservation(run: RunState, place: Reservation, queued: QueuedTask) -> bool:
+def _write_reservation(run: Run, place: Reservation, queued: QueuedTask) -> bool:
     value = run.task.coord_link.client().value(place.path)
     return value.compare_and_set(place.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
 
 
-def _drop_message(run: RunState, newest_task_id: str | None = None) -> AlternativeResult:
-    run.reservation = None
-    check_copies(run)  # a task that has waited may be delivered twice; keep the result of the first run
-    logger.info("Task %s[%s] does not run: a newer call has replaced it", run.task.name, run.task_id)
+def _drop_message(run: Run, newest_task_id: str | None = None) -> Outcome:
+    run.reservation, why = None, "a newer call has replaced it"
+    if (dropped := run.check_copies()) is not None:  # a task that has waited may be delivered twice; keep the first run's result
+        return dropped
     if newest_task_id == run.task_id or (run.grant is None and run.task_id in _holder_task_ids(run)):
-        raise Ignore("the result belongs to another message with this task id: a copy that runs, a retry or a newer call")
-    run.other_task_id, run.reason = newest_task_id, "a newer call has replaced it"
-    return AlternativeResult()
+        return Outcome(Do.DROP, reason=why)  # the result belongs to a copy that runs, a retry or a newer call
+    return skip(why, other=newest_task_id)

@@ -8,16 +8,20 @@ Celery would store STARTED before the message is admitted.  So `tasks/hooks.py` 
 
 import logging
 import os
+from dataclasses import replace
 from typing import Any
 
 from celery import Task, states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
-from celery.exceptions import Ignore, Reject
 
 from coord_celery.adapter.tracer import ignores_result
+from coord_celery.errors import SingletonConflict
 from coord_celery.messages import may_share_id
-from coord_celery.running.run_state import AlternativeResult, RunState
+from coord_celery.paths import reservation_path
+from coord_celery.reservations.reservation import QueuedTask
+from coord_celery.running.decide import Do, Outcome, fail, requeue
+from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
 
 logger = logging.getLogger("coord.celery")
@@ -47,7 +51,7 @@ def has_followers(request: Any) -> bool:
     return bool(request.chain or request.callbacks or request.errbacks or request.chord)
 
 
-def store_started(run: RunState) -> None:
+def store_started(run: Run) -> None:
     """Store STARTED if Celery would do that."""
     task, request = run.task, run.request
     if not task.tracks_started or run.is_call:
@@ -56,27 +60,47 @@ def store_started(run: RunState) -> None:
         task.backend.store_result(request.id, {"pid": os.getpid(), "hostname": request.hostname}, states.STARTED, request=request)
 
 
-def store_waiting(run: RunState, holder_task_id: str | None, key: str | None = None) -> None:
-    """Store WAITING.  Call it before the task is parked or sent back, because after that another worker may write the result.
-
-    `key`: the lock or limit that the task waits for, if that is not its own key.
-    """
+def store_waiting(run: Run, outcome: Outcome) -> None:
+    """Store WAITING.  Call it before the task is parked or sent back, because after that another worker may write the result."""
     task = run.task
-    if task.ignore_result or run.request.ignore_result or stored_state(task, run.task_id) not in _NOT_RUN_STATES:
+    # If the other task has this one's id, the state is that of a delivery or an attempt that runs.
+    if task.ignore_result or run.request.ignore_result or outcome.other == run.task_id:
         return
-    meta = {"key": key or run.key, "holder_task_id": holder_task_id} | ({"reason": run.reason} if run.reason else {})
+    if stored_state(task, run.task_id) not in _NOT_RUN_STATES:
+        return
+    key = outcome.value.key or run.key if outcome.do is Do.REQUEUE else run.name_of(outcome.path)
+    meta = {"key": key, "holder_task_id": outcome.other} | ({"reason": outcome.reason} if outcome.reason else {})
     try:
         task.update_state(state=WAITING, meta=meta)
     except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 
 
-def without_overwriting(run: RunState, outcome: AlternativeResult) -> AlternativeResult:
-    """Return the outcome of a message that does not run, or `Ignore` if Celery would store it over a real state."""
-    error = outcome.error
-    if run.is_call or isinstance(error, Ignore | Reject):
+def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
+    """Return the outcome of a message that does not run, or drop it if Celery would store that over a real state."""
+    if run.is_call or outcome.do not in (Do.RETURN, Do.FAIL):
         return outcome
-    if may_share_id(run.headers) and (error is not None or has_followers(run.request)):
+    if may_share_id(run.headers) and (outcome.do is Do.FAIL or has_followers(run.request)):
         return outcome  # This is a separate call with the same task id, and its caller or its chain needs the outcome.
-    is_real = stored_state(run.task, run.task_id) in states.READY_STATES
-    return AlternativeResult(error=Ignore(f"task {run.task_id} keeps its state")) if is_real else outcome
+    return replace(outcome, do=Do.DROP, error=None) if stored_state(run.task, run.task_id) in states.READY_STATES else outcome
+
+
+def is_queued(run: Run, task_id: str) -> bool:
+    """Whether the task with this id has reserved the key of the run."""
+    present = run.task.coord_link.client().value(reservation_path(run.task.name, run.key)).get()
+    return present is not None and (queued := QueuedTask.decode(present.value)) is not None and queued.task_id == task_id
+
+
+def result_of(run: Run, task_id: str) -> Outcome | None:
+    """Return the outcome of a message that takes over what another task returned or raised; None if that has left no result."""
+    if isinstance(run.task.backend, DisabledBackend):
+        return None
+    result = run.task.AsyncResult(task_id)
+    state, value = result.state, result.result
+    if state == states.SUCCESS:
+        return Outcome(Do.RETURN, value, other=task_id)
+    if state in states.EXCEPTION_STATES and isinstance(value, Exception) and state != states.RETRY:
+        return fail(value, other=task_id)
+    if state in (states.RETRY, WAITING):
+        return requeue(run.options, SingletonConflict(run.key, task_id, "that task will be retried"))
+    return None

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from celery import Task, states
-from celery.exceptions import Ignore, ImproperlyConfigured, Reject, Retry
+from celery.exceptions import ImproperlyConfigured, Reject, Retry
 
 from coord_celery.adapter.request import DELIVERY
 from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
@@ -37,9 +37,10 @@ from coord_celery.link import Role
 from coord_celery.messages import RECORDED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.watchdog import LOST_SIGNAL
-from coord_celery.reservations import replies
-from coord_celery.running import admission, ending, results
-from coord_celery.running.run_state import AlternativeResult, Guarded, RunStack, RunState
+from coord_celery.running import admission, ending, finish
+from coord_celery.running.decide import Do, fail
+from coord_celery.running.released import RunState
+from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
 from coord_celery.setting_names import with_real_names
 from coord_core import errors
 
@@ -51,7 +52,7 @@ _runs = RunStack()
 _traced: list[str] = []
 
 #: The runs, in all threads, that acquire their lock only when the task's body is called.
-_runs_awaiting_body: set[RunState] = set()
+_runs_awaiting_body: set[Run] = set()
 
 #: Names of tasks for which an error was logged because they ended without requesting their lock.
 _warned_unguarded: set[str] = set()
@@ -67,7 +68,7 @@ class _NotStarted(BaseException):
     """Leaves the context of a task whose body is not called.  It is no `Exception`, so that `autoretry_for` does not catch it."""
 
 
-def current(task: Guarded) -> RunState | None:
+def current(task: Guarded) -> Run | None:
     """Return the innermost run of `task` in this thread; None if there is none."""
     for run in reversed(_runs.stack):
         if run.task.name == task.name:
@@ -75,7 +76,7 @@ def current(task: Guarded) -> RunState | None:
     return None
 
 
-def current_or_fail(task: Guarded) -> RunState | None:
+def current_or_fail(task: Guarded) -> Run | None:
     """Return the run of `task` in this thread; None if this is no thread of a run.
 
     Raises `InvalidRequest` if that is not known: an earlier run may have started this thread, or one that runs beside others.
@@ -129,8 +130,8 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     run.call = request.args, request.kwargs
     if task.coord_class.starts_before_call and not _needs_context(run):
         _start_run(run)
-        if run.alternative is not None and run.alternative.error is not None:
-            raise run.alternative.error
+        if run.outcome.do not in (Do.RUN, Do.RETURN):
+            run.outcome.get()
 
 
 def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
@@ -161,7 +162,7 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
     if (is_body and current(task) is not None) or not _takes_lock_directly(task):
         return inner(task)
     has_more_keys = any(limit.key for limit in task.coord_options.limits)
-    if run is not None and run.lock is not None and not has_more_keys and run.key == key_of_call(task, PassedOn(args), kwargs):
+    if run is not None and run.lock in run.held and not has_more_keys and run.key == key_of_call(task, PassedOn(args), kwargs):
         return inner(task)  # the task calls itself, and would wait for its own lock
     run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
     try:
@@ -185,7 +186,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
         run = _new_run(task, task_id)
     if run.depth:
         return  # an eager task has replaced itself
-    if state == states.SUCCESS and run.is_new and not run.is_call:
+    if state == states.SUCCESS and run.phase is Phase.NEW and not run.is_call:
         _warn_unguarded(task)
     error = sys.exception()
     if isinstance(error, Exception) and _runs.late_ends is not None and not run.is_call:
@@ -200,7 +201,7 @@ def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
 # --- The phases of a run ----------------------------------------------------------------------------------------------------------
 
 
-def _new_run(task: Guarded, task_id: str) -> RunState:
+def _new_run(task: Guarded, task_id: str) -> Run:
     run = RunState.of_request(task, task_id)
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
@@ -210,27 +211,26 @@ def _new_run(task: Guarded, task_id: str) -> RunState:
     return run
 
 
-def _call_guarded(run: RunState, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
+def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
     is_last_attempt = True
     run.depth += 1
     try:
-        if run.is_new:
+        if run.phase is Phase.NEW:
             run.call = args, kwargs
             if not is_body and _needs_context(run):
                 return _enter_context(run, inner)
             _start_run_and_update_kwargs(run, kwargs)
-        return inner(run.task) if run.alternative is None else run.alternative.get()
+        return inner(run.task) if run.outcome.do is Do.RUN else run.outcome.get()
     except (Retry, Reject):
         is_last_attempt = False
         raise
     finally:
         run.depth -= 1
         if run.depth == 0 and is_last_attempt:
-            run.has_returned = True
-            ending.mark_if_followed(run)
+            ending.after_body(run)
 
 
-def _needs_context(run: RunState) -> bool:
+def _needs_context(run: Run) -> bool:
     """Whether key and limit are calculated inside of the `__call__` of a base class.
 
     The `__call__` of the app's class wraps all tasks, so it cannot rely on a lock.  That of another class may: it is entered
@@ -248,29 +248,29 @@ def _needs_context(run: RunState) -> bool:
     return False
 
 
-def _enter_context(run: RunState, inner: Callable[[Guarded], Any]) -> Any:
+def _enter_context(run: Run, inner: Callable[[Guarded], Any]) -> Any:
     _runs_awaiting_body.add(run)
     try:
         return inner(run.task.of_run(run))
     except _NotStarted:
-        assert run.alternative is not None
+        pass
     finally:
         _runs_awaiting_body.discard(run)
-    return run.alternative.get()
+    return run.outcome.get()
 
 
-def _start_in_context(run: RunState, kwargs: dict[str, Any], body: Callable[[Guarded], Any]) -> Any:
-    if run.is_new:
+def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded], Any]) -> Any:
+    if run.phase is Phase.NEW:
         with _in_this_thread(run):
             _start_run_and_update_kwargs(run, kwargs)
-    if run.alternative is not None:
+    if run.outcome.do is not Do.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
     return body(run.task.of_run(run))
 
 
 @contextlib.contextmanager
-def _in_this_thread(run: RunState) -> Iterator[None]:
+def _in_this_thread(run: Run) -> Iterator[None]:
     """Make the run and its request the current ones: a `__call__` may call the body in another thread."""
     _runs.stack.append(run)
     run.task.request_stack.push(run.request)
@@ -281,7 +281,7 @@ def _in_this_thread(run: RunState) -> Iterator[None]:
         _runs.stack.pop()
 
 
-def _start_run_and_update_kwargs(run: RunState, kwargs: dict[str, Any]) -> None:
+def _start_run_and_update_kwargs(run: Run, kwargs: dict[str, Any]) -> None:
     """Start a run whose arguments Celery has already passed on.  `kwargs` gets what `before_start` changes in the call's."""
     of_call = run.request.kwargs or {}
     before = dict(of_call)
@@ -291,68 +291,35 @@ def _start_run_and_update_kwargs(run: RunState, kwargs: dict[str, Any]) -> None:
     kwargs.update({name: value for name, value in of_call.items() if name not in before or before[name] is not value})
 
 
-def _start_run(run: RunState) -> None:
-    """Admit the message, and do what precedes the body.  If the body must not be called, set `run.alternative`."""
-    run.is_new = False
+def _start_run(run: Run) -> None:
+    run.phase = Phase.DECIDED
     try:
-        alternative = admission.admit(run, _runs.stack)
-    except Ignore as error:
-        # Drop the unused traceback.  Celery would copy each frame twice and send it to the main process, which takes milliseconds.
-        alternative, _runs.is_ignored = AlternativeResult(error=error.with_traceback(None)), True
+        finish.carry_out(run, admission.admit(run, _runs.stack))
     except Exception as error:  # noqa: BLE001 - it is raised in place of the body
-        alternative = AlternativeResult(error=error)
-    if alternative is not None:
-        # Free the key before the result is stored, so that a call made after the result is not treated as a duplicate.
-        run.abandon_reservation()
-        run.alternative = results.without_overwriting(run, alternative)
-        return
-    run.has_started = run.calls_hooks = True
-    try:
-        run.withdraw_reservation()
-        _acknowledge(run)
-        if run.options.is_over_at_start:
-            run.release_at_start()
-        results.store_started(run)
-        if run.before_start is not None:
-            run.before_start()
-    except Exception as error:  # noqa: BLE001 - the same
-        run.alternative = AlternativeResult(error=error)
+        if run.has_started:
+            run.outcome = fail(error)
+        else:
+            finish.carry_out(run, fail(error))
+    _runs.is_ignored = run.outcome.do not in (Do.RUN, Do.RETURN) and run.outcome.error is None
 
 
-def _end_run(run: RunState, state: str | None, result: Any = None) -> None:
+def _end_run(run: Run, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
-    # No state means that the process is exiting.  The broker delivers the message again unless it is acknowledged.
-    is_interrupted = state is None and not run.is_call
-    comes_again = state == states.REJECTED or (is_interrupted and (run.task.acks_late or not run.has_started))
     if run.request.get(RECORDED):
         _runs.details = run.details()
-    run.is_finished = run.is_finished and not comes_again
-    if run.has_started and not is_interrupted and state not in (states.RETRY, states.REJECTED):
-        run.cooldown_s = run.options.cooldown_s
-    run.release()
-    if not comes_again:
-        _acknowledge(run)
-    if state is not None and state in states.READY_STATES and not run.is_call:
-        replies.forward(run.task, run.task_id, state, result, run.request.reply_to)
+    finish.end(run, state, result)
 
 
-def _end_run_after_tracer(run: RunState, state: str, error: Exception) -> None:
+def _end_run_after_tracer(run: Run, state: str, error: Exception) -> None:
     with _in_this_thread(run):
         _end_run(run, state, error)
 
 
-def _release_if_interrupted(run: RunState) -> None:
+def _release_if_interrupted(run: Run) -> None:
     """Release what a run still holds after the tracer.  A soft time limit can strike anywhere in `end`, but only once."""
     if run in _runs.stack:
         _runs.stack.remove(run)
-    run.release_lock(wait=False)
-
-
-def _acknowledge(run: RunState) -> None:
-    """Acknowledge the task's message, if that was deferred until now."""
-    delivery = run.request.__dict__.pop(DELIVERY, None)
-    if delivery:
-        run.task.coord_link.connection().acknowledge(delivery)
+    finish.release_locks(run, wait=False)
 
 
 def _takes_lock(task: Guarded) -> bool:

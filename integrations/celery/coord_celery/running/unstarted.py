@@ -1,6 +1,6 @@
 """Ends the messages that no pool process ends: revoked and expired ones, unknown tasks, and those whose process was killed.
 
-`abandon` gives up what `RunState.release` would have: the reservation or window, the turn among the waiting tasks, and the ticket.
+`abandon` gives up what `finish.end` would have: the reservation or window, the turn among the waiting tasks, and the ticket.
 It reads them from the message's headers, because the main process cannot calculate keys.  This is the event loop, so all calls of
 the cluster are made in the background.
 """

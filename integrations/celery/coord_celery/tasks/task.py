@@ -16,7 +16,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 from celery import Celery, Task
 
@@ -40,7 +40,6 @@ from coord_celery.definition.limit import Limit
 from coord_celery.definition.models import converter_of
 from coord_celery.definition.options import GuardOptions, LimitedOptions, SingletonOptions
 from coord_celery.definition.parameters import Parameters
-from coord_celery.definition.run_lock import KeyLock
 from coord_celery.link import AppLink
 from coord_celery.messages import MONITORED_HEADER, TENANT_HEADER, WINDOW_HEADER, queue_of
 from coord_celery.publishing.many import publish_many
@@ -48,7 +47,8 @@ from coord_celery.publishing.monitored import is_monitored
 from coord_celery.publishing.publish import RESERVES_OPTION, is_in_apply_async
 from coord_celery.publishing.status import StatusQuery, TaskStatus
 from coord_celery.running import ending, runner
-from coord_celery.running.run_state import Guarded, RunState
+from coord_celery.running.released import RunState
+from coord_celery.running.run_state import Guarded, Run
 from coord_celery.tasks import hooks
 from coord_core.protocol.locks import LockParty
 
@@ -73,7 +73,7 @@ class Coord:
 
     __slots__ = ("_run", "_task")
 
-    def __init__(self, task: "GuardedTask", hold: RunState | None) -> None:
+    def __init__(self, task: "GuardedTask", hold: Run | None) -> None:
         """`hold` is the run.  The argument keeps this name for compatibility."""
         self._task = task
         self._run = hold
@@ -106,8 +106,10 @@ class Coord:
 
         `.owner.label` is the task id, `.token` the fencing token, `.since_ms` how many milliseconds ago it was granted.
         """
-        lock = None if self._run is None else (self._run.caller or self._run).lock
-        return lock.handle.holder() if isinstance(lock, KeyLock) and self._task.coord_options.locks else None
+        lock = None if self._run is None else self._run.lock
+        if lock is None or not (lock.is_lock and self._task.coord_options.locks):
+            return None
+        return self._task.coord_link.client().lock(lock.grant.path).holder()
 
 
 class Body:
@@ -355,9 +357,9 @@ class GuardedTask(Task):  # type: ignore[misc]
     @property
     def own_run(self) -> RunState | None:
         """The run of this task in this thread, or the run that this `self` belongs to."""
-        return runner.current(self) or getattr(self, "_coord_run", None)
+        return cast(RunState | None, runner.current(self) or getattr(self, "_coord_run", None))
 
-    def of_run(self, run: RunState | None) -> Self:
+    def of_run(self, run: Run | None) -> Self:
         """Return this task for the body of one run: it has the same attributes, also those that the body sets."""
         task = object.__new__(type(self))
         object.__setattr__(task, "__dict__", self.__dict__)

@@ -1,7 +1,7 @@
 """Parks tasks: the cluster keeps the message of a task that has to wait for its key, so that it takes up no worker.
 
     pool child      parks the message in the cluster, then lets the worker acknowledge it to the broker
-    cluster         when the key becomes free, for whatever reason, hands out the next waiting task in the same log entry
+    cluster         hands it out when it can have all that it needs (ADR 95)
     dispatcher      a thread of one worker's main process (`task_dispatcher.py`): sends that task to the broker again, with the
                     same task id
 
@@ -15,22 +15,27 @@ The cluster has the whole message, so the dispatcher does not need to know the t
 array: body, headers, options, and with a signing key the signature.  Release 0.1.0 ignores the signature.
 """
 
+import math
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import msgspec
 from celery import Celery, Task
+from msgspec.structs import replace
 
-from coord_celery.copies import held_long_s, is_redelivered
+from coord_celery.copies import held_long_s, is_redelivered, run_record_path
+from coord_celery.definition.needs import Demand
 from coord_celery.messages import (
     GIVEN_ID_HEADER,
     JOINED_HEADER,
+    LINE_HEADER,
     LOCAL_OPTIONS,
     NUMBER_HEADER,
     PARKED_HEADER,
     PROJECT_HEADER,
+    SPARE_HEADER,
     CeleryHeaders,
     ParkedHeader,
     TaskMessage,
@@ -43,19 +48,16 @@ from coord_celery.messages import (
 )
 from coord_celery.paths import app_path, parked_id, spare_id
 from coord_celery.signing import Keyring
-from coord_core import Client, ParkingLot, errors
+from coord_core import ParkingLot, errors
+from coord_core.protocol.jobs import CLAIM_MS_DEFAULT, Wait
 from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
-
-if TYPE_CHECKING:
-    from coord_core import Parked
 
 #: State of a result while its task is parked, or was sent back to the broker.  `AsyncResult.info` has the key, the id of the task
 #: that holds it, and for a task that was sent back the reason.
 WAITING = "WAITING"
 
-#: If order matters: when a waiting task is sent to the broker, later tasks of its key wait at most this many seconds for it to
-#: start.  See also `lost_turns.py`.
-TURN_S = GRACE_MS_MAX / 1000
+#: For how many seconds the cluster keeps the room for a task whose turn it is.
+CLAIM_S = CLAIM_MS_DEFAULT / 1000
 
 #: The shortest and the longest timeout of a waiting task, in seconds.  After the longest, the task starts to wait anew.
 _PARKED_S_MIN, _PARKED_S_MAX = 0.1, 365 * 86400.0
@@ -88,77 +90,64 @@ def location_of(app: Celery, key: str, id: str) -> Location:
     return Location(f"{app.coord_link.settings.namespace}{parking_path(app)}", key, id)
 
 
-def park(
-    task: Task,
-    client: Client,
-    lock: str,
-    *,
-    timeout: float | None,
-    max_waiting: int,
-    key: str = "",
-    headers: dict[str, Any] | None = None,
-) -> "Parked | None":
-    """Park the running task's message, with more `headers`, until `lock` is free.  Return None if `max_waiting` tasks already wait.
-
-    `key`: the key under which it waits; by default the path of the lock.
-
-    Raises `CoordError`, such as `LimitExceeded` if the message is too large.
-    """
+def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: float | None, waiting_max: int) -> tuple[str, Wait]:
+    """Return the id and the terms with which the running task's message waits for its needs, with more `headers`."""
     id, message = _message_of(task)
-    message.headers.update(headers or {})
-    # With shared limits, a task in a slow queue must not hold up the tasks of all other queues.
-    grace_s = TURN_S if task.coord_options.keeps_order and not task.coord_options.limits else GRACE_MS_DEFAULT / 1000
-    stored, timeout = _encode_for_parking(task, message, key or lock, id), _cap_timeout_at_expiry(task, timeout)
-    return _parking_lot(task, client).park(
-        key or lock, id, stored, lock=lock, timeout=timeout, max_waiting=max_waiting, grace=grace_s
-    )
+    message.headers.update(headers)
+    wait, timeout = _wait(task, demand, id, message), _cap_timeout_at_expiry(task, timeout)
+    return id, replace(wait, wait_ms=None if timeout is None else math.ceil(1000 * timeout), waiting_max=waiting_max)
 
 
-def park_joined(task: Task, client: Client, lock: str, holder_task_id: str, *, timeout: float | None) -> None:
-    """Park the running task's message until `lock` is free.
-
-    All joined tasks run as soon as it is free.  Raises as `park` does.
-    """
-    id, message = _message_of(task)
-    message.headers[JOINED_HEADER] = holder_task_id
-    key = f"{lock} {id}"
-    _parking_lot(task, client).park(
-        key, id, _encode_for_parking(task, message, key, id), lock=lock, timeout=_cap_timeout_at_expiry(task, timeout)
-    )
-
-
-def park_spare(task: Task, client: Client, lock: str, waiting_id: str) -> None:
-    """Park the running task's arguments as the spare of a task that waits, in place of an earlier spare.  Raises as `park` does."""
+def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
+    """Return the same for the running task's arguments as the spare of a task that waits, in place of an earlier spare."""
     id, message = spare_id(waiting_id), TaskMessage.of_run(task.request, headers_of_copies(task.request, None))
-    stored = _encode_for_parking(task, message.as_new_call(task.app, task.request), lock, id)
-    if _parking_lot(task, client).park(lock, id, stored, lock=lock, replace=True) is None:
-        raise errors.LimitExceeded("no more tasks can wait for this key")
+    spare = message.as_new_call(task.app, task.request)
+    spare.headers[SPARE_HEADER] = id
+    return id, replace(_wait(task, demand, id, spare), replace=True)
 
 
-def unpark_spare(task: Task, client: Client, key: str) -> None:
+def _wait(task: Task, demand: Demand, id: str, message: TaskMessage) -> Wait:
+    stored = _encode_for_parking(task, message, demand.key, id)
+    done = run_record_path(task, message.headers[PARKED_HEADER].partition(" ")[0])
+    return Wait(stored, claim_ms=round(1000 * CLAIM_S), grace_ms=demand.grace_ms, group=demand.group, done=done)
+
+
+def park(task: Task, lock: str, *, timeout: float | None, joins: str | None = None) -> None:
+    """Park the running task's message until one lock is free.  Raises `CoordError`.
+
+    `joins`: the task whose result it takes over.  All such messages come back at once, and the others one by one.
+    """
+    id, message = _message_of(task)
+    key, options = lock if joins is None else f"{lock} {id}", task.coord_options
+    message.headers.update({} if joins is None else {JOINED_HEADER: joins})
+    grace_ms = GRACE_MS_MAX if options.keeps_order and not (options.limits or joins) else GRACE_MS_DEFAULT
+    stored, timeout = _encode_for_parking(task, message, key, id), _cap_timeout_at_expiry(task, timeout)
+    if _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000) is None:
+        raise errors.LimitExceeded("no more tasks can wait for this lock")
+
+
+def unpark_spare(task: Task, key: str) -> None:
     """Remove the spare of the running task, which has waited and starts now."""
-    _parking_lot(task, client).unpark(key, spare_id(piece_id(task.request)))
+    _parking_lot(task).unpark(key, spare_id(piece_id(task.request)))
 
 
-def unpark(task: Task, client: Client, key: str) -> None:
+def unpark(task: Task, key: str) -> None:
     """Remove the running task from the parking lot, so that the dispatcher gets the next one of its key."""
-    _parking_lot(task, client).unpark(key, piece_id(task.request))
-
-
-def waiting_ids(task: Task, client: Client, lock: str, limit: int) -> list[str]:
-    """Return the ids under which tasks wait for `lock`, the next one first."""
-    return [piece.id for piece in _parking_lot(task, client).waiting(lock, limit)]
+    _parking_lot(task).unpark(key, piece_id(task.request))
 
 
 def piece_id(request: Any, number: str | None = None) -> str:
     """Return the id under which a message is parked.  Its copies have the same one, and other messages another."""
-    number = number or number_of(request)
-    own = first_number(number) if number is not None and may_share_id(request.headers or {}) else None
+    headers, number = request.headers or {}, number or number_of(request)
+    if SPARE_HEADER in headers and PARKED_HEADER in headers and not request.retries:
+        return str(headers[SPARE_HEADER])
+    own = first_number(number) if number is not None and may_share_id(headers) else None
     return parked_id(str(request.id), request.retries, request.replaced_task_nesting, own)
 
 
-def _parking_lot(task: Task, client: Client) -> ParkingLot:
-    return client.parking(parking_path(task.app))
+def _parking_lot(task: Task) -> ParkingLot:
+    lot: ParkingLot = task.coord_link.client().parking(parking_path(task.app))
+    return lot
 
 
 def _cap_timeout_at_expiry(task: Task, timeout: float | None) -> float | None:
@@ -179,6 +168,7 @@ def _message_of(task: Task) -> tuple[str, TaskMessage]:
         headers |= {NUMBER_HEADER: number, GIVEN_ID_HEADER: True}
     message = TaskMessage.of_run(request, headers)
     message.headers.pop(JOINED_HEADER, None)
+    message.headers.pop(LINE_HEADER, None)
     return piece_id(request, number), message
 
 
@@ -219,7 +209,7 @@ def encode_message(parked: TaskMessage, keyring: Keyring, location: Location) ->
     if not keyring.keys:
         return message
     signed = _decode_signed(message)
-    return _encode(msgspec.structs.replace(signed, signature=keyring.sign(*signed.facts(location))))
+    return _encode(replace(signed, signature=keyring.sign(*signed.facts(location))))
 
 
 def check_signature(message: bytes, keyring: Keyring, location: Location) -> None:

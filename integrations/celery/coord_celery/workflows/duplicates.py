@@ -12,14 +12,13 @@ from celery.exceptions import Ignore
 
 from coord_celery.errors import SingletonConflict
 from coord_celery.pool import arrival_order
-from coord_celery.running import conflict_policy
-from coord_celery.running.run_state import RunState
+from coord_celery.running import finish
+from coord_celery.running.decide import Do, Outcome, requeue
+from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
-from coord_celery.waiting.parking import park
 from coord_celery.workflows import pending
 from coord_celery.workflows.holding import Holding
 from coord_core import errors
-from coord_core.protocol.parking import WAITING_MAX
 
 logger = logging.getLogger("coord.celery")
 
@@ -40,15 +39,11 @@ def wait(holding: Holding, task: Task) -> NoReturn:
     try:
         # If the step's worker is dead, the step's lock is only free when that worker's session has expired.
         pending.keep_lock(link.client(), run, link.settings.cluster.ttl_ms / 1000)
-        parked = park(task, link.client(), pending.lock_path(run, holding.number), timeout=None, max_waiting=WAITING_MAX)
+        outcome = Outcome(Do.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.number), other=holding.task_id)
     except errors.CoordError:
-        parked = None
-    if parked is None:
-        conflict_policy.requeue(
-            RunState(task, holding.task_id, ((), {})), SingletonConflict(run.path, holding.task_id, "it is running")
-        )
+        outcome = requeue(task.coord_options, SingletonConflict(run.path, holding.task_id, "it is running"))
     logger.info("Task %s[%s] waits: the broker has delivered it twice, and the other delivery is running", task.name, request.id)
-    raise Ignore(f"task {request.id} is running")
+    finish.pass_on(Run(task, holding.task_id, ((), {})), outcome)
 
 
 def drop(facts: dict[str, Any], task: Task) -> NoReturn:

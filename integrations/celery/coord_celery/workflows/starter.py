@@ -7,7 +7,7 @@ waits until the lease of its first run has ended, and starts a second one.
 
 import contextlib
 import logging
-from typing import Any, NoReturn
+from typing import Any
 
 from celery import Celery, Signature, chain, chord, signature, states
 from celery.backends.base import DisabledBackend
@@ -17,15 +17,16 @@ from celery.utils.functional import maybe_list
 
 from coord_celery.adapter.app import has_task
 from coord_celery.definition.options import SingletonOptions
-from coord_celery.errors import CoordUnavailable, SingletonConflict
+from coord_celery.errors import CoordUnavailable
 from coord_celery.messages import new_number
 from coord_celery.paths import WORKFLOW_TASK
-from coord_celery.running import conflict_policy
-from coord_celery.running.results import has_followers, store_waiting
-from coord_celery.running.run_state import RunState
+from coord_celery.running import finish
+from coord_celery.running.decide import Do, Outcome, requeue
+from coord_celery.running.results import has_followers
+from coord_celery.running.run_state import Run
 from coord_celery.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
 from coord_celery.tasks.task import SingletonTask
-from coord_celery.waiting.parking import park, unpark
+from coord_celery.waiting.parking import unpark
 from coord_celery.workflows import calls, pending
 from coord_celery.workflows.holding import Holding
 from coord_celery.workflows.steps import mark_replacements
@@ -33,7 +34,6 @@ from coord_core import Client, Detached, errors
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds
 from coord_core.protocol.commands import SESSION_TTL_MS_MAX
-from coord_core.protocol.parking import WAITING_MAX
 
 logger = logging.getLogger("coord.celery")
 
@@ -148,7 +148,6 @@ def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **
         _enter_run(run, name, on_conflict, hold, taken)
         if not taken:
             logger.info("Workflow %s[%s] skipped: its lock is held", name, run.task_id)
-            run.reason = "its lock is held"
             return None
         request = run.request
         mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
@@ -195,7 +194,7 @@ def _publish(starter: Starter, run: WorkflowRun, plain: dict[str, Any]) -> Any:
     return starter.replace(steps)
 
 
-def _enter_run(run: RunState, path: str, on_conflict: str, hold_s: float, taken: list[Holding]) -> None:
+def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list[Holding]) -> None:
     """Take the lock for a new run, and add its first step, the starter, to `taken`.  Raise if the call must wait."""
     link = run.task.coord_link
     try:
@@ -205,22 +204,24 @@ def _enter_run(run: RunState, path: str, on_conflict: str, hold_s: float, taken:
             holder = link.client().lock(path)
             found = holder.holder() or holder.closure()
             label = None if found is None else found.owner.label
-            run.waits_for, run.other_task_id = path, label
+            run.outcome = Outcome(Do.RUN, path=path, other=label, reason="its lock is held")
             # Never skip a redelivered message: its first delivery may have published none of the workflow's tasks.
             if waits or not is_new or label == run.task_id:
-                _wait_for_lock(run, path, label)
+                logger.info("Workflow %s[%s] waits for its lock", path, run.task_id)
+                run.key = path  # the task's last event shows this key
+                finish.pass_on(run, Outcome(Do.WAIT_FOR_LOCK, path=path, other=label))
         else:
             (holding,) = taken
             holding.enter()
             pending.add(link.client(), holding.run, holding.number)
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
-        conflict_policy.requeue(run, CoordUnavailable(path, None, str(error)))
+        finish.pass_on(run, requeue(run.options, CoordUnavailable(path, None, str(error))))
     except errors.CoordError:
-        unpark(run.task, link.client(), path)
+        unpark(run.task, path)
         raise
 
 
-def _take_lock(run: RunState, path: str, hold_s: float, taken: list[Holding], *, timeout: float) -> None:
+def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, timeout: float) -> None:
     """Take the lock in a new detached session, and hand that off, if the lock is free in time.
 
     The starter's step is added to `taken` before the hand-off, so that the caller can release the lock after any exception.
@@ -242,21 +243,6 @@ def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None
         holding.leave()
         if is_published:  # otherwise Celery stores the starter's own outcome
             calls.after_step(app, holding)
-
-
-def _wait_for_lock(run: RunState, path: str, holder_task_id: str | None) -> NoReturn:
-    """Park the starter until the lock is free."""
-    run.key = path  # the task's WAITING state shows this key
-    store_waiting(run, holder_task_id)
-    try:
-        parked = park(run.task, run.task.coord_link.client(), path, timeout=None, max_waiting=WAITING_MAX)
-    except errors.LimitExceeded as error:
-        conflict_policy.requeue(run, CoordUnavailable(path, None, f"the workflow cannot wait in the cluster: {error}"))
-    if parked is None:
-        conflict_policy.requeue(run, SingletonConflict(path, None, "no more workflows can wait for this lock"))
-    run.mark_requeued()
-    logger.info("Workflow %s[%s] waits for its lock", path, run.task_id)
-    raise Ignore(f"it waits for the lock {path}")
 
 
 def _run_eagerly(task: Starter, canvas: Signature, path: str, on_conflict: str) -> Any:

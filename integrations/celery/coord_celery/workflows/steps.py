@@ -22,9 +22,10 @@ from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable, LockLost
 from coord_celery.events.details import Details
 from coord_celery.pool import arrival_order
-from coord_celery.running import conflict_policy, runner
+from coord_celery.running import finish, runner
+from coord_celery.running.decide import requeue
 from coord_celery.running.results import stored_state
-from coord_celery.running.run_state import RunState
+from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
 from coord_celery.stamps import CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.tasks.task import GuardedTask
@@ -179,7 +180,7 @@ def _fail_step(error: LockLost, facts: dict[str, Any], task: Task) -> NoReturn:
 
 def _requeue_step(error: CoordUnavailable, task: Task) -> NoReturn:
     arrival_order.finish(task.request)
-    conflict_policy.requeue(RunState(task, task.request.id, ((), {})), error)
+    finish.pass_on(Run(task, task.request.id, ((), {})), requeue(task.coord_options, error))
 
 
 def on_ended(task: Task, task_id: str, state: str | None, retval: Any) -> None:
@@ -187,7 +188,7 @@ def on_ended(task: Task, task_id: str, state: str | None, retval: Any) -> None:
     if holding is None or holding.task_id != str(task_id):
         return
     run = runner.current(task) if isinstance(task, GuardedTask) else None
-    is_sent_back = run is not None and not run.is_finished
+    is_sent_back = run is not None and run.outcome.comes_again
     is_rejected = state == states.REJECTED and getattr(retval, "requeue", False) and task.acks_late
     holding.comes_again |= bool(is_sent_back or is_rejected)
 

@@ -1,0 +1,84 @@
+"""Takes the needs of a direct or eager call.  Its caller waits for it, so it cannot be parked.
+
+It waits in the queues of its locks and semaphores, one after the other.  All calls use the same order, so they cannot deadlock.  It
+uses what a run in its own thread holds, because it cannot wait until that has ended.
+"""
+
+import contextlib
+import time
+from collections.abc import Sequence
+from fractions import Fraction
+
+from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
+from coord_celery.errors import SingletonConflict
+from coord_celery.project import Project
+from coord_celery.running import ending
+from coord_celery.running.decide import RUN, Outcome, fail, skip
+from coord_celery.running.run_state import Phase, Run
+from coord_core import errors
+from coord_core.client.jobs import Jobs, Part
+from coord_core.protocol.jobs import LOCK, RATE, Need
+
+#: How long a retry waits for its previous attempt, which is just ending, in seconds.
+SAME_TASK_WAIT_S = 3.0
+#: How often a call checks whether a pause was ended early, in seconds.
+_PAUSE_POLL_S = 1.0
+
+
+def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
+    needs = run.demand.needs
+    if not needs:
+        return RUN
+    client = run.task.coord_link.client()
+    with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
+        while left_s := max((Jobs(client).paused_s(path) for path in {path for need in needs for path in need.pauses}), default=0):
+            time.sleep(min(left_s, _PAUSE_POLL_S))
+    run.add_fence()
+    gates = [need for need in needs if need.kind != RATE]
+    for need in sorted(gates, key=lambda need: (need.path != run.lock_path, need.limit, need.kind == LOCK, need.path)):
+        if not _borrow(run, need, callers) and (outcome := _take(run, need)) is not None:
+            return outcome
+    for need in (need for need in needs if need.kind == RATE):
+        client.rate_limiter(need.path, Fraction(1000 * need.permits, need.per_ms), need.limit).acquire(need.amount)
+    return RUN
+
+
+def _is_own(run: Run, need: Need) -> bool:
+    return run.options.locks and need.path == run.lock_path
+
+
+def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
+    for caller in callers:
+        may_borrow = not _is_own(run, need) or run.options.conflict in ("wait", "join") or caller.phase is Phase.ENDING
+        if may_borrow and (part := next((part for part in caller.held if part.grant.path == need.path), None)):
+            run.borrowed.append(part)
+            return True
+    return False
+
+
+def _take(run: Run, need: Need) -> Outcome | None:
+    """Take one lock or limit, or return the outcome of a conflict."""
+    options, client, is_own = run.options, run.task.coord_link.client(), _is_own(run, need)
+    how = options.conflict if is_own else options.when_limit_is_full
+    if need.kind == LOCK:
+        lock: RunLock = key_lock(client, need.path, run.task_id, after_parked=False)
+    else:
+        lock = key_permit(client, need.path, run.task_id, after_parked=False, limit=need.limit, permits=need.amount)
+    try:
+        if lock.take(options.wait_timeout if how in ("wait", "join") else 0) is not None:
+            return None
+        owners = lock.holders()
+        holders = [owner.label for owner in owners]
+        if how in ("skip", "fail"):
+            is_foreign = is_own and any(run.task.coord_link.settings.project.is_other(Project.of_owner(each)) for each in owners)
+            is_ending = ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders)
+            is_brief = not holders or run.task_id in holders
+            if (is_brief or is_foreign or is_ending) and lock.take(SAME_TASK_WAIT_S if is_brief else options.wait_timeout):
+                return None
+    finally:
+        if lock.grant is not None:
+            run.held.append(Part(lock.grant, need.kind == LOCK))
+    holder = holders[0] if holders else None
+    if how == "skip":
+        return skip(f"task {holder} has {need.path}, or its cooldown is not over", need.path, holder)
+    return fail(SingletonConflict(run.key, holder) if is_own else SingletonConflict(need.path, holder, "the limit is reached"))

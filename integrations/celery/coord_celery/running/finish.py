@@ -1,0 +1,228 @@
+"""Carries out the outcome of a message, and ends its run.  Only this acknowledges, releases and reports.
+
+`carry_out` comes before the body, or instead of it.  `end` comes after Celery has stored the result and called the hooks.
+"""
+
+import logging
+import random
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn
+
+from celery import states
+from celery.exceptions import Reject
+
+from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
+from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
+from coord_celery.errors import CoordUnavailable
+from coord_celery.messages import (
+    ATTEMPT_HEADER,
+    Condition,
+    TaskMessage,
+    headers_of_copies,
+    is_second_number,
+    number_of,
+    publish_again,
+    turn_keys,
+)
+from coord_celery.paths import reservation_path
+from coord_celery.pool import arrival_order
+from coord_celery.pool.deferred_acks import is_unacknowledged
+from coord_celery.reservations import replies, windows
+from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_number
+from coord_celery.running import results
+from coord_celery.running.decide import Do, Outcome, fail, requeue
+from coord_celery.running.run_state import Run
+from coord_celery.waiting import parking
+from coord_core import errors
+from coord_core.client.jobs import Jobs
+
+logger = logging.getLogger("coord.celery")
+
+#: Backoff of a task that goes back to the broker, in seconds: it doubles from the minimum to the maximum, plus up to 50% of jitter.
+#: Never below a second, because with quorum queues RabbitMQ delays in whole seconds, and Celery refuses a delay of 0.
+REQUEUE_S_MIN = 1.0
+REQUEUE_S_MAX = 40.0
+
+
+def carry_out(run: Run, outcome: Outcome) -> None:
+    """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
+    run.outcome = outcome
+    if outcome.do is Do.RUN:
+        run.has_started = True
+        withdraw_reservation(run)
+        acknowledge(run)
+        if run.options.is_over_at_start:
+            release_at_start(run)
+        results.store_started(run)
+        if run.before_start is not None:
+            run.before_start()
+        return
+    if outcome.comes_again:
+        release_locks(run)
+        run.outcome = outcome = _pass_on(run, outcome)
+    if outcome.do is Do.RETURN and outcome.reason:
+        logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, outcome.reason)
+    elif outcome.do is Do.DROP:
+        logger.info("Task %s[%s] does not run: %s", run.task.name, run.task_id, outcome.reason)
+    # Free the key before the result is stored, so that a call made after the result is not treated as a duplicate.
+    abandon_reservation(run)
+    run.outcome = results.without_overwriting(run, outcome)
+
+
+def pass_on(run: Run, outcome: Outcome) -> NoReturn:
+    """Carry out an outcome that comes again, for a task that has started or has no guard, and leave the task."""
+    run.outcome = _pass_on(run, outcome)
+    run.outcome.get()
+    raise AssertionError("such an outcome has no value")
+
+
+def _pass_on(run: Run, outcome: Outcome) -> Outcome:
+    """Give the message to the cluster or the broker, and return what has become of it."""
+    task = run.task
+    if run.is_call:
+        return fail(outcome.value)
+    if outcome.do in (Do.JOIN, Do.WAIT_FOR_LOCK):
+        results.store_waiting(run, outcome)
+        try:
+            # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
+            for key in turn_keys(run.headers) - {outcome.path}:
+                parking.unpark(task, key)
+            parking.park(task, outcome.path, timeout=outcome.timeout, joins=outcome.other if outcome.do is Do.JOIN else None)
+        except errors.CoordError as error:
+            outcome = requeue(run.options, CoordUnavailable(run.key, None, f"the task cannot wait in the cluster: {error}"))
+    if outcome.do is Do.REQUEUE:
+        outcome = _send_back(run, outcome)
+    elif outcome.comes_again:
+        logger.info("Task %s[%s] waits for key %r", task.name, run.task_id, run.name_of(outcome.path))
+    if outcome.comes_again:  # the reservation and the place in the queue belong to the new message
+        run.reservation = run.parked_header = run.window = None
+    return outcome
+
+
+def _send_back(run: Run, outcome: Outcome) -> Outcome:
+    """If the broker does not accept the message, but still has the original one, let it deliver that again."""
+    task, attempt = run.task, int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
+    results.store_waiting(run, outcome)
+    countdown = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10)) * random.uniform(1, 1.5)
+    message = TaskMessage.of_run(run.request, {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt})
+    try:
+        publish_again(task.app, message.delayed(task.app, countdown))
+    except Exception as error:  # noqa: BLE001 - each broker has its own
+        return replace(outcome, error=Reject(error, requeue=True)) if is_unacknowledged(task) else fail(error)
+    logger.info("Task %s[%s] goes back to the broker for %.0f s: %s", task.name, run.task_id, countdown, outcome.value)
+    return outcome
+
+
+def end(run: Run, state: str | None, result: Any = None) -> None:
+    """Release everything.  The locks are released even if the rest is interrupted, for example by a soft time limit."""
+    task = run.task
+    # No state means that the process is exiting.  The broker delivers the message again unless it is acknowledged.
+    is_interrupted = state is None and not run.is_call
+    is_redelivered = state == states.REJECTED or (is_interrupted and (task.acks_late or not run.has_started))
+    is_finished = not (is_redelivered or run.outcome.comes_again)
+    # A retry must not wait for the cooldown.
+    has_run = run.has_started and not is_interrupted and state not in (states.RETRY, states.REJECTED)
+    run.ended_with = run.token
+    number = _number_to_record(run) if is_finished else None
+    of_release = number if run.lock in run.held else None
+    is_reported = not run.request.get(UNREPORTED_END) or replies.are_forwarded(task)
+    try:
+        abandon_reservation(run)  # only a run that never started still has a reservation
+        if is_finished:
+            _prevent_copies(run, None if of_release else number)
+    finally:
+        release_locks(run, of_release, cooldown=run.options.cooldown_s * has_run, wait=is_reported or of_release is not None)
+        arrival_order.finish(run.request)
+    if not is_redelivered:
+        acknowledge(run)
+    if state is not None and state in states.READY_STATES and not run.is_call:
+        replies.forward(task, run.task_id, state, result, run.request.reply_to)
+
+
+def acknowledge(run: Run) -> None:
+    """Acknowledge the task's message, if that was deferred until now."""
+    if delivery := run.request.__dict__.pop(DELIVERY, None):
+        run.task.coord_link.connection().acknowledge(delivery)
+
+
+def withdraw_reservation(run: Run) -> None:
+    """Delete the reservation of a run that starts, if its grant has not."""
+    reservation, run.reservation = run.reservation, None
+    if reservation is not None and run.number is not None and is_second_number(run.number):
+        withdraw_number(run.task.coord_link, reservation.path, run.number)
+    elif reservation is not None:
+        withdraw(run.task.coord_link, reservation, None if Condition.from_headers(run.headers) is None else number_of(run.request))
+
+
+def abandon_reservation(run: Run) -> None:
+    """Give up the reservation, or the window, of a message that does not run."""
+    reservation, window, run.reservation, run.window = run.reservation, run.window, None, None
+    if window is not None:
+        now_or_later(window.path, partial(windows.close, run.task.coord_link, window, run.task_id, number_of(run.request)))
+    if reservation is not None:
+        abandon(run.task.coord_link, reservation, run.number or number_of(run.request))
+
+
+def release_at_start(run: Run) -> None:
+    """Release the lock before the body is called (`until="start"`).  The run keeps its limits."""
+    if (lock := run.lock) is None or lock not in run.held:
+        return
+    # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
+    number = None if run.task.acks_late else run.number
+    release_locks(run, number, cooldown=run.options.cooldown_s, only_own=True)
+    if number is not None:
+        run.number = run.parked_header = None
+
+
+def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False) -> None:
+    """Release what the run holds, its own lock last.  With that, record that the message with this `number` has run.
+
+    `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
+    """
+    own = [part for part in run.held if part is run.lock]
+    shared = [part for part in run.held if part not in own]
+    if not (only_own and shared):
+        run.remove_fence()
+    done = None if number is None else (run_record_path(run.task, number), remembered_s(run.task, number))
+    try:
+        if parts := own if only_own else own + shared:
+            Jobs.of(parts[0]).release(parts, quarantine=cooldown if own else 0, done=done, wait=wait)
+    except errors.OutcomeUnknown as error:
+        logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
+    except errors.CoordError as error:
+        logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
+    # Only now, so that an interrupted release can be repeated.
+    run.held, run.borrowed = (shared, run.borrowed) if only_own else ([], [])
+
+
+def _number_to_record(run: Run) -> str | None:
+    """Return the number of the message if copies of it may come later."""
+    if not run.has_started:  # the message was skipped or replaced, or is a copy itself
+        return run.number if is_second_number(run.number) or is_delivered_again(run.task) else None
+    # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
+    may_come = run.task.acks_late and (run.options.cooldown_s or is_delivered_again(run.task))
+    return run.number or (number_of(run.request) if may_come else None)
+
+
+def _prevent_copies(run: Run, number: str | None) -> None:
+    """Make sure that no copy of this message runs later.  While the lock is still held, no copy can run.
+
+    `number`: the message number to record; None if the release records it.
+    """
+    parked_header, run.parked_header = run.parked_header, None
+    # Whether this message has a turn, or a copy of it may wait in the cluster without a record that would stop it.
+    may_wait = not run.has_started if parked_header is not None else run.task.acks_late or run.number is not None
+    # A run that has never contacted the cluster, for example because its key function failed, has nothing to undo but its turn.
+    if not (may_wait or number is not None) or (run.connection is None and parked_header is None):
+        return
+    try:
+        if number is not None:
+            record_run(run.task, run.task.coord_link.client(), number)
+        if may_wait and not run.is_call:
+            for key in [run.lock_path] if parked_header is None else turn_keys(run.headers):
+                parking.unpark(run.task, key)
+        if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
+            withdraw_number(run.task.coord_link, reservation_path(run.task.name, run.key), run.task_id)
+    except errors.CoordError as error:
+        logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)

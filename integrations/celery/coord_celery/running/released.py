@@ -1,0 +1,80 @@
+"""`RunState`: a run as `task.own_run` returns it, with the names that earlier releases had.  The plugin uses none of them."""
+
+from typing import Any, NamedTuple
+
+from coord_celery.messages import Condition, number_of
+from coord_celery.pool.shared_state import LeaseFence
+from coord_celery.running import finish
+from coord_celery.running.decide import Do, Outcome
+from coord_celery.running.run_state import Phase, Run
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE
+
+
+class Gate(NamedTuple):
+    limit: int
+    is_lock: bool
+    path: str
+
+
+class AlternativeResult(NamedTuple):
+    value: Any
+    error: Exception | None
+
+    def get(self) -> Any:
+        return Outcome(Do.RETURN if self.error is None else Do.FAIL, self.value, self.error).get()
+
+
+class RunState(Run):
+    __slots__ = ()
+
+    caller = property(lambda run: None)
+    cooldown_s = property(lambda run: run.options.cooldown_s)
+    guard = property(lambda run: run.lock)
+    is_ending = property(lambda run: run.phase is Phase.ENDING)
+    is_finished = property(lambda run: not run.outcome.comes_again)
+    is_new = property(lambda run: run.phase is Phase.NEW)
+    limit = property(lambda run: next((n.limit for n in run.demand.needs if (n.kind, n.path) == (PERMITS, run.lock_path)), None))
+    limits = property(lambda run: [(use.limit, use.key) for use in map(run._use_of, run.options.limits)])
+    other_task_id = property(lambda run: run.outcome.other)
+    reason = property(lambda run: run.outcome.reason)
+    release_records_run = property(lambda run: run.lock is not None)
+    shared = property(lambda run: {part.grant.path: part for part in run.held if part is not run.lock})
+    waits_for = property(lambda run: run.outcome.path)
+
+    @property
+    def alternative(self) -> AlternativeResult | None:
+        return None if self.outcome.do is Do.RUN else AlternativeResult(self.outcome.value, self.outcome.error)
+
+    @property
+    def gates(self) -> list[Gate]:
+        needs = self.demand.needs[self.options.locks :]
+        return sorted(Gate(need.limit, need.kind == LOCK, need.path) for need in needs if need.kind != RATE)
+
+    def abandon_reservation(self) -> None:
+        finish.abandon_reservation(self)
+
+    def release_at_start(self) -> None:
+        finish.release_at_start(self)
+
+    def withdraw_reservation(self) -> None:
+        finish.withdraw_reservation(self)
+
+    def add_fence(self, connection: Any = None, fence: LeaseFence | None = None) -> None:
+        super().add_fence()
+
+    def mark_requeued(self) -> None:
+        self.reservation = self.parked_header = self.window = None
+
+    def mark_started(self) -> None:
+        self.reservation = None
+
+    def release(self) -> None:
+        finish.end(self, "")
+
+    def release_lock(self, done_for: float | None = None, *, wait: bool = True) -> None:
+        finish.release_locks(self, self.number if done_for else None, wait=wait)
+
+    release_guard = release_lock
+
+    def replaceable_number(self) -> str | None:
+        return None if Condition.from_headers(self.headers) is None else number_of(self.request)

@@ -1,0 +1,149 @@
+"""For a lock, a limit, a rate, a cooldown or a pause, a task waits in the cluster.  The tasks run in the test's process."""
+
+import contextlib
+import logging
+
+import pytest
+from coord_celery import Limit, SingletonConflict, limited_task, singleton_task
+from coord_celery.running.unstarted import abandon
+from coord_celery.waiting.parking import parking_path
+
+from coord_core import errors
+from coord_core.client.jobs import Jobs
+from tests.coord_celery.queued import dispatch, lock_of, parked, run_next, take
+
+CRM = Limit("crm", limit=2)
+TOKENS = Limit("tokens", rate_limit="10/d", burst=10, cost=lambda size: size)
+
+
+def is_queue_empty(app):
+    with app.connection_for_read() as connection:
+        return not connection.SimpleQueue(app.conf.task_default_queue).qsize()
+
+
+@pytest.fixture
+def make(app, ran):
+    def make(decorator, **options):
+        @decorator(app, name="work", shared=False, **options)
+        def work(size):
+            ran.append(size)
+
+        return work
+
+    return make
+
+
+@pytest.fixture(params=["lock", "limit", "rate", "shared rate", "cooldown", "pause"])
+def blocked(request, app, make, ran):
+    """Return a function that declares a task with more options, whose calls cannot start."""
+    stack = contextlib.ExitStack()
+
+    def blocked(**options):
+        decorator, own = {
+            "lock": (singleton_task, {"scope": "running"}),
+            "limit": (limited_task, {"limits": [CRM]}),
+            "rate": (limited_task, {"rate_limit": "1/d"}),
+            "shared rate": (limited_task, {"limits": [TOKENS]}),
+            "cooldown": (singleton_task, {"scope": "running", "cooldown": 3600}),
+            "pause": (limited_task, {"limits": [CRM]}),
+        }[request.param]
+        work = make(decorator, **own, **options)
+        if request.param == "lock":
+            stack.enter_context(lock_of(work, 10))
+        elif request.param == "limit":
+            stack.enter_context(app.coord_link.client().semaphore("/crm", 2, permits=2))
+        elif request.param == "pause":
+            CRM.pause(3600, app=app)
+        else:
+            work.delay(10)
+            run_next(work)
+            assert ran.pop() == 10
+        return work
+
+    with stack:
+        yield blocked
+
+
+def test_task_waits_in_the_cluster_and_not_in_the_broker(app, blocked, ran):
+    work = blocked()
+    results = [work.delay(10) for _ in range(7)]
+    for _ in results:
+        run_next(work)
+    assert ({result.state for result in results}, parked(app), is_queue_empty(app), ran) == ({"WAITING"}, 7, True, [])
+
+
+def test_wait_timeout_ends_the_wait(app, blocked, ran):
+    work = blocked(wait_timeout=0.01)
+    result = work.delay(10)
+    run_next(work)
+    dispatch(app)
+    run_next(work)
+    assert (type(result.result), parked(app), ran) == (SingletonConflict, 0, [])
+
+
+@pytest.mark.parametrize("options", [{"on_full": "skip"}, {"on_full": "fail"}, {"max_waiting": 1}])
+@pytest.mark.parametrize("cause", ["rate", "pause"])
+def test_rates_and_pauses_skip_no_call(app, make, options, cause):
+    limit = Limit("crm", limit=2, rate_limit="1/d")
+    work = make(limited_task, limits=[limit], **options)
+    if cause == "pause":
+        limit.pause(3600, app=app)
+    results = [work.delay(1) for _ in range(4)]
+    for _ in results:
+        run_next(work)
+    assert [result.state for result in results[1:]] == ["WAITING"] * 3
+
+
+def test_task_that_is_revoked_while_it_waits_uses_up_no_rate(app, make, ran):
+    work = make(limited_task, limits=[TOKENS])
+    TOKENS.pause(3600, app=app)
+    for _ in range(2):
+        work.delay(1)
+        run_next(work)
+    TOKENS.resume(app=app)
+    dispatch(app)
+    abandon(app, take(work).headers)
+    dispatch(app)
+    run_next(work)
+    assert (ran, parked(app)) == ([1], 0)
+
+
+def test_light_task_does_not_overtake_a_heavy_one_and_one_that_never_fits_fails(make, ran):
+    work = make(limited_task, limits=[TOKENS])
+    results = [work.delay(size) for size in (6, 5, 1, 11)]
+    for _ in results:
+        run_next(work)
+    assert ([result.state for result in results], ran) == (["SUCCESS", "WAITING", "WAITING", "FAILURE"], [6])
+
+
+def test_backlog_of_one_tenant_does_not_delay_another_at_a_shared_limit(app, ran):
+    @singleton_task(app, name="sync", shared=False, limits=[Limit("api", limit=1), Limit("team", limit=2, key="{team}")])
+    def sync(team, user):
+        ran.append(team)
+
+    with app.coord_link.client().lock("/api"):
+        for call in (*(("big", user) for user in range(6)), ("small", 0)):
+            sync.delay(*call)
+            run_next(sync)
+    for _ in range(2):
+        dispatch(app)
+        run_next(sync)
+    assert ran == ["big", "small"]
+
+
+def test_task_goes_back_to_the_broker_until_the_nodes_are_upgraded(app, make, ran, monkeypatch, caplog):
+    def refuse(*_):
+        raise errors.UnsupportedVersion("AcquireAll needs version 5")
+
+    work = make(singleton_task, on_unavailable=("raise", "fail"))
+    result = work.delay(1)
+    with monkeypatch.context() as old_nodes, caplog.at_level(logging.ERROR):
+        old_nodes.setattr(Jobs, "acquire", refuse)
+        run_next(work)
+    assert (result.state, "upgrade the nodes first" in result.info["reason"], "nodes first" in caplog.text) == (
+        "WAITING",
+        True,
+        True,
+    )
+    run_next(work)
+    assert (ran, app.coord_link.client().parking(parking_path(app)).info()) == ([1], None)

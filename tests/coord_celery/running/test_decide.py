@@ -1,0 +1,140 @@
+"""What happens to a message that cannot start, as a table.  No cluster, no broker and no worker."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+from coord_celery import CoordUnavailable, Limit, LimitedOptions, SingletonConflict, SingletonOptions
+from coord_celery.definition.needs import Use, demand_of
+from coord_celery.running.decide import Do, Message, Seen, Whose, decide, requeue, when_queue_is_full
+
+CRM = Limit("crm", limit=5)
+NEW = Message("me", "k", now=1000.0)
+RETRY = replace(NEW, is_retry=True, may_be_copy=False)
+BACK = replace(NEW, has_waited=True)
+PACED = replace(NEW, has_rate=True)
+
+HELD = Seen("full", "/lock", Whose.KEY, "other")
+ITSELF, ENDING, TURN = replace(HELD, holder="me"), replace(HELD, is_ending=True), Seen("parked", "/lock", Whose.KEY)
+FOREIGN = replace(HELD, holder=None, is_foreign=True)
+FULL, SHARED = Seen("full", "/permits", Whose.OWN, "other"), Seen("full", "/crm", Whose.SHARED, "other")
+RATE, PAUSE = Seen("rate", "/rate", Whose.SHARED), Seen("paused", "/crm", Whose.SHARED)
+
+
+def singleton(**options):
+    return SingletonOptions(**options)
+
+
+def limited(**options):
+    return LimitedOptions(**{"limit": 2} | options)
+
+
+#: The last column has the number of tasks that may wait already.
+TABLE = {
+    "a duplicate waits alone": (singleton(), NEW, HELD, Do.WAIT, 1),
+    "any number wait with scope running": (singleton(scope="running"), NEW, HELD, Do.WAIT, None),
+    "skip": (singleton(on_conflict="skip"), NEW, HELD, Do.RETURN, None),
+    "fail": (singleton(on_conflict="fail"), NEW, HELD, Do.FAIL, None),
+    "join": (singleton(on_conflict="join"), NEW, HELD, Do.JOIN, None),
+    "a call that was told to join does": (singleton(), replace(NEW, joins="other"), HELD, Do.JOIN, None),
+    "a retry always waits": (singleton(), RETRY, HELD, Do.WAIT, None),
+    "a retry waits for its last attempt": (singleton(on_conflict="skip"), RETRY, ITSELF, Do.WAIT, None),
+    "a resent task always waits": (singleton(), replace(NEW, is_resent=True), HELD, Do.WAIT, None),
+    "a copy waits for its original": (singleton(on_conflict="fail"), NEW, ITSELF, Do.WAIT_FOR_LOCK, None),
+    "a copy without a lock does, too": (limited(limits=[CRM]), NEW, Seen("copy", "/m", Whose.SHARED), Do.WAIT_FOR_LOCK, None),
+    "a copy that finds a permit goes back": (limited(), NEW, Seen("copy", "/permits", Whose.OWN, "me"), Do.REQUEUE, None),
+    "an ending holder is no conflict": (singleton(on_conflict="skip"), NEW, ENDING, Do.WAIT, 1),
+    "nor for a step of a chain": (singleton(on_conflict="skip"), replace(NEW, has_parent=True), ENDING, Do.WAIT, None),
+    "nor for a join": (singleton(on_conflict="join"), NEW, ENDING, Do.WAIT, None),
+    "another project's holder is none": (singleton(on_conflict="skip"), NEW, FOREIGN, Do.WAIT, 1),
+    "its tasks may be those that wait": (singleton(), NEW, replace(FOREIGN, shares_queue=True), Do.WAIT, None),
+    "a turn is no conflict": (singleton(on_conflict="fail"), NEW, TURN, Do.WAIT, 1),
+    "a stand-in joins": (singleton(on_conflict="skip"), replace(NEW, is_stand_in=True), HELD, Do.JOIN, None),
+    "a stand-in takes no place": (singleton(), replace(NEW, is_stand_in=True), TURN, Do.REQUEUE, None),
+    "a full limit": (limited(max_waiting=3), NEW, FULL, Do.WAIT, 3),
+    "a full shared limit": (limited(limits=[CRM], max_waiting=3), NEW, SHARED, Do.WAIT, 3),
+    "on_full": (limited(on_full="skip"), NEW, FULL, Do.RETURN, None),
+    "on_full at a shared limit": (limited(limits=[CRM], on_full="fail"), NEW, SHARED, Do.FAIL, None),
+    "a task that has waited goes on waiting": (limited(on_full="skip"), BACK, FULL, Do.WAIT, None),
+    "a step needs its workflow's lock": (limited(limits=[CRM]), replace(NEW, workflow="/crm"), SHARED, Do.FAIL, None),
+}
+
+ALL_OPTIONS = [
+    *(singleton(on_conflict=how, limits=[CRM]) for how in ("wait", "join", "skip", "fail")),
+    *(limited(on_full=how, max_waiting=1, limits=limits) for how in ("wait", "skip", "fail") for limits in ([], [CRM])),
+]
+
+
+@pytest.mark.parametrize("case", TABLE)
+def test_outcome(case):
+    options, message, seen, do, waiting_max = TABLE[case]
+    outcome = decide(options, message, seen)
+    assert (outcome.do, outcome.waiting_max) == (do, waiting_max)
+
+
+def test_rates_and_pauses_never_skip_a_call():
+    behind = [replace(RATE, reason="parked"), Seen("parked", "/permits", Whose.OWN)]
+    for options, (message, seen) in itertools.product(ALL_OPTIONS, [(PACED, RATE), (NEW, PAUSE), *((PACED, b) for b in behind)]):
+        outcome = decide(options, message, seen)
+        assert (outcome.do, outcome.waiting_max) == (Do.WAIT, None), (options, seen)
+
+
+def test_singletons_always_wait_for_shared_limits():
+    for options in ALL_OPTIONS[:4]:
+        outcome = decide(options, NEW, SHARED)
+        assert (outcome.do, outcome.waiting_max) == (Do.WAIT, None), options
+
+
+@pytest.mark.parametrize("seen", [HELD, TURN, FULL, SHARED, RATE, PAUSE])
+def test_wait_timeout_counts_for_every_kind_of_wait_and_for_all_together(seen):
+    options = singleton(wait_timeout=60)
+    first = decide(options, NEW, seen)
+    assert (first.timeout, first.deadline) == (60, 1060)
+    assert decide(options, replace(BACK, now=1050, deadline=1060), seen).timeout == 10
+    assert isinstance(decide(options, replace(BACK, now=1060, deadline=1060), seen).error, SingletonConflict)
+
+
+@pytest.mark.parametrize(("how", "do"), [("wait", Do.RETURN), ("skip", Do.RETURN), ("fail", Do.FAIL)])
+def test_task_that_finds_the_queue_full_is_skipped_or_fails(how, do):
+    options = singleton(on_conflict=how)
+    assert when_queue_is_full(options, "k", decide(options, NEW, TURN)).do is do
+
+
+def test_only_an_outage_fails_a_task_with_on_unavailable():
+    options = singleton(on_unavailable=("raise", "fail"))
+    assert [requeue(options, error("k")).do for error in (CoordUnavailable, SingletonConflict)] == [Do.FAIL, Do.REQUEUE]
+
+
+# --- needs and queues ------------------------------------------------------------------------------------------------------------
+
+TEAM, REPOSITORY = Limit("team", limit=50, key="{team}"), Limit("repository", limit=1, key="{repo}")
+
+
+def demand(*uses, name="task", route="celery", key="*", options=None):
+    options = options or LimitedOptions(limits=[use.limit for use in uses])
+    return demand_of(options, name, key, getattr(options, "limit", None), uses, route)
+
+
+def test_task_claims_what_others_share_last():
+    limits = [Limit("api", limit=2, rate_limit="10/s"), Limit("quota", rate_limit="500/d"), TEAM]
+    uses = [Use(limit, limit.key and "a") for limit in limits]
+    paths = [need.path.removeprefix("/celery/") for need in demand(*uses, options=singleton(limits=limits)).needs]
+    assert paths == ["singleton/task/*/lock", "/team/a", "shared/quota/*/rate", "/api", "shared/api/*/rate"]
+
+
+def test_tasks_wait_together_only_if_they_have_the_same_limits_and_queue():
+    one = demand(Use(TEAM, "a"))
+    assert demand(Use(TEAM, "a", cost=3)).key == one.key
+    others = demand(Use(TEAM, "b")), demand(Use(TEAM, "a"), route="slow"), demand(Use(TEAM, "a"), name="other")
+    assert one.key not in [each.key for each in others]
+    assert not one.ordered
+
+
+def test_different_tasks_wait_for_a_shared_lock_in_one_order():
+    pull, push = (demand(Use(REPOSITORY, "shop"), name=name) for name in ("pull", "push"))
+    assert (pull.key, pull.ordered) == (push.key, True)
+
+
+def test_all_keys_of_a_tenant_are_one_group():
+    options = singleton(limits=[TEAM, REPOSITORY])
+    assert {demand(Use(TEAM, "a"), Use(REPOSITORY, key), key=key, options=options).group for key in "xy"} == {"/team/a"}
