@@ -72,8 +72,8 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
     turn: str = ""
     #: Do not give way to jobs that wait, even without a turn.
     overtakes: bool = False
-    #: Whether the job waits until the earlier ones of its key have started, and for the pieces that are parked under the path of
-    #: its first need.
+    #: Whether the job waits until the earlier ones of its key have started, and for the pieces that `Park` has parked in its lot
+    #: for its first need.
     ordered: bool = False
     #: How turns reach a worker, such as the name of a queue.  A route whose turns do not come back gets fewer.  Empty: unknown.
     route: str = ""

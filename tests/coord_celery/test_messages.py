@@ -32,6 +32,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
         "RESERVATION_HEADER": "coord_reservation",
         "CONDITION_HEADER": "coord_while_reserved",
         "ATTEMPT_HEADER": "coord_attempt",
+        "SPARE_HEADER": "coord_spare",
         "HELD_HEADER": "coord_held",
         "FORMER_HEADER": "coord_former",
         "PARKED_HEADER": "coord_called",

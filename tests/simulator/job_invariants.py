@@ -6,7 +6,6 @@ from operator import attrgetter
 from coord_core.machine.base.bounds import SLICE_EVERY_MS
 from coord_core.machine.machine import Machine
 from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, contest_path
-from coord_core.machine.parking.key_queues import KeyQueue
 from coord_core.machine.parking.rooms import Room
 from coord_core.protocol.jobs import RATE
 
@@ -114,7 +113,7 @@ def _check_room_is_served(machine: Machine, room: Room) -> None:
     if room.path.startswith(CONTEST):
         assert room.claimed == 1, f"{job.id} waits behind nobody"
         return
-    is_behind_pieces = job.terms.ordered and type(machine.parking.lots[job.queue.path].queues.get(room.path)) is KeyQueue
+    is_behind_pieces = job.terms.ordered and machine.parking.tables.has_pieces_for(job.queue.path, room.path)
     if rooms.paused_ms(room.path) or is_behind_pieces:
         return
     need = next(need for need in job.terms.needs if need.path == room.path)

@@ -189,7 +189,7 @@ class Admission:
         if not operation.needs:
             return None
         path = operation.needs[0].path
-        if operation.ordered and type(lot.queues.get(path)) is KeyQueue:
+        if operation.ordered and self._tables.has_pieces_for(operation.path, path):
             return Blocked("parked", path)
         if queue is None:
             return None

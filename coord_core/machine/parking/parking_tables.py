@@ -136,6 +136,10 @@ class ParkingTables:
         waiting_queues.count += 1
         waiting_queues.update(queue)
 
+    def has_pieces_for(self, path: str, lock_path: str) -> bool:
+        """Return whether pieces of a lot that are no jobs wait for a lock, or are about to take it."""
+        return path in self.by_lock.get(lock_path, ())
+
     def waiting_queues(self, queue: KeyQueue) -> WaitingQueues:
         """Return the queues of the same lot that wait for the same lock."""
         return self.by_lock[queue.lock_path][queue.path]

@@ -33,7 +33,7 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.timers import Timer
 from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, job_row
-from coord_core.machine.parking.key_queues import KeyQueue, restore_piece
+from coord_core.machine.parking.key_queues import restore_piece
 from coord_core.machine.parking.parking_tables import ParkingTables
 from coord_core.machine.parking.rooms import Rooms
 from coord_core.protocol.jobs import CLAIM_MS_MAX, RATE, Need
@@ -242,7 +242,7 @@ class Scheduler(WithoutHolders):
             return Obstacle(path)
         if progress.room.startswith(CONTEST) and self._rooms.is_claimed(progress.room):
             return Obstacle(progress.room)
-        if job.terms.ordered and type(self._tables.by_path[lot_path].queues.get(needs[0].path)) is KeyQueue:
+        if job.terms.ordered and self._tables.has_pieces_for(lot_path, needs[0].path):
             return Obstacle(needs[0].path)
         for index, need in sorted(enumerate(needs), key=lambda each: each[1].path != progress.room):
             room, is_claimed = self._rooms.by_path.get(need.path), index < progress.claims

@@ -4,6 +4,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from coord_celery import SingletonOptions
 from coord_celery.copies import run_record_path
 from coord_celery.messages import CONDITION_HEADER, Condition, Reservation
 from coord_celery.project import Project
@@ -96,6 +97,7 @@ def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_fi
     link = SimpleNamespace(client=lambda: values, connection=lambda: link)
     request = SimpleNamespace(headers=headers, delivery_info={})
     task = SimpleNamespace(name="sync", request=request, coord_link=link, app=SimpleNamespace(main="shop"))
+    task.coord_options = SingletonOptions(on_duplicate="replace")
 
     def run():
         return Run(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")

@@ -140,10 +140,7 @@ def test_task_goes_back_to_the_broker_until_the_nodes_are_upgraded(app, make, ra
     with monkeypatch.context() as old_nodes, caplog.at_level(logging.ERROR):
         old_nodes.setattr(Jobs, "acquire", refuse)
         run_next(work)
-    assert (result.state, "upgrade the nodes first" in result.info["reason"], "nodes first" in caplog.text) == (
-        "WAITING",
-        True,
-        True,
-    )
+    assert result.state == "WAITING"
+    assert all("upgrade the nodes first" in text for text in (result.info["reason"], caplog.text))
     run_next(work)
     assert (ran, app.coord_link.client().parking(parking_path(app)).info()) == ([1], None)

@@ -158,7 +158,10 @@ def test_task_that_has_waited_costs_only_one_extra_request(task, sent_requests, 
 
 def test_backlog_is_parked_with_one_request_and_starts_with_another(app, sent_requests, monkeypatch):
     monkeypatch.setattr(admission, "BACKLOG_S", 3600)
-    book = limited_task(app, name="book", limit=1, shared=False)(lambda: None)
+
+    @limited_task(app, name="book", limit=1, shared=False)
+    def book(): ...
+
     with app.coord_link.client().semaphore(book.limited.gate_path("book", "*"), 1):
         for _ in range(admission.BACKLOG_MIN + 2):
             book.delay()

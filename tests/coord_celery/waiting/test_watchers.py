@@ -85,7 +85,7 @@ WAITS = {
     "too large for the cluster": ({}, own_lock, TOO_LARGE, False),
     "too large to join": ({"on_conflict": "join"}, own_lock, TOO_LARGE, False),
     "too large for a limit": (CRM, shared_lock, TOO_LARGE, False),
-    "changed limit": (CRM, old_semaphore, "", False),
+    "changed limit": (CRM, old_semaphore, "", True),
     "no cluster": ({}, without_cluster, "", False),
 }
 
