@@ -20,6 +20,7 @@ from coord_celery.messages import ATTEMPT_HEADER, TaskMessage
 from kombu import Exchange, Queue
 
 from coord_core.errors import Unavailable
+from tests.coord_celery.crowd import declare_crowd
 from tests.coord_celery.flow import declare_flow
 from tests.coord_celery.monitoring.tasks import declare_monitored
 from tests.support.waiting import until
@@ -134,6 +135,8 @@ def make_app(environment):
     declare_tasks(app)
     if "SHOP_FLOW" in environment:
         declare_flow(app, log_event)
+    if "SHOP_CROWD" in environment:
+        declare_crowd(app, log_event)
     if "SHOP_MONITORED" in environment:
         declare_monitored(app)
     return app

@@ -586,13 +586,8 @@ def queue_of(app: Celery, place: dict[str, Any] | None) -> str | None:
     return None
 
 
-def top_priority(app: Celery, driver_type: str) -> int | None:
-    """Return the priority that the broker delivers first; None if it has no priorities.
-
-    For RabbitMQ, this is the highest one of any queue: a queue treats a higher priority than its maximum as the maximum.
-    """
-    if driver_type != "amqp":
-        return 0 if driver_type == "redis" else None
+def top_priority(app: Celery) -> int | None:
+    """Return the highest priority of the app's queues in RabbitMQ; None if they have no priorities."""
     queues = list(app.amqp.queues.values())
     found = [queue.max_priority or (queue.queue_arguments or {}).get("x-max-priority") for queue in queues]
     return max((int(each) for each in (app.conf.task_queue_max_priority, *found) if each), default=None)

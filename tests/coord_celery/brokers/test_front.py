@@ -54,11 +54,12 @@ def sender(redis_socket):
 @pytest.mark.parametrize("priority", [None, 0, 7])
 def test_turn_overtakes_the_backlog_in_redis_unless_it_has_expired(sender, options, priority):
     queue = sender(**options)
-    queue.call("urgent")
-    queue.call("backlog", priority)
+    for id in ("urgent", "next", "backlog"):
+        queue.call(id, None if id == "urgent" else priority)
     queue.turn("turn", priority)
     queue.turn("expired", priority, expired=True)
-    assert queue.take() == ["turn", "urgent", "backlog", "expired"]
+    first = ["urgent", "next", "turn"] if priority else ["urgent", "turn", "next"]
+    assert queue.take() == [*first, "backlog", "expired"]
 
 
 @pytest.mark.parametrize(
@@ -73,13 +74,11 @@ def test_turn_overtakes_the_backlog_in_redis_unless_it_has_expired(sender, optio
 def test_top_priority_in_rabbitmq_is_the_highest_that_the_app_declares(settings, expected):
     app = Celery(set_as_current=False)
     app.conf.update(settings)
-    assert top_priority(app, "amqp") == expected
+    assert top_priority(app) == expected
 
 
 @pytest.mark.xdist_group("celery")
-@pytest.mark.parametrize(
-    ("broker_url", "priority"), [("redis", 4), slow("rabbitmq", 4), slow("rabbitmq", 0)], indirect=["broker_url"]
-)
+@pytest.mark.parametrize(("broker_url", "priority"), [slow("rabbitmq", 4), slow("rabbitmq", 0)], indirect=["broker_url"])
 def test_task_and_its_retry_and_child_keep_the_published_priority(broker_url, cluster, priority):
     app = init_app(Celery("app", broker=broker_url, backend="cache+memory://", set_as_current=False))
     app.conf.update(coord_url=url_of_new_namespace(cluster), task_default_queue=uuid.uuid4().hex)
@@ -106,7 +105,7 @@ def test_task_and_its_retry_and_child_keep_the_published_priority(broker_url, cl
         with lock_of(book):
             book.apply_async(priority=priority)
             run_next(book)
-            child.apply_async(priority=4)
+            child.apply_async(priority=priority)
         until(lambda: queued() == 2, "the turn is sent")
         with lock_of(book):  # so the task is parked again
             turn = take(book)

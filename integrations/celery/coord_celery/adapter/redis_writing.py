@@ -10,6 +10,14 @@ import kombu
 
 logger = logging.getLogger("coord.celery")
 
+#: Adds a message as the second of its list.  Whichever command fails, no message is lost.
+_SECOND_SCRIPT = """
+if redis.call('RPUSH', KEYS[1], ARGV[1]) > 1 then
+    local first = redis.pcall('LINDEX', KEYS[1], -2)
+    if type(first) == 'string' and not redis.pcall('LSET', KEYS[1], -1, first).err then redis.call('LSET', KEYS[1], -2, ARGV[1]) end
+end
+"""
+
 
 class Writer(Protocol):
     #: False: kombu writes messages itself.
@@ -23,13 +31,22 @@ class Writer(Protocol):
 
 
 class FrontWriter:
-    """A `Writer` that puts messages at the front of their queue while `is_wanted` is set."""
+    """A `Writer` that puts messages at the front of their queue while `is_wanted` is set.
+
+    Each lets one other message go first.  Otherwise workers that always find such a message would never get any other.
+    """
 
     is_possible = is_wanted = True
 
     def send(self, channel: Any, command: str, queue: str, content: Any, message: Any) -> None:
         with channel.conn_or_acquire() as client:
-            getattr(client, "rpush" if command == "lpush" and self.is_wanted else command)(queue, content)
+            if command != "lpush" or not self.is_wanted:
+                getattr(client, command)(queue, content)
+                return
+            try:
+                client.register_script(_SECOND_SCRIPT)([queue], [content])
+            except channel.ResponseError:  # scripts may be forbidden; another error is raised again
+                client.rpush(queue, content)
 
     def give_up(self, why: str) -> None:
         self.is_possible = False

@@ -180,9 +180,10 @@ class TaskDispatcher:
         raise _StoppedError
 
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
-        """Publish to the front of the queue, where the broker can.  An expired task has no room that would be idle."""
+        """Publish before the messages of its priority, where the broker can.  An expired task has no room that would be idle."""
         self._front.is_wanted = not expired
-        priority = None if expired else top_priority(self._app, self._producer.connection.transport.driver_type)
+        top = None if expired or self._producer.connection.transport.driver_type != "amqp" else top_priority(self._app)
+        priority = top and min(top, int(message.options.get("priority") or 0) + 1)
         message.with_turn(expired=expired, priority=priority).publish(self._app, self._producer, mandatory=True)
 
     def _reset_connection(self) -> None:
