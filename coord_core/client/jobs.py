@@ -16,9 +16,9 @@ from coord_core.client import arguments
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.lock_handle import Grant
 from coord_core.client.resources.limiter import parse_rate
-from coord_core.client.resources.lock_handle import AsyncGrant
+from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, broken_error, translate_release_error
 from coord_core.client.session.session import SessionState
-from coord_core.errors import LockLost, NotHolder
+from coord_core.errors import LockLost
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, PauseInfo, Recheck
 from coord_core.protocol.locks import LockRelease
@@ -93,10 +93,10 @@ class Jobs:
             answer: AllGranted | Blocked = await future
         except asyncio.CancelledError:
             if isinstance(late := driver.withdraw(call, future, operation.path), AllGranted):
-                for path, is_lock in held:
-                    if driver.session.holds(full := self._core.full_path(path), late.token):
-                        driver.submit_and_forget((LockRelease if is_lock else SemaphoreRelease)(full, late.token))
+                self._give_back(held, late.token)
             raise
+        if isinstance(answer, AllGranted):
+            self._check_not_broken(held, answer.token)
         if isinstance(answer, Blocked):
             return replace(answer, path=answer.path.removeprefix(self._core.url.namespace))
         parts = [self._part(path, answer.token, is_lock=is_lock) for path, is_lock in held]
@@ -113,6 +113,25 @@ class Jobs:
 
         grant = AsyncGrant(path, token, session.session_id, session.attachment_id, core, query_holder)
         return Part(Grant(grant, self._client), is_lock)
+
+    def _check_not_broken(self, held: list[tuple[str, bool]], token: FencingToken) -> None:
+        """The notice of a break can arrive before the grant.  Then release everything, and raise `LockLost`."""
+        for path, _ in held:
+            revocation = self._core.driver().session.revocation(self._core.full_path(path), token)
+            if revocation is not None and revocation.broken is not None:
+                self._give_back(held, token)
+                raise broken_error(path, token, revocation.broken.by, revocation.broken.reason)
+
+    def _give_back(self, held: list[tuple[str, bool]], token: FencingToken) -> None:
+        """Release a grant that no caller has got."""
+        for path, is_lock in held:
+            if self._needs_release(full := self._core.full_path(path), token):
+                self._core.driver().submit_and_forget((LockRelease if is_lock else SemaphoreRelease)(full, token))
+
+    def _needs_release(self, full_path: str, token: FencingToken) -> bool:
+        """A broken lock is released, too, because the break may wait for that."""
+        session = self._core.driver().session
+        return session.holds(full_path, token) or session.revocation(full_path, token) is not None
 
     async def _undo(self, taken: Taken | Blocked) -> None:
         if isinstance(taken, Taken):
@@ -133,7 +152,7 @@ class Jobs:
             if driver.session.session_id != grant.session_id:
                 driver.let_go(path, grant.token)
                 lost = LockLost(f"{grant.path} was lost with its session: {self._core.why_lost(grant.session_id)}")
-            elif driver.session.holds(path, grant.token) or driver.session.revocation(path, grant.token):
+            elif self._needs_release(path, grant.token):
                 is_first = part is parts[0]
                 release: Any = (
                     LockRelease(path, grant.token, quarantine_ms * is_first)
@@ -142,15 +161,18 @@ class Jobs:
                 )
                 if done is not None and is_first:
                     release = ReleaseFor(release, self._core.full_path(done[0]), max(1, round(1000 * done[1])))
-                answers.append(driver.submit(release, can_wait=not wait)[1])
-                answers[-1].add_done_callback(partial(self._log_failure, grant.path, is_awaited=wait))
+                answer = driver.submit(release, can_wait=not wait)[1]
+                answer.add_done_callback(partial(self._log_failure, grant.path, is_awaited=wait))
+                answers.append((grant, answer, driver.turn()))
         if lost is not None:
             raise lost
-        for answer in answers if wait else ():
+        for grant, answer, turn in answers if wait else ():
             try:
                 await answer
-            except NotHolder as error:
-                raise LockLost(f"it was lost before it was released: {error.message}") from error
+            except RELEASE_ERRORS as error:
+                if (meaning := translate_release_error(error, grant.path, grant.token, turn)) is not error:
+                    raise meaning from error
+                raise
 
     def _log_failure(self, path: str, answer: "asyncio.Future[Any]", *, is_awaited: bool) -> None:
         error = None if answer.cancelled() else answer.exception()

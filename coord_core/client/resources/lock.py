@@ -25,7 +25,14 @@ from coord_core.client.arguments import (
 from coord_core.client.forms import finishes
 from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, Job, broken_error, dismissed_error
+from coord_core.client.resources.lock_handle import (
+    AsyncGrant,
+    AsyncLockHandle,
+    Job,
+    broken_error,
+    dismissed_error,
+    lost_before_release,
+)
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime import callers
 from coord_core.errors import CoordError, InvalidRequest, LockLost, NotHolder, OutcomeUnknown, RetryableError
@@ -296,7 +303,7 @@ class AsyncDistributedLock(AsyncLockHandle):
                 try:
                     await self._query_holder(lost.details["token"])
                 except LockLost as broken:
-                    raise self._lost_before_release(lost.details["token"], broken) from lost.__cause__
+                    raise lost_before_release(self.path, lost.details["token"], broken) from lost.__cause__
                 except CoordError:
                     pass  # Ignore the failed query: the lock is lost anyway.
             raise

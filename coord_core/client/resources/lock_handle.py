@@ -70,7 +70,7 @@ GrantReleaser: TypeAlias = Callable[["AsyncGrant", BaseException | None], Awaita
 # A set lookup is faster than `isinstance` with a union.
 _GRANT_TYPES = frozenset(get_args(Holding))
 #: Errors of a release which may mean that the lock was lost before.
-_RELEASE_ERRORS = (NotHolder, LostError, OutcomeUnknown)
+RELEASE_ERRORS = (NotHolder, LostError, OutcomeUnknown)
 
 
 @dataclass(slots=True, unsafe_hash=True)  # not frozen: it would take four times as long to create
@@ -521,33 +521,10 @@ class AsyncLockHandle(ABC):
             return
         try:
             await answer
-        except _RELEASE_ERRORS as error:
-            if (meaning := self._translate_release_error(error, grant, turn)) is not error:
+        except RELEASE_ERRORS as error:
+            if (meaning := translate_release_error(error, self.path, grant.token, turn)) is not error:
                 raise meaning from error
             raise
-
-    def _translate_release_error(self, error: CoordError, grant: AsyncGrant, turn: Turn) -> CoordError:
-        """Translate an error of `_RELEASE_ERRORS`: return `LockLost` if the lock was lost before the release.
-
-        `turn`: the loop turn in which the release was sent. If the lease was valid then, the lock does not count as lost when the
-        lease ends, or the client closes, before the response.
-        """
-        if turn.was_leased and error.details.get("by") in (BY_LEASE, BY_CLOSE):
-            return OutcomeUnknown(
-                f"no node has confirmed the release of {self.path}; it is free when its session has expired, at the latest"
-            )
-        if isinstance(error, OutcomeUnknown) and "lost" not in error.details:
-            return error
-        return self._lost_before_release(grant.token, error)
-
-    def _lost_before_release(self, token: FencingToken, error: CoordError) -> LockLost:
-        # If an operator has broken the lock, copy the operator's name and reason into the new error.
-        known = {key: value for key, value in error.details.items() if key in ("broken_by", "reason")}
-        return LockLost(
-            f"{self.path} was lost before it was released, so another process may have held it meanwhile: {error.message}",
-            token=token,
-            **known,
-        )
 
     def _log_failure(self, driver: Driver, grant: AsyncGrant, turn: Turn, answer: "asyncio.Future[object]") -> None:
         """Log the failure of a release for which no caller waits.
@@ -556,7 +533,8 @@ class AsyncLockHandle(ABC):
         """
         error = None if answer.cancelled() else answer.exception()
         if error is not None and driver.session.state is not SessionState.CLOSED:
-            logger.error("%s", self._translate_release_error(error, grant, turn) if isinstance(error, _RELEASE_ERRORS) else error)
+            is_known = isinstance(error, RELEASE_ERRORS)
+            logger.error("%s", translate_release_error(error, self.path, grant.token, turn) if is_known else error)
 
     @abstractmethod
     async def _query_holder(self, token: FencingToken) -> Party | None:
@@ -718,6 +696,31 @@ def dismissed_error(path: str, token: FencingToken) -> LockLost:
 
 def _not_held_error(path: str, token: FencingToken) -> LockLost:
     return LockLost(f"{path} is not held under token {token} any more: stop work that needs it", token=token)
+
+
+def translate_release_error(error: CoordError, path: str, token: FencingToken, turn: Turn) -> CoordError:
+    """Translate an error of `RELEASE_ERRORS`: return `LockLost` if the lock was lost before the release.
+
+    `turn`: the loop turn in which the release was sent. If the lease was valid then, the lock does not count as lost when the
+    lease ends, or the client closes, before the response.
+    """
+    if turn.was_leased and error.details.get("by") in (BY_LEASE, BY_CLOSE):
+        return OutcomeUnknown(
+            f"no node has confirmed the release of {path}; it is free when its session has expired, at the latest"
+        )
+    if isinstance(error, OutcomeUnknown) and "lost" not in error.details:
+        return error
+    return lost_before_release(path, token, error)
+
+
+def lost_before_release(path: str, token: FencingToken, error: CoordError) -> LockLost:
+    # If an operator has broken the lock, copy the operator's name and reason into the new error.
+    known = {key: value for key, value in error.details.items() if key in ("broken_by", "reason")}
+    return LockLost(
+        f"{path} was lost before it was released, so another process may have held it meanwhile: {error.message}",
+        token=token,
+        **known,
+    )
 
 
 def _lost_while_waiting(error: OutcomeUnknown, why_lost: LostError | None) -> CoordError:

@@ -168,6 +168,8 @@ class Admission:
             return behind
         for need in needs:
             room = rooms.by_path.get(need.path)
+            if room is None and need.kind != RATE:
+                continue
             if (room is not None and room.heads) or self._scheduler.wait_ms(need) != 0:
                 return _blocked_by(need)
         return AllGranted(FencingToken(self._entry.index))
@@ -232,7 +234,7 @@ class Admission:
             attachment.window.settle(request, answer)
 
     def _end_turn(self, lot: Lot | None, operation: AcquireAll) -> None:
-        if lot is not None and (queue := self._take_out(lot, operation.turn, operation)) is not None:
+        if operation.turn and lot is not None and (queue := self._take_out(lot, operation.turn, operation)) is not None:
             self._parking.go_on(lot, queue, probes=True)
             self._tables.drop_if_empty(operation.path, lot)
 

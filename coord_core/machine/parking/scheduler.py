@@ -349,8 +349,9 @@ class Scheduler(WithoutHolders):
 
     def _end_claims(self, job: Job) -> None:
         self._names.will_change(job.name, job)
-        job.collecting = self._cancel(job.collecting)
-        self._claim(job, 0, is_firm=False)
+        if job.progress.claims or job.progress.contest:
+            job.collecting = self._cancel(job.collecting)
+            self._claim(job, 0, is_firm=False)
 
     def _claim(self, job: Job, count: int, *, is_firm: bool, contest: str = "") -> None:
         """Let a job claim its first `count` needs and a contest, instead of what it has claimed."""

@@ -5,13 +5,11 @@ A signal handler may raise an exception at any moment, and the garbage collector
 
 import asyncio
 import gc
-import itertools
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
@@ -20,6 +18,7 @@ import pytest
 import coord_core
 from coord_core.client.blocking import threads
 from tests.client.inspection import subscriptions
+from tests.client.interrupting import TimeLimitExceeded, interrupt_everywhere
 from tests.client.shells import SyncShell
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.servers import Nodes
@@ -136,55 +135,6 @@ async def test_generator_that_holds_a_reentrant_lock_twice_releases_it(node: lis
 
     await shell.go(drop)
     await check_free("lock", shell, shell.connect(node))
-
-
-class TimeLimitExceeded(Exception):
-    """Raised by a signal handler, such as Celery's for its soft time limit."""
-
-
-def interrupt_at(moment: int) -> Callable[[FrameType, str, object], None]:
-    """Return a function for `sys.setprofile` that raises `TimeLimitExceeded` once, at a given moment.
-
-    Python runs signal handlers at the start of a function and after a call of a C function: that is where this is called.
-    """
-    left = moment
-
-    def profile(frame: FrameType, event: str, _: object) -> None:
-        nonlocal left
-        if event in ("call", "c_return") and any(
-            f"/coord_core/{name}/" in frame.f_code.co_filename for name in ("client", "system")
-        ):
-            left -= 1
-            if left == 0:
-                raise TimeLimitExceeded
-
-    return profile
-
-
-@contextmanager
-def interrupting(moment: int) -> Iterator[None]:
-    """Interrupt the body at a given point. The collector is off, because an exception in a finalizer would be lost."""
-    gc.disable()
-    sys.setprofile(interrupt_at(moment))
-    try:
-        yield
-    finally:
-        sys.setprofile(None)
-        gc.enable()
-
-
-def interrupt_everywhere(manager: Callable[[], Any], enter: Callable[[Any], None]) -> Iterator[TimeLimitExceeded]:
-    """Interrupt `enter` at each possible point in turn, and yield the exception."""
-    for moment in itertools.count(1):
-        kept = manager()
-        try:
-            with interrupting(moment):
-                enter(kept)
-        except TimeLimitExceeded as limit:
-            yield limit
-        else:
-            assert moment > 20
-            return
 
 
 def enter(manager: Any) -> None:

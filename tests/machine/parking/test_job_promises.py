@@ -1,5 +1,7 @@
 """The promises of ADR 95, with a model of workers and brokers.  The model itself checks F1 in each test."""
 
+from functools import partial
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -79,6 +81,35 @@ def check_with_faults(seed: int) -> None:
         assert {kind for kind, names in world.machine.names_by_kind().items() if names} == {"parking"}, "only the empty lot is left"
 
 
+def longest_gap_under_endless_load(seed: int) -> int:
+    """Return the longest time without a start for one of several kinds of tasks, each of which always has a backlog."""
+    draw = Random(seed)
+    world = World(*(draw_limit(draw, name) for name in NAMES), *(lock(f"key {number}") for number in range(200)), seed=seed)
+    routes = [Route(f"route {number}", 32, draw.choice((1, 20, 400))) for number in range(2)]
+    kinds = [[name] for name in draw.sample(NAMES, 4)]
+    kinds += [sorted(draw.sample(NAMES, size), key=NAMES.index) for size in (2, 2, 3, 4)]
+    sent: list[list[Task]] = [[] for _ in kinds]
+
+    def refill(tasks: list[Task], names: list[str], keys: range, route: Route, amount: int, group: str) -> None:
+        for _ in range(10 - sum(not task.end for task in tasks[-50:])):
+            key = {f"key {keys[len(tasks) % len(keys)]}": 1} if keys else {}
+            tasks.append(world.send(route, key | dict.fromkeys(names, amount), draw.randint(200, 600), group=group))
+
+    for number, names in enumerate(kinds):
+        keys = draw.choice((range(0), range(20 * number, 20 * number + 20)))
+        terms = keys, draw.choice(routes), draw.choice((1, 1, 3)), draw.choice(("", f"group {number}"))
+        world.keep_sending(250, partial(refill, sent[number], names, *terms))
+    world.run(120_000)
+    starts = [sorted((0, *(task.started_ms for task in tasks if task.started_ms is not None), world.now_ms)) for tasks in sent]
+    return max(later - earlier for times in starts for earlier, later in pairwise(times))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
+def test_no_kind_of_task_starves_under_endless_load(seed: int) -> None:
+    assert longest_gap_under_endless_load(seed) < 60_000
+
+
 @pytest.mark.quick(0, more=1)
 @pytest.mark.parametrize("seed", range(40))
 def test_all_tasks_start_soon_and_without_many_trips(seed: int) -> None:
@@ -98,6 +129,18 @@ def test_promises_hold_for_new_seeds() -> None:
         print("seed", seed)
         check_without_faults(seed)
         check_with_faults(seed)
+
+
+# --- F1: no limit is exceeded ----------------------------------------------------------------------------------------------------
+
+
+def test_job_that_waits_for_one_rate_is_charged_to_the_other_as_of_its_start() -> None:
+    world, route = World(rate("slow", 5), rate("fast", 20)), Route(trip_ms=1)
+    for _ in range(20):
+        world.send(route, "slow fast")
+    world.keep_sending(67, lambda: world.send(route, "fast"))
+    world.run(3_000)
+    assert sum("slow" in task.uses for task in world.starts()) >= 12
 
 
 # --- F2: room is used ------------------------------------------------------------------------------------------------------------
