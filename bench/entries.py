@@ -215,9 +215,9 @@ def _(cluster: Cluster) -> Command:
     return Tick()
 
 
-@case("the deliveries of 1,000 jobs that have timed out are committed")
+@case("the deliveries of 1,000 jobs with 128 needs each that have timed out are committed")
 def _(cluster: Cluster) -> Command:
-    session = _park_jobs(cluster, 1_000, _of_key, wait_ms=100)
+    session = _park_jobs(cluster, 1_000, _many_needs, wait_ms=100)
     cluster.time_ms += 100
     list(_entry_durations(cluster, Tick()))
     return cluster.call(session, ParkingCommit("/p", 1_000))
@@ -263,6 +263,7 @@ def main() -> None:
             command = prepare(cluster)
             gc.collect()
             gc.freeze()
+            gc.set_threshold(*gc.get_threshold()[:2], 10**9)  # Like a node, run no full collection.
             taken = list(_entry_durations(cluster, command))
             gc.unfreeze()
             print(f"| {max(taken):8.1f} | {sum(taken):8.0f} | {len(taken):7} | {name}", flush=True)

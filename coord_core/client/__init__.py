@@ -8,7 +8,7 @@
 - `operators`: queries and commands for operators.  `any_lock`: the state of a lock of any kind, for operators.
 - `url`: parses the URL.  `token`: reads the access token, and reloads it if its file has changed.
 - `detached`: names sessions that outlive their process.  `view`: the public view of a session.
-- `for_plugins`: the internal names that the plugins and the console may use.
+- `for_plugins`: the internal names that the plugins and the console may use.  `jobs`: takes several locks and rates at once.
 - `arguments`: validates arguments.  `forms`: decorators that configure the blocking form of a method.
 - `tricks`: all code that depends on the interpreter's internals, with the reasons.
 """

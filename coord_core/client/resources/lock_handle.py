@@ -533,8 +533,9 @@ class AsyncLockHandle(ABC):
         """
         error = None if answer.cancelled() else answer.exception()
         if error is not None and driver.session.state is not SessionState.CLOSED:
-            is_known = isinstance(error, RELEASE_ERRORS)
-            logger.error("%s", translate_release_error(error, self.path, grant.token, turn) if is_known else error)
+            if isinstance(error, RELEASE_ERRORS):
+                error = translate_release_error(error, self.path, grant.token, turn)
+            logger.error("%s", error)
 
     @abstractmethod
     async def _query_holder(self, token: FencingToken) -> Party | None:

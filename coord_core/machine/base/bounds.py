@@ -82,7 +82,8 @@ SEGMENTS_MAX = 256
 
 PARKING_LOTS_MAX = 1_000
 PIECES_PER_LOT_MAX = 200_000
-#: Maximum number of parked messages.  Each takes 0.3 to 0.8 kB of memory, and each key 1.2 kB.  Payloads are not kept in memory.
+#: Maximum number of parked messages.  Each takes 0.3 to 0.8 kB of memory, and each key 1.2 kB, or 2.2 kB with jobs.
+#: Payloads are not kept in memory.
 PIECES_MAX = 500_000
 #: Maximum size of the parked messages under one path, and in the whole cluster.
 PARKED_BYTES_PER_LOT_MAX = 4 * 1024**3

@@ -4,6 +4,7 @@ Rules:
 - Only this grants locks and permits to jobs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
   turns and claims decide only about the order.
 - A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, and to its own queue.
+- A turn ends when its job starts, is parked again, or is done.  Otherwise it stays for its grace period, without its claims.
 - A job that comes back and is parked again keeps its place.  If its turn is forgotten, it goes to the front of its queue.
 """
 
@@ -22,7 +23,7 @@ from coord_core.machine.locks.claims import owner_of
 from coord_core.machine.locks.limiters import Limiter, Limiters, check_rate
 from coord_core.machine.locks.locks import Lock, Locks
 from coord_core.machine.locks.semaphores import Semaphore, Semaphores, check_permits
-from coord_core.machine.parking.jobs import Job, JobQueue, Progress, Terms, route_path
+from coord_core.machine.parking.jobs import Job, JobQueue, Progress, route_path, terms_of
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.parking.parking import Parking
 from coord_core.machine.parking.parking_queries import check_message, check_names, size_of
@@ -262,7 +263,7 @@ class Admission:
             if operation.turn != operation.key:
                 self._end_turn(lot, operation)
             return None
-        terms = Terms(operation.needs, operation.ordered, operation.route, wait.group, wait.claim_ms)
+        terms = terms_of(operation, wait)
         failure = self._tables.check_capacity(lot, size_of(operation.id, wait.message))
         if (size := self._scheduler.needs_bytes + terms.size + len(wait.done)) > NEEDS_BYTES_MAX:
             failure = failures.over_limit("bytes of the needs of all parked jobs", NEEDS_BYTES_MAX, size)

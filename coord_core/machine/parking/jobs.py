@@ -13,7 +13,7 @@ import msgspec
 
 from coord_core.machine.base.timers import Timer, TimerRow
 from coord_core.machine.parking.key_queues import KeyQueue, Piece, PieceRow, piece_row
-from coord_core.protocol.jobs import Need
+from coord_core.protocol.jobs import AcquireAll, Need, Wait
 from coord_core.types import LogIndex
 
 #: The approximate size of a job without its needs, and of a need without its paths.
@@ -33,11 +33,13 @@ class Terms(msgspec.Struct, frozen=True, array_like=True, gc=False):
     route: str
     group: str
     claim_ms: int
+    #: The approximate size of all this.
+    size: int
 
-    @property
-    def size(self) -> int:
-        paths = sum(_NEED_BYTES + len(need.path) + sum(map(len, need.pauses)) for need in self.needs)
-        return paths + len(self.route) + len(self.group)
+
+def terms_of(job: AcquireAll, wait: Wait) -> Terms:
+    size = sum(_NEED_BYTES + len(need.path) + sum(map(len, need.pauses)) for need in job.needs) + len(job.route) + len(wait.group)
+    return Terms(job.needs, job.ordered, job.route, wait.group, wait.claim_ms, size)
 
 
 class Progress(msgspec.Struct, array_like=True, gc=False):

@@ -176,7 +176,7 @@ class ParkingTables:
         lot.remove(queue)
         if isinstance(queue, JobQueue):
             return
-        self._entry.awaited_locks.wake_jobs(queue.key)  # Ordered jobs may wait behind this queue.
+        self._entry.awaited_locks.wake_jobs(queue.lock_path)  # Ordered jobs may wait behind this queue.
         waiting_queues = self.waiting_queues(queue)
         waiting_queues.count -= 1
         waiting_queues.update(queue)

@@ -4,6 +4,7 @@ After each entry, this holds, unless the entry has reached its limit of work and
 
 - The next job of each queue waits in exactly one line.
 - The first job of a room is kept back by that room.  A stalled job's route takes no turns.
+- One job claims each contest in whose line others wait.  It waits for one of the contested needs.
 
 A job that was delivered is in one of these states:
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from coord_core import CoordError, LockLost
 from coord_core.client.jobs import NO_OWNER, Jobs, Taken, rate_need
 from coord_core.client.runtime.driver import Driver
+from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, Blocked, Need, Wait
 from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.revocations import Revocation

@@ -131,18 +131,6 @@ def test_promises_hold_for_new_seeds() -> None:
         check_with_faults(seed)
 
 
-# --- F1: no limit is exceeded ----------------------------------------------------------------------------------------------------
-
-
-def test_job_that_waits_for_one_rate_is_charged_to_the_other_as_of_its_start() -> None:
-    world, route = World(rate("slow", 5), rate("fast", 20)), Route(trip_ms=1)
-    for _ in range(20):
-        world.send(route, "slow fast")
-    world.keep_sending(67, lambda: world.send(route, "fast"))
-    world.run(3_000)
-    assert sum("slow" in task.uses for task in world.starts()) >= 12
-
-
 # --- F2: room is used ------------------------------------------------------------------------------------------------------------
 
 
@@ -312,18 +300,18 @@ def test_keys_that_wait_for_a_scarce_limit_leave_their_other_limit_to_others(sca
     assert sum(task.end == "done" for task in only_first) >= 0.7 * 4 * 20_000 / 200
 
 
+@pytest.mark.slow
 def test_many_tenants_that_wait_for_a_scarce_rate_leave_their_other_limit_to_others() -> None:
     """Each tenant also competes for its own limit, so they are in different contests."""
-    tenants = [limit(f"tenant {number}", 1) for number in range(12)]
-    keys = [lock(f"key {number}") for number in range(120)]
-    world, route = World(limit("db", 8), rate("api", 1), *tenants, *keys), Route(workers=16)
-    only_db = [world.send(route, "db", world.random.randint(500, 1_500)) for _ in range(500)]
-    for number in range(120):
-        world.send(route, dict.fromkeys((f"key {number}", f"tenant {number // 10}", "db", "api"), 1), 2_500)
-    world.run(60_000)
-    busy_ms = sum(task.run_ms for task in world.starts())
-    assert sum(task not in only_db for task in world.starts()) >= 45
-    assert busy_ms >= 0.8 * 8 * 60_000
+    tenants, keys = [limit(f"tenant {number}", 1) for number in range(6)], [lock(f"key {number}") for number in range(180)]
+    world, route = World(limit("db", 4), rate("api", 1), *tenants, *keys), Route(workers=32)
+    for _ in range(360):
+        world.send(route, "db", world.random.randint(500, 1_500))
+    for number in range(180):
+        world.send(route, dict.fromkeys((f"key {number}", f"tenant {number % 6}", "db", "api"), 1), 2_500)
+    world.run(90_000)
+    assert sum("api" in task.uses for task in world.starts(30_000)) >= 45
+    assert sum(task.run_ms for task in world.starts(30_000)) >= 0.93 * 4 * 60_000
 
 
 @pytest.mark.quick(0, more=1)

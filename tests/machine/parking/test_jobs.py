@@ -128,6 +128,7 @@ def test_blocked_job_takes_nothing_and_learns_what_is_in_the_way(scene: Scene, o
     version, level = scene.worker.set("/queued", b"").version, scene.log.limiter()
     holdings = scene.log.session(scene.worker.session).holdings
     blocked = scene.ask("a1", A, TWO, SECOND, done="/done", own_lock="/own", queued=("/queued", version))
+    assert isinstance(blocked, Blocked)
     assert (blocked.reason, blocked.path, blocked.is_parked) == (reason, path, reason not in ("done", "copy"))
     assert scene.log.session(scene.worker.session).holdings == holdings
     assert (scene.log.limiter(), scene.log.value("/queued").version) == (level, version)
@@ -386,6 +387,16 @@ def test_turns_come_at_the_pace_of_the_rate_and_an_early_job_is_charged_as_of_it
     assert (scene.turns_after(999), scene.turns_after(1)) == ("", "a2")
 
 
+def test_job_that_waits_for_one_rate_is_charged_to_the_other_as_of_its_start(scene: Scene) -> None:
+    other = replace(SECOND, path="/other")
+    scene.ask("a0", SECOND)
+    scene.log.wait(700)
+    assert scene.ask("a1", SECOND, other, turn="a").delay_ms == 300
+    for wait_ms, starts in ((1_299, False), (1, True)):
+        scene.log.wait(wait_ms)
+        assert isinstance(scene.ask("b1", other, wait=None), AllGranted) == starts
+
+
 @pytest.mark.parametrize(("early_ms", "starts"), [(300, True), (301, False)])
 def test_job_with_a_turn_may_be_300_ms_early(scene: Scene, early_ms: int, starts: bool) -> None:
     scene.ask("a0", SECOND)
@@ -409,7 +420,7 @@ def test_later_end_of_two_pauses_counts_and_a_pause_can_be_ended(scene: Scene) -
 def test_pause_stops_a_job_that_has_its_turn_already(scene: Scene) -> None:
     give_turns(scene, "a1")
     scene.program.call(Pause("/pause", 500))
-    assert scene.come_back("a1").reason == "paused"
+    assert scene.come_back("a1") == Blocked("paused", "/pause", is_parked=True)
     assert scene.turns_after(500) == "a1"
 
 
@@ -483,6 +494,14 @@ def test_ordered_queue_waits_until_the_pieces_of_its_lock_have_started(scene: Sc
     assert scene.turns() == "old"
     assert isinstance(scene.ask("old", A, ordered=True, key="a", turn="/a"), AllGranted)
     scene.worker.cancel(scene.worker.last_request)
+    assert scene.turns() == "a1"
+
+
+def test_ordered_queue_goes_on_when_the_last_piece_of_its_lock_is_removed(scene: Scene) -> None:
+    scene.worker.call(Park(LOT, "old key", "old", b"", "/a"))
+    scene.park("a1", A, ordered=True)
+    assert scene.turns() == "old"
+    scene.worker.call(Unpark(LOT, "old key", "old"))
     assert scene.turns() == "a1"
 
 
