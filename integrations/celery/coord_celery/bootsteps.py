@@ -9,7 +9,6 @@ import os
 import shutil
 import sys
 import tempfile
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +30,7 @@ from coord_celery.signing import warn_of_unsigned
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
 from coord_celery.worker.child_monitor import ChildMonitor
 from coord_celery.worker.greenlet_session import GreenletSession
-from coord_celery.worker.membership import WorkerInfo, join_later
+from coord_celery.worker.membership import Membership, WorkerInfo
 from coord_celery.worker.session import WorkerSession
 from coord_core.system import pidfds
 from coord_core.system.greenlets import patched_by
@@ -75,7 +74,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
         self.info = WorkerInfo.of(worker)
-        session.on_open = partial(join_later, worker.app.main, self.info)
+        self.membership = Membership(worker.app.main, self.info)
+        session.on_open = self.membership.join_later
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)
             self._child_monitor.fork_watchdog()
@@ -147,7 +147,9 @@ class CoordThreadsStep(bootsteps.StartStopStep):  # type: ignore[misc]
         worker.coord.listen(hub)
 
     def stop(self, worker: Any) -> None:
-        """Does nothing: `CoordStep.stop` stops the threads, after the pool has ended."""
+        """Called before the pool waits for its tasks.  `CoordStep.stop` stops the threads, after the pool has ended."""
+        if hasattr(worker, "coord"):  # not if the start has failed
+            worker.coord.membership.announce_shutdown()
 
     terminate = stop
 

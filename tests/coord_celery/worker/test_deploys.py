@@ -6,7 +6,7 @@ from celery import Celery
 from coord_celery import Limit, limited_task, singleton_task
 from coord_celery.paths import app_path
 from coord_celery.worker.deploys import DeployWatch
-from coord_celery.worker.membership import WorkerInfo, definitions_of
+from coord_celery.worker.membership import Membership, WorkerInfo, definitions_of
 
 from coord_core.client.jobs import NO_OWNER, Jobs
 from coord_core.protocol.jobs import LOCK, AcquireAll, Need, Wait
@@ -59,6 +59,7 @@ def join(client, definitions):
 
 def test_only_a_change_of_the_set_of_definitions_causes_a_recheck(app, client, monkeypatch):
     rechecks = []
+    monkeypatch.setattr("coord_celery.worker.deploys.LAST_POLL_S", 0)
     monkeypatch.setattr(Jobs, "recheck", lambda *_: rechecks.append(1) or "")
 
     def is_rechecked(watch):
@@ -74,8 +75,19 @@ def test_only_a_change_of_the_set_of_definitions_causes_a_recheck(app, client, m
     assert is_rechecked(watch)
     new.append(join(client, "new"))
     assert (is_rechecked(watch), is_rechecked(DeployWatch("app", client))) == (False, False)
+    for member, definitions, is_change in ((new[0], "new", False), (old, "", True)):
+        member.update(msgspec.json.encode(WorkerInfo("id", "name", definitions=definitions, is_stopping=True)))
+        assert is_rechecked(watch) == is_change
     old.leave()
     assert is_rechecked(DeployWatch("app", client))
+
+
+def test_worker_announces_its_shutdown(client):
+    membership, group = Membership("app", WorkerInfo("id", "name")), client.group(app_path("app", "workers"))
+    membership.join_later(client)
+    until(group.members, "it has joined")
+    membership.announce_shutdown()
+    until(lambda: WorkerInfo.decode(group.members()[0].metadata).is_stopping, "the others can see it")
 
 
 def test_recheck_of_many_queues_keeps_pace_with_the_dispatcher(client, background, monkeypatch):

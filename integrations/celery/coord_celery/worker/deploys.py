@@ -1,8 +1,8 @@
 """Notices deploys, after which waiting tasks may have other limits than those that they were parked with (ADR 95).
 
 Each worker's membership has a digest of its tasks' options.  When the set of these digests changes, the first task of each queue is
-sent to a worker, which parks it with its present limits or runs it.  In a rolling deploy that happens twice: when the first new
-worker has started, and when the last old one has stopped.
+sent to a worker, which parks it with its present limits or runs it.  In a rolling deploy that happens when the first new
+worker has started, when the last old one takes no more messages, and when it has stopped.
 """
 
 import hashlib
@@ -18,6 +18,8 @@ logger = logging.getLogger("coord.celery")
 
 #: How often the workers are read, in seconds.
 CHECK_S = 2.0
+#: For this long, a worker that shuts down may still get a message from Redis, which it then keeps until its tasks have ended.
+LAST_POLL_S = 2.0
 
 #: No further queues are rechecked while the dispatcher has this many tasks to send.
 UNSENT_MAX = 200
@@ -44,12 +46,15 @@ class DeployWatch:
 
     def check(self) -> None:
         """Recheck the waiting tasks if the workers' definitions have changed.  Raises the errors of the cluster."""
-        workers = filter(None, (WorkerInfo.decode(member.metadata) for member in self._workers.members()))
-        definitions = sorted({worker.definitions for worker in workers})
+        workers = list(filter(None, (WorkerInfo.decode(member.metadata) for member in self._workers.members())))
+        consuming = {worker.definitions for worker in workers if not worker.is_stopping}
+        definitions = sorted({(worker.definitions, worker.definitions in consuming) for worker in workers})
         digest = hashlib.sha256(repr(definitions).encode()).hexdigest().encode()
-        if not definitions or digest == self._handled:
+        if not consuming or digest == self._handled:
             return
         if (stored := self._stored.get()) is None or stored.value != digest:
+            if any(worker.is_stopping for worker in workers) and self._stopping.wait(LAST_POLL_S):
+                return
             after = ""
             while after := self._jobs.recheck(self._lot.path, after):
                 while (status := self._lot.info(0)) is not None and status.uncommitted >= UNSENT_MAX:

@@ -15,7 +15,7 @@ import msgspec
 from coord_celery.cleanup import cleanup
 from coord_celery.definition.hashed_keys import hashed
 from coord_celery.paths import app_path
-from coord_core import Client
+from coord_core import Client, JoinedMember
 
 #: A group has at most this many members, and 512 KiB of metadata.  Further workers run as well, but are not listed.
 WORKERS_MAX = 1_000
@@ -35,6 +35,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     queues: tuple[str, ...] = ()
     #: A digest of the names and options of its guarded tasks; "" in release 0.4.
     definitions: str = ""
+    #: Whether it takes no more messages, and waits for its running tasks.
+    is_stopping: bool = False
 
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":
@@ -76,6 +78,21 @@ def _stable_value(option: Any) -> object:
     return [_stable_value(each) for each in option] if isinstance(option, list | tuple) else str(option)
 
 
-def join_later(app_name: str | None, info: WorkerInfo, client: Client) -> None:
-    """Join in the background, with the client of the worker's session."""
-    cleanup.put("the worker's membership", lambda: client.group(app_path(app_name, "workers")).join(msgspec.json.encode(info), 0))
+class Membership:
+    """A worker's place in its app's group.  Its methods work in the background."""
+
+    def __init__(self, app_name: str | None, info: WorkerInfo) -> None:
+        self._path, self._info = app_path(app_name, "workers"), info
+        self._member: JoinedMember | None = None
+
+    def join_later(self, client: Client) -> None:
+        """Join with the client of the worker's session."""
+
+        def join() -> None:
+            self._member = client.group(self._path).join(msgspec.json.encode(self._info), 0)
+
+        cleanup.put("the worker's membership", join)
+
+    def announce_shutdown(self) -> None:
+        self._info = msgspec.structs.replace(self._info, is_stopping=True)
+        cleanup.put("the worker's shutdown", lambda: self._member and self._member.update(msgspec.json.encode(self._info)))
