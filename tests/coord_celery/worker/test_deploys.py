@@ -29,7 +29,6 @@ def digests():
         digest_of(limit=2, name="load"),
         digest_of(limit=2, key="{host}"),
         digest_of(limit=lambda host: 2),
-        digest_of(limit=lambda host: 3),
         digest_of(rate_limit="1/h"),
         digest_of(rate_limit="1/h", burst=2),
         digest_of(limits=[Limit("crm", limit=2)]),

@@ -6,7 +6,6 @@ Operators see which workers run, and that a task whose worker has left the group
 
 import dataclasses
 import hashlib
-import inspect
 import os
 from typing import Any
 
@@ -67,12 +66,9 @@ def definitions_of(app: Any) -> str:
 
 
 def _stable_value(option: Any) -> object:
-    """Return an option without what differs between processes.  A function is known by its source code."""
+    """Return an option without what differs between processes.  A function is known by its name."""
     if callable(option):
-        try:
-            return inspect.getsource(option)
-        except Exception:  # noqa: BLE001 - it has no source, or its file has changed and cannot be parsed
-            return getattr(option, "__qualname__", type(option).__qualname__)
+        return getattr(option, "__qualname__", type(option).__qualname__)
     if dataclasses.is_dataclass(option):
         return [_stable_value(getattr(option, field.name)) for field in dataclasses.fields(option)]
     return [_stable_value(each) for each in option] if isinstance(option, list | tuple) else str(option)
