@@ -10,10 +10,12 @@
     served.py       P1: every accepted call is served, or reports that it was not
     locked.py       P2: all of a run is under its lock
     plain.py        P3: without a conflict, a coord task is a plain task
+    limits.py       F1: no shared limit or rate is exceeded, and no task starts during a pause
+    waiting.py      F4: a task waits in the cluster, as WAITING
     order.py        calls of one key run in order
     duplicates.py   a call during a run is not sent, if the options say so
 
 The steps only steer towards interesting interleavings.  The checkers never assume that a step had its intended effect: they use
-only the order of the log's lines, so they hold on a machine of any speed.  For the same reason, a seed replays the scenario, but
-not always the interleaving.
+the order of the log's lines, and times only where a delay cannot look like a violation.  So they hold on a machine of any speed.  A
+seed replays the scenario, but not always the interleaving.
 """

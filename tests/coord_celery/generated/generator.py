@@ -1,10 +1,23 @@
 """Generates the scenario of a seed.  Each thousand seeds have one setup, so that neighbouring seeds can share a worker."""
 
 import random
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tests.coord_celery.generated.scenario import COUNTDOWN_S, EXPIRES_S, HOOKS, Call, Scenario, Setup, Step, TaskSpec
+from tests.coord_celery.generated.scenario import (
+    COUNTDOWN_S,
+    EXPIRES_S,
+    HOOKS,
+    LONG_PAUSE_S,
+    SHORT_PAUSE_S,
+    Call,
+    LimitSpec,
+    Scenario,
+    Setup,
+    Step,
+    TaskSpec,
+)
 
 SEEDS_PER_SETUP = 1000
 SETUPS = (
@@ -20,6 +33,9 @@ SETUPS = (
 
 KEY_TYPES = ("str", "str", "int", "tuple", "dict", "datetime", "uuid", "decimal")
 
+#: Limits that never make a task wait.
+_WIDE_LIMITS = (LimitSpec("all", 1000), LimitSpec("wide", 100, rate=1000, burst=1000, per="call", is_weighted=True))
+
 #: The hooks that Celery calls after each outcome of the body.
 _HOOKS_AFTER = {"returns": ("on_success", "after_return"), "raises": ("on_failure", "after_return"), "retries": ("on_retry",)}
 
@@ -31,20 +47,24 @@ def setup_of(seed: int) -> Setup:
 def generate(seed: int) -> Scenario:
     setup = setup_of(seed)
     is_compared = seed % 4 == 3 and not (setup.disaster or setup.has_copies)
-    builder = (_ConflictFreeScenarioBuilder if is_compared else _ConflictScenarioBuilder)(random.Random(seed), setup)
+    kind = _ConflictFreeScenarioBuilder if is_compared else _LimitsScenarioBuilder if seed % 4 == 2 else _ConflictScenarioBuilder
+    builder = kind(random.Random(seed), setup)
     builder.write()
-    task = replace(builder.task, shares=_shared_limit_mode(seed, builder.task))
+    task = builder.task if builder.task.limits else _with_shared_limits(seed, builder.task)
     return Scenario(seed, setup, task, tuple(builder.calls), tuple(builder.steps), is_compared)
 
 
-def _shared_limit_mode(seed: int, task: TaskSpec) -> str | None:
+def _with_shared_limits(seed: int, task: TaskSpec) -> TaskSpec:
+    """Give some tasks shared limits that must not change their behaviour."""
     if task.kind == "limited" and seed % 2 and task.key_form in ("format", "function") and not task.has_limit_function:
-        return "instead"
-    return "beside" if seed % 3 == 1 else None
+        return replace(task, shares_own_limit=True)
+    return replace(task, limits=_WIDE_LIMITS) if seed % 3 == 1 else task
 
 
 class _ScenarioBuilder:
     """Builds a random scenario."""
+
+    KINDS: Mapping[str, float] = {"singleton": 4, "limited": 1}
 
     def __init__(self, rng: random.Random, setup: Setup) -> None:
         self.rng, self.setup = rng, setup
@@ -66,7 +86,7 @@ class _ScenarioBuilder:
         self.steps.append(Step(action, calls))
 
     def _task(self) -> TaskSpec:
-        kind = self.pick(singleton=4, limited=1)
+        kind = self.pick(**self.KINDS)
         celery_options = {name: True for name in ("acks_late", "track_started") if self.chance(0.4)}
         if "acks_late" in celery_options and self.chance(0.4):
             celery_options["reject_on_worker_lost"] = True
@@ -152,7 +172,7 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         if self.task.on_duplicate == "replace" and not self.setup.disaster and self.chance(0.45):
             self.steady_calls()
         if self.chance(0.75) or self.setup.disaster:
-            for _ in range(self.task.limit):
+            for _ in range(self.task.options.get("limit", 1)):
                 self.hold()
         moves = self.rng.randint(2, 4)
         special = self.rng.randrange(moves)
@@ -310,6 +330,52 @@ class _ConflictScenarioBuilder(_ScenarioBuilder):
         if self.chance(0.6):
             self.release()
         self.step("end_disaster")
+
+
+class _LimitsScenarioBuilder(_ConflictScenarioBuilder):
+    """Adds narrow limits and rates, calls of several keys and weights that compete for them, and pauses."""
+
+    KINDS: Mapping[str, float] = {"singleton": 1, "limited": 1}
+
+    def write(self) -> None:
+        self.task = replace(self.task, limits=tuple(self._limit(f"limit{number}") for number in range(self.rng.randint(1, 3))))
+        if self.task.kind == "limited" and self.chance(0.4):
+            options = {name: value for name, value in self.task.options.items() if name not in ("limit", "max_waiting")}
+            self.task = replace(self.task, options=options, key_form="none", has_limit_function=False)
+        elif self.task.kind == "limited" and self.chance(0.4):
+            self.task = replace(self.task, options=self.task.options | {"rate_limit": 5, "burst": self.rng.choice((1, 2))})
+        super().write()
+
+    def _limit(self, name: str) -> LimitSpec:
+        kind = self.pick(limit=3, rate=3, both=1)
+        limit = None if kind == "rate" else self.rng.choice((1, 2, 3, 4))
+        rate, burst = (None, 1) if kind == "limit" else (self.rng.choice((3, 6, 20)), self.rng.choice((1, 2, 4)))
+        return LimitSpec(name, limit, rate, burst, self.rng.choice((None, "tenant")), self.chance(0.6))
+
+    def new_call(self, **given: Any) -> int:
+        return super().new_call(**{"key": self.rng.randrange(4), "cost": self.rng.choice((1, 1, 2, 3)), **given})
+
+    def move(self) -> None:
+        getattr(self, self.pick(many_keys=3, pause=2, conflict=3))()
+
+    def conflict(self) -> None:
+        super().move()
+
+    def many_keys(self) -> None:
+        for _ in range(self.rng.randint(3, 6)):
+            number = self.call()
+        self.seen(number)
+
+    def pause(self) -> None:
+        """After a disaster, a request can take effect late.  So these scenarios have only pauses that end by themselves."""
+        limit, is_long = self.rng.choice(self.task.limits), self.chance(0.5) and not self.setup.disaster
+        key = limit.key_of(Call(0, self.rng.randrange(2))) if self.chance(0.6) else None
+        self.steps.append(Step("pause", (), (limit.name, key, LONG_PAUSE_S if is_long else SHORT_PAUSE_S)))
+        if self.chance(0.5):
+            self.release()
+        getattr(self, self.pick(many_keys=4, single=2, dead_call=2, eager=1))()
+        if is_long:
+            self.steps.append(Step("resume", (), (limit.name, key)))
 
 
 class _ConflictFreeScenarioBuilder(_ScenarioBuilder):

@@ -4,8 +4,9 @@ All processes append to one file for each task.  So if one line precedes another
 something ("made") is written before it, and a line that reports something ("returned", "revoke", "stored") after it.
 
     the caller      made, then returned, raised, or dropped (a commit had nothing to send)
-    the player      revoking, then revoke or terminate; kill, ready (it has seen a result), copy, disaster, restart
-    signals         sent, received, prerun, success, failure, retry, postrun, revoked
+    the player      revoking, then revoke or terminate; kill, ready (it has seen a result), copy, disaster, restart;
+                    pausing, then paused; resuming
+    signals         sent, received (then delayed, if it has an ETA), prerun, success, failure, retry, postrun, revoked
     the task        the name of a hook, or body; then held, if it waits at a gate; then left
     the backend     stored
 """
@@ -134,6 +135,12 @@ class Delivery:
         return next((how for part, how in ends if part == "body" or (part, how) == ("before_start", "raises")), None)
 
     @property
+    def span(self) -> tuple[int, int]:
+        """The positions of the first and the last line of a run's hooks and body."""
+        positions = [line.position for line in self.lines if line.event in (*PARTS, "held", "left")]
+        return positions[0], positions[-1]
+
+    @property
     def body_end(self) -> float:
         return next((line.position for line in self.lines if line.event == "left" and line.detail.startswith("body")), NEVER)
 
@@ -168,6 +175,16 @@ class History:
 
     def runs_of(self, call: Call) -> list[Delivery]:
         return [each for each in self.deliveries if each.call == call.number and each.is_run]
+
+    @cached_property
+    def holders(self) -> list[Delivery]:
+        """The runs that have their own locks and permits.
+
+        An eager call uses those of the run that has made it.  After a kill or an outage, eager calls do not count: they run in the
+        test's process, where nothing stops them when their lease ends.
+        """
+        runs = [each for each in self.deliveries if each.is_run and each.outer is None]
+        return [run for run in runs if not (self.scenario.setup.disaster and self.scenario.calls[run.call].how == "eager")]
 
     def shares_id(self, call: Call) -> bool:
         """Whether another call was given the same task id, so that the stored result may be that of the other."""

@@ -3,6 +3,7 @@
 A violation in a prefix of the log is also a violation in the whole log.
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 
@@ -20,7 +21,11 @@ def check_locked(history: History) -> Iterator[str]:
 def _violations_of_run(history: History, run: Delivery) -> Iterator[str]:
     if run.parts[0].event != "before_start":
         yield "has run without before_start"
-    if history.scenario.task.holds_lock and not history.scenario.setup.disaster:
+    task = history.scenario.task
+    # If a task has only rates, its lock is that of its message.  An eager call has none.
+    has_only_rates = task.limit == math.inf and not any(each.limit for each in task.limits)
+    has_no_lock = has_only_rates and history.scenario.calls[run.call].how == "eager"
+    if task.holds_lock and not (has_no_lock or history.scenario.setup.disaster):
         unlocked = [line.event if line.event in PARTS else line.detail.split()[0] for line in run.lines if line.is_locked is False]
         if unlocked:
             yield f"had no lock in {', '.join(dict.fromkeys(unlocked))}"
@@ -49,17 +54,10 @@ def _previously_stored_state(history: History, moment: Line) -> str | None:
 
 
 def _overlaps(history: History) -> Iterator[str]:
-    """A run counts from the first line of its hooks to the last one.  An eager call is part of the run that has made it."""
     scenario = history.scenario
     if not scenario.task.holds_lock:
         return
-    spans = []
-    for run in history.deliveries:
-        if run.is_run and run.outer is None:
-            positions = [line.position for line in run.lines if line.event in (*PARTS, "held", "left")]
-            spans.append((positions[0], positions[-1], run.call))
-    # Ignore eager calls after a kill or an outage: they run in the test's process, where nothing stops them when their lease ends.
-    spans = [span for span in spans if not (scenario.setup.disaster and scenario.calls[span[2]].how == "eager")]
+    spans = [(*run.span, run.call) for run in history.holders]
     for start, _, call in spans:
         running = [other for begin, end, other in spans if begin < start < end and scenario.key_of(other) == scenario.key_of(call)]
         if len(running) >= scenario.task.limit:

@@ -14,16 +14,20 @@ from typing import IO, Any
 
 import celery.exceptions
 from celery.result import AsyncResult
+from coord_celery import CoordUnavailable, Limit
 
 from tests.coord_celery.generated.calls import Subject, context, result_of, transaction
 from tests.coord_celery.generated.duplicates import check_duplicates
 from tests.coord_celery.generated.history import READY, History, Line, Result, first
+from tests.coord_celery.generated.limits import check_limits
 from tests.coord_celery.generated.locked import check_locked
 from tests.coord_celery.generated.order import check_order
 from tests.coord_celery.generated.plain import check_plain
 from tests.coord_celery.generated.scenario import VISIBILITY_TIMEOUT_S, Call, Scenario
 from tests.coord_celery.generated.served import check_served
 from tests.coord_celery.generated.stage import POOL_SIZE, Servers, Stage, close_gate
+from tests.coord_celery.generated.tasks import limit_of
+from tests.coord_celery.generated.waiting import check_waiting
 from tests.support.dev_cluster import is_running
 
 #: Number of scenarios that run at a time.  Most keep one process of the pool blocked.
@@ -36,6 +40,9 @@ CALL_TIMEOUT_S = 0.5
 #: A call that is not served counts as lost when nothing has happened for this long, in seconds.
 TIMEOUT_S = 60.0
 SETTLE_POLL_S = 0.3
+
+#: The checkers that look at a scenario once, when it has ended.
+_FINAL_CHECKERS = (check_locked, check_order, check_duplicates, check_limits, check_waiting)
 
 
 @dataclass
@@ -63,7 +70,7 @@ def play(seeds: list[int], servers: Servers, directory: Path, timeout_s: float =
         failures = []
         for seed, (player, _) in pairs.items():
             history = History(player.scenario, player.lines())
-            if violations := [*unsettled.get(seed, ()), *check_locked(history), *check_order(history), *check_duplicates(history)]:
+            if violations := [*unsettled.get(seed, ()), *(each for check in _FINAL_CHECKERS for each in check(history))]:
                 failures.append(Failure(player.scenario, list(dict.fromkeys(violations)), history.lines))
         return failures
 
@@ -138,7 +145,7 @@ class Player:
         try:
             self._gates = {call.number: close_gate(self._subject.gate(call.number)) for call in self.scenario.calls if call.hold}
             for step in self.scenario.steps:
-                getattr(self, step.action)(*(self.scenario.calls[number] for number in step.calls))
+                getattr(self, step.action)(*(self.scenario.calls[number] for number in step.calls), *step.arguments)
         except BaseException:
             for barrier in barriers:
                 barrier.abort()
@@ -313,6 +320,19 @@ class Player:
             self._stage.wait_for_commands()
             _wait_up_to(STEP_TIMEOUT_S, lambda: not self._line_of_held_run(call))
         self._gates[call.number].close()
+
+    def pause(self, name: str, key: str | None, seconds: float) -> None:
+        self._log.write("pausing", detail=(name, key, seconds))
+        with contextlib.suppress(*([CoordUnavailable] if self.scenario.setup.disaster else [])):
+            self._limit(name).pause(seconds, key, self._stage.app)
+            self._log.write("paused", detail=(name, key, seconds))
+
+    def resume(self, name: str, key: str | None) -> None:
+        self._log.write("resuming", detail=(name, key))
+        self._limit(name).resume(key, self._stage.app)
+
+    def _limit(self, name: str) -> Limit:
+        return limit_of(self.scenario, next(each for each in self.scenario.task.limits if each.name == name))
 
     def start_backlog(self) -> None:
         self._backlogs.append(self._stage.start_backlog())

@@ -1,5 +1,6 @@
 """The data classes of a scenario.  The player and the workers each generate them from the seed."""
 
+import math
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any
 
@@ -7,6 +8,8 @@ HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 
 #: Short durations in seconds, because a scenario really waits for them.
 EXPIRES_S, COUNTDOWN_S, VISIBILITY_TIMEOUT_S = 0.6, 0.3, 1
+#: A pause that ends by itself, and one that the scenario ends.
+SHORT_PAUSE_S, LONG_PAUSE_S = 0.8, 3600
 
 
 class CompactRepr:
@@ -34,6 +37,27 @@ class Setup(CompactRepr):
 
 
 @dataclass(frozen=True, repr=False)
+class LimitSpec(CompactRepr):
+    """One of a task's `limits`."""
+
+    #: The limit "all" is shared by all scenarios, and any other belongs to one.
+    name: str
+    limit: int | None = None
+    #: Starts a second.
+    rate: float | None = None
+    burst: int = 1
+    #: What has its own permits: each "tenant", which has every second key, or each "call".  None: all calls share them.
+    per: str | None = None
+    is_weighted: bool = False
+
+    def key_of(self, call: "Call") -> str | None:
+        return {None: None, "tenant": f"tenant{call.key % 2}", "call": f"call{call.number}"}[self.per]
+
+    def cost_of(self, call: "Call") -> int:
+        return min(call.cost, self.limit or call.cost, self.burst if self.rate else call.cost) if self.is_weighted else 1
+
+
+@dataclass(frozen=True, repr=False)
 class TaskSpec(CompactRepr):
     """How the task is declared."""
 
@@ -57,9 +81,9 @@ class TaskSpec(CompactRepr):
     context: str | None = None
     #: Whether that class defers calls in a transaction until the commit.
     sends_at_commit: bool = False
-    #: How the task uses shared limits: "beside" its own lock (the shared limits are then never full), "instead" of its own limit,
-    #: or not at all.
-    shares: str | None = None
+    limits: tuple[LimitSpec, ...] = ()
+    #: Whether the option `limit` and the key are given to a `Limit` instead of the task.
+    shares_own_limit: bool = False
 
     @property
     def scope(self) -> str:
@@ -74,8 +98,9 @@ class TaskSpec(CompactRepr):
         return None if self.scope == "queued" else self.options.get("on_conflict", self.options.get("on_full", "wait"))
 
     @property
-    def limit(self) -> int:
-        return self.options.get("limit", 1)
+    def limit(self) -> float:
+        """How many runs a key can have at a time."""
+        return self.options.get("limit", 1 if self.kind == "singleton" else math.inf)
 
     @property
     def holds_lock(self) -> bool:
@@ -117,17 +142,20 @@ class Call(CompactRepr):
     hold: str | None = None
     #: The number of another call, which this call's task function makes while it runs.
     inner: int | None = None
+    #: Its weight, for the limits that have weights.
+    cost: int = 1
 
 
 @dataclass(frozen=True)
 class Step:
-    """A method of `Player`, and the numbers of the calls that it is about."""
+    """A method of `Player`, the numbers of the calls that it is about, and its further arguments."""
 
     action: str
     calls: tuple[int, ...] = ()
+    arguments: tuple[Any, ...] = ()
 
     def __str__(self) -> str:
-        return " ".join((self.action, *map(str, self.calls)))
+        return " ".join((self.action, *map(str, (*self.calls, *self.arguments))))
 
 
 @dataclass(frozen=True)

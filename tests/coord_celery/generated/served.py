@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from tests.coord_celery.generated.history import NEVER, READY, Delivery, History, Line, Result, first, position
-from tests.coord_celery.generated.scenario import Call, value_of
+from tests.coord_celery.generated.scenario import Call, LimitSpec, value_of
 
 SKIPPED = Result("SUCCESS", None)
 CONFLICT = Result("FAILURE", "SingletonConflict")
@@ -26,7 +26,7 @@ def check_served(history: History) -> Iterator[str]:
         if own:
             key = history.scenario.key_of(call.number)
             others = [each for each in attempts if each.call is not call and history.scenario.key_of(each.call.number) == key]
-            violation = _AttemptChecker(own[-1], others).violation()
+            violation = _AttemptChecker(own[-1], others, [each for each in attempts if each.call is not call]).violation()
         else:
             violation = "has run, although it was never made" if history.runs_of(call) else None
         if violation:
@@ -122,10 +122,13 @@ def _attempts(history: History, call: Call) -> list[Attempt]:
 
 
 class _AttemptChecker:
-    """Checks the last attempt of a call.  `others` are the attempts of the other calls with its key."""
+    """Checks the last attempt of a call.
 
-    def __init__(self, attempt: Attempt, others: list[Attempt]) -> None:
-        self.attempt, self.others = attempt, others
+    `others` are the attempts of the other calls with its key, and `of_all_keys` those of all other calls.
+    """
+
+    def __init__(self, attempt: Attempt, others: list[Attempt], of_all_keys: list[Attempt]) -> None:
+        self.attempt, self.others, self.of_all_keys = attempt, others, of_all_keys
         self.history, self.call = attempt.history, attempt.call
         self.task, self.setup = self.history.scenario.task, self.history.scenario.setup
         self.result = self.history.results.get(self.call.number, Result("PENDING"))
@@ -285,22 +288,32 @@ class _AttemptChecker:
             return True
         if self.setup.disaster and (self.history.has("disaster") or self.attempt.is_cut_off):
             return True  # a dead worker keeps its locks until its session expires
-        rivals = self._competing_attempts(self._decision_position())
+        # A rate or a pause is no conflict, and a singleton waits for its shared limits.
+        limits = [each for each in self.task.limits if each.limit] if self.task.kind == "limited" else []
+        return len(self._rivals(self.others)) >= self.task.limit or any(map(self._may_be_full, limits))
+
+    def _may_be_full(self, limit: LimitSpec) -> bool:
+        rivals = [call for call in self._rivals(self.of_all_keys) if limit.key_of(call) == limit.key_of(self.call)]
+        return sum(map(limit.cost_of, (self.call, *rivals))) > limit.limit
+
+    def _rivals(self, among: list[Attempt]) -> set[Call]:
+        """Return the calls that may have run when this one was decided."""
+        rivals = self._competing_attempts(self._decision_position(), among)
         if self.call.after:
             rivals = [each for each in rivals if not each.runs or each.runs[-1].body_end > self.attempt.made.position]
-        return len({each.call.number for each in rivals}) >= self.task.limit
+        return {each.call for each in rivals}
 
     def _decision_position(self) -> float:
         """Return a position by which a worker has decided about this attempt."""
         return max((line.position for line in self.attempt.lines if line.event == "postrun"), default=NEVER)
 
-    def _competing_attempts(self, until: float) -> list[Attempt]:
-        """Return the attempts that were queued or running at some moment from this attempt's call to `until`."""
+    def _competing_attempts(self, until: float, among: list[Attempt] | None = None) -> list[Attempt]:
+        """Return the attempts, by default of this key, that were queued or running between this attempt's call and `until`."""
         made = self.attempt.made
         # With rpc://, only a task's own caller can see its result.  All other callers consider the task running until its lock is
         # released.
         is_blind = self.setup.backend == "rpc"
-        earlier = [each for each in self.others if each.is_sent and each.made.position < until]
+        earlier = [each for each in among or self.others if each.is_sent and each.made.position < until]
         return [each for each in earlier if not each.is_dead_at(made) or (is_blind and each.has_ended_run)]
 
     def _attempts_that_could_substitute(self, until: float) -> list[Attempt]:

@@ -19,7 +19,7 @@ from coord_celery import CoordUnavailable, Limit, LimitedTask, LockLost, Singlet
 from tests.coord_celery.generated.calls import Subject, context, number_in, transaction
 from tests.coord_celery.generated.generator import generate
 from tests.coord_celery.generated.history import first
-from tests.coord_celery.generated.scenario import VISIBILITY_TIMEOUT_S, Call, Scenario, value_of
+from tests.coord_celery.generated.scenario import VISIBILITY_TIMEOUT_S, Call, LimitSpec, Scenario, value_of
 from tests.support.dev_cluster import is_running
 from tests.support.waiting import until
 
@@ -162,11 +162,23 @@ def _guard_options(scenario: Scenario) -> dict[str, Any]:
     keys = {"unique_on": {"unique_on": ("account",)}, "format": {"key": "account-{account}"}, "function": {"key": key}}
     keys |= {"none": {"unique_on": ()}, "all": {"unique_on": None}}
     options = spec.options | keys[spec.key_form] | ({"limit": limit} if spec.has_limit_function else {})
-    if spec.shares == "instead":
+    if spec.shares_own_limit:
         options["limits"] = [Limit(f"own{scenario.seed}", limit=options.pop("limit"), key=options.pop("key"))]
-    elif spec.shares == "beside":
-        options["limits"] = [Limit("all", limit=1000), Limit(f"call{scenario.seed}", limit=100, key="{number}")]
+    elif spec.limits:
+        options["limits"] = [limit_of(scenario, each) for each in spec.limits]
     return options
+
+
+def limit_of(scenario: Scenario, spec: LimitSpec) -> Limit:
+    def key(account, number, **_):
+        return spec.key_of(scenario.calls[number])
+
+    def cost(account, number, **_):
+        return spec.cost_of(scenario.calls[number])
+
+    name = spec.name if spec.name == "all" else f"{spec.name}-{scenario.seed}"
+    functions = ({"key": key} if spec.per else {}) | ({"cost": cost} if spec.is_weighted else {})
+    return Limit(name, limit=spec.limit, rate_limit=spec.rate, burst=spec.burst, **functions)
 
 
 def _task_class(subject: Subject, base: type) -> type:
@@ -353,7 +365,8 @@ def _on_failure(sender, task_id, exception, args, kwargs, **_):
 def _on_received(request, **_):
     if subject := _subject_of(request.task):
         facts = {"task_id": request.id, "retries": request.request_dict["retries"], "detail": request.message.delivery_tag}
-        subject.log.write("received", number_in(request.args, request.kwargs), **facts)
+        for event in ("received", "delayed") if request.eta else ("received",):
+            subject.log.write(event, number_in(request.args, request.kwargs), **facts)
 
 
 @signals.task_revoked.connect

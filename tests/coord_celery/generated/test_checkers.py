@@ -7,12 +7,14 @@ import pytest
 from tests.coord_celery.generated.duplicates import check_duplicates
 from tests.coord_celery.generated.generator import SEEDS_PER_SETUP, SETUPS, generate
 from tests.coord_celery.generated.history import PARTS, History, Line, Log, Result
+from tests.coord_celery.generated.limits import check_limits
 from tests.coord_celery.generated.locked import check_locked
 from tests.coord_celery.generated.order import check_order
 from tests.coord_celery.generated.plain import check_plain
 from tests.coord_celery.generated.player import Player
-from tests.coord_celery.generated.scenario import Call, Scenario, Setup, TaskSpec, value_of
+from tests.coord_celery.generated.scenario import Call, LimitSpec, Scenario, Setup, TaskSpec, value_of
 from tests.coord_celery.generated.served import CONFLICT, SKIPPED, check_served
+from tests.coord_celery.generated.waiting import DELIVERIES_MAX, check_waiting
 
 REVOKED = Result("REVOKED")
 
@@ -64,17 +66,27 @@ def no_run(call, *events, **facts):
     return delivery(call, "prerun", *events, "postrun IGNORED", name="-no-run", **facts)
 
 
+def waits(call, times=1):
+    return [each for time in range(times) for each in delivery(call, "prerun", "stored WAITING", "postrun IGNORED", name=time)]
+
+
+def pause(key=None, seconds=3600):
+    return [line(event, None, ["crm", key, seconds]) for event in ("pausing", "paused")]
+
+
 def success(call):
     return Result("SUCCESS", value_of(call))
 
 
-def history(lines, results=(), calls=(), kind="singleton", **options):
-    """Return a history in which each line takes a second.  `calls` are those that differ from the default."""
+def history(lines, results=(), calls=(), kind="singleton", limits=(), line_s=1, **options):
+    """Return a history in which each line takes `line_s` seconds.  `calls` are those that differ from the default."""
     given = {call.number: call for call in calls}
-    numbers = range(max(each.call for each in lines) + 1)
-    scenario = Scenario(0, Setup("written"), TaskSpec(kind, options), tuple(given.get(each, Call(each)) for each in numbers))
-    lines = [each._replace(position=place, at=place) for place, each in enumerate(lines)]
-    return History(scenario, lines, dict(enumerate(results)), now=len(lines))
+    numbers = range(max(each.call or 0 for each in lines) + 1)
+    scenario = Scenario(
+        0, Setup("written"), TaskSpec(kind, options, limits=limits), tuple(given.get(each, Call(each)) for each in numbers)
+    )
+    lines = [each._replace(position=place, at=place * line_s) for place, each in enumerate(lines)]
+    return History(scenario, lines, dict(enumerate(results)), now=len(lines) * line_s)
 
 
 def violations(checker, *arguments, **options):
@@ -207,6 +219,21 @@ def test_hook_without_the_lock_is_reported():
     assert "no lock in on_success, after_return" in violations(check_locked, start(0) + hooks(0) + end(0, is_locked=False))
 
 
+def test_eager_call_of_a_task_with_only_rates_needs_no_lock():
+    def found(call, limit):
+        return violations(
+            check_locked,
+            start(0) + hooks(0) + delivery(0, "after_return", is_locked=False),
+            calls=[call],
+            kind="limited",
+            limits=[limit],
+        )
+
+    assert found(Call(0, how="eager"), LimitSpec("crm", rate=1)) == ""
+    assert "no lock" in found(Call(0, how="eager"), LimitSpec("crm", 2))
+    assert "no lock" in found(Call(0), LimitSpec("crm", rate=1))
+
+
 def test_checker_reports_hooks_and_states_of_a_message_that_did_not_run():
     assert violations(check_locked, no_run(0, "stored WAITING") + run(0)) == ""
     assert "has called before_start" in violations(check_locked, no_run(0, "before_start"))
@@ -230,6 +257,77 @@ def test_checker_reports_a_duplicate_that_is_sent_during_a_run():
     assert "call 1 was sent during" in violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0))
     assert violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0), rerun_if_dirty=True) == ""
     assert violations(check_duplicates, sent(0) + start(0) + hooks(0) + sent(1) + end(0)) == ""
+
+
+def test_weights_of_running_calls_must_fit_their_limit():
+    lines, calls = start(0) + hooks(0) + start(1) + end(0) + finish(1), [Call(0, cost=2), Call(1, key=1, cost=2)]
+
+    def found(lines, *numbers, **more):
+        return violations(check_limits, lines, calls=calls, limits=[LimitSpec("crm", *numbers, **more)])
+
+    assert "calls 0, 1 have used 4 permits of crm" in found(lines, 3, is_weighted=True)
+    assert "calls 0, 1 have used 2 permits of crm" in found(lines, 1)
+    assert found(lines, 4, is_weighted=True) == found(lines, 3) == found(lines, 1, per="tenant") == found(run(0) + run(1), 1) == ""
+
+
+def test_every_period_has_at_most_the_burst_and_what_the_rate_adds():
+    """From the `prerun` of a run to the first hook of the next one, there are 12 lines.  An idle time saves only the burst."""
+    idle, calls = [line("made", 0)] * 500, [Call(2, key=1, cost=2)]
+    lines = run(0) + idle + run(1) + run(2)
+
+    def found(rate, burst=1, **more):
+        return violations(check_limits, lines, calls=calls, limits=[LimitSpec("crm", None, rate, burst, **more)])
+
+    assert "calls 1, 2 have used 2 starts of crm in 12.000 s" in found(1 / 13)
+    assert "calls 1, 2 have used 3 starts" in found(1 / 13, 2, is_weighted=True)
+    assert found(1 / 12) == found(1 / 13, 2) == found(1 / 13, per="tenant") == ""
+    assert "of the task's own rate" in violations(check_limits, lines, kind="limited", rate_limit=1 / 13, burst=1)
+    assert violations(check_limits, lines, calls=calls, kind="limited", rate_limit=1 / 13, burst=1) == ""
+
+
+def test_runs_that_a_stall_has_brought_together_do_not_exceed_a_rate():
+    lines = start(0)[:1] + [line("made", 1)] * 100 + run(0)[1:] + run(1)
+    assert violations(check_limits, lines, limits=[LimitSpec("crm", rate=1 / 100)]) == ""
+
+
+def test_only_a_run_that_may_have_had_its_grant_starts_during_a_pause():
+    def found(lines):
+        return violations(check_limits, lines, limits=[LimitSpec("crm", 1, per="tenant")])
+
+    resume = [line("resuming", None, ["crm", None])]
+    for lines in (pause(), pause("tenant0"), pause(seconds=4), pause("tenant0") + resume, resume + pause()):
+        assert "call 0 has started during a pause of crm" in found(lines + run(0))
+    for lines in (pause("tenant1"), pause(seconds=3), pause() + resume, pause()[:1]):
+        assert found(lines + run(0)) == ""
+    assert found(run(0)[:1] + pause() + run(0)[1:]) == ""
+
+
+def test_only_a_full_limit_skips_a_call_of_another_key():
+    lines, calls = sent(0) + start(0) + sent(1) + no_run(1) + finish(0), [Call(0, cost=2), Call(1, key=1)]
+
+    def found(limit, kind="limited"):
+        option = "on_full" if kind == "limited" else "on_conflict"
+        return violations(check_served, lines, [success(0), SKIPPED], calls, kind, [limit], **{option: "skip"})
+
+    assert found(LimitSpec("crm", 1)) == found(LimitSpec("crm", 2, is_weighted=True)) == ""
+    for limit in (LimitSpec("crm", 2), LimitSpec("crm", 1, per="tenant"), LimitSpec("crm", rate=0.001)):
+        assert "call 1 was skipped" in found(limit)
+    assert "call 1 was skipped" in found(LimitSpec("crm", 1), "singleton")
+
+
+def test_task_waits_in_the_cluster_as_waiting():
+    assert violations(check_waiting, sent(0) + waits(0) + run(0)) == violations(check_waiting, sent(0) + no_run(0)) == ""
+    assert "has waited, but not as WAITING" in violations(check_waiting, sent(0) + no_run(0) + run(0))
+    sent_back = [*sent(0), *waits(0), line("delayed", 0), *run(0)]
+    assert "has waited in the broker" in violations(check_waiting, sent_back)
+    assert violations(check_waiting, sent_back, calls=[Call(0, countdown=1)]) == ""
+
+
+def test_task_is_delivered_only_a_few_times_unless_its_turns_are_late():
+    often = sent(0) + waits(0, DELIVERIES_MAX) + run(0)
+    assert f"was delivered {DELIVERIES_MAX + 1} times" in violations(check_waiting, often, line_s=0.01)
+    assert violations(check_waiting, sent(0) + waits(0, DELIVERIES_MAX - 1) + run(0), line_s=0.01) == ""
+    assert violations(check_waiting, pause() + often, line_s=0.01) == violations(check_waiting, often, line_s=1) == ""
 
 
 def test_guarded_task_is_compared_with_a_plain_task():
