@@ -5,6 +5,7 @@
 
 import logging
 import random
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
@@ -104,6 +105,10 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
     """If the broker does not accept the message, but still has the original one, let it deliver that again."""
     task, attempt = run.task, int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
     results.store_waiting(run, outcome)
+    if outcome.other not in (None, run.task_id):  # the task that it waits for may itself be waiting for this turn to end
+        with suppress(errors.CoordError):
+            for key in turn_keys(run.headers):
+                parking.unpark(task, key)
     countdown = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10)) * random.uniform(1, 1.5)
     message = TaskMessage.of_run(run.request, {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt})
     try:
