@@ -23,5 +23,7 @@ def check_duplicates(history: History) -> Iterator[str]:
             lines = history.of(call)
             is_during = position(run.lines, "body") < position(lines, "made") < position(lines, "returned") < run.body_end
             is_duplicate = call.how == "apply_async" and scenario.key_of(call.number) == scenario.key_of(run.call)
-            if is_during and is_duplicate and first(lines, "sent"):
+            # A call that expires before its ETA is always sent, and a worker revokes it.
+            can_run = not (call.expires and call.countdown and call.expires <= call.countdown)
+            if is_during and is_duplicate and can_run and first(lines, "sent"):
                 yield f"duplicates: call {call.number} was sent during the run of call {run.call}"

@@ -256,6 +256,8 @@ def test_checker_reports_a_duplicate_that_is_sent_during_a_run():
     assert violations(check_duplicates, sent(0) + start(0) + duplicate(1, 0) + finish(0)) == ""
     assert "call 1 was sent during" in violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0))
     assert violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0), rerun_if_dirty=True) == ""
+    too_late = [Call(1, countdown=2, expires=1)]
+    assert violations(check_duplicates, sent(0) + start(0) + sent(1) + finish(0), calls=too_late) == ""
     assert violations(check_duplicates, sent(0) + start(0) + hooks(0) + sent(1) + end(0)) == ""
 
 
