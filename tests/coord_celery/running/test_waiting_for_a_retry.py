@@ -1,4 +1,4 @@
-"""A message that goes back to the broker until another task has been retried does not hold up that retry."""
+"""A message that meets a retry neither holds it up, nor takes its result away."""
 
 from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 
@@ -17,3 +17,14 @@ def test_joined_task_gives_up_its_turn_while_it_waits_for_a_retry(app, declare, 
     run_next(sync)
     run(sync, sent_back)
     assert (ran, joined.get(timeout=60)) == (["retry"], "retry")
+
+
+def test_redelivered_first_attempt_is_not_skipped_for_its_own_retry(app, declare):
+    sync = declare(scope="running", max_waiting=1, acks_late=True)
+    with lock_of(sync, "a"):
+        result = sync.delay("a", "first")
+        first_attempt = take(sync)
+        sync.apply_async(("a", "retry"), task_id=result.id, retries=1)
+        run_next(sync)
+        run(sync, first_attempt, redelivered=True)
+        assert (result.state, parked(app)) == ("WAITING", 2)

@@ -214,6 +214,8 @@ def _count_waiting(run: Run) -> tuple[int, list[str]]:
     client = run.task.coord_link.client()
     ids = [piece.id for piece in client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)]
     will_run = [each for each in ids if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
+    if is_redelivered(run.request):  # if it were skipped for its own retry, its result would replace that of the retry
+        will_run = [each for each in will_run if run.task_id not in task_ids_of(each)]
     return len(ids) - len(will_run), will_run
 
 
