@@ -1,7 +1,8 @@
 """Checks P3: without a conflict, a coord task gives the same states, hooks, signals and results as a plain task.
 
 Celery sends a retry and the next step of a chain while the run still has its lock, and a caller can see a result before the lock is
-released.  Such a message may have to wait for that moment.  So deliveries that do not run count only for the first call of a key.
+released.  Such a message may have to wait for that moment.  So deliveries that do not run, and the state WAITING, count only for
+the first call of a key.
 """
 
 from collections.abc import Iterator
@@ -25,10 +26,15 @@ def _observed_behaviour(history: History, call: Call) -> dict[str, Any]:
     own = [each for each in history.deliveries if each.call == call.number]
     counted = sorted((each for each in own if each.is_run or (is_first and not each.retries)), key=lambda each: each.retries)
     answer = first(lines, "returned", "raised")
+
+    def counts(line: Any) -> bool:
+        has_waited = (line.event, line.detail) == ("stored", "WAITING") and (line.retries or not is_first)
+        return line.event not in ("held", "left") and not has_waited
+
     return {
         "answer": answer and (answer.event, answer.detail),
         "result": tuple(history.results.get(call.number, ())),
-        "runs": [[_format_line(line) for line in each.lines if line.event not in ("held", "left")] for each in counted],
+        "runs": [[_format_line(line) for line in each.lines if counts(line)] for each in counted],
         "signals in the main process": {
             _format_line(line) for line in lines if line.event in ("revoked", "failure") and not line.delivery
         },

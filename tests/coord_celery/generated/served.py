@@ -256,7 +256,9 @@ class _AttemptChecker:
         made, others = self.attempt.made.position, self._attempts_that_could_substitute(self._decision_position())
         served = [each for each in others if any(run.is_complete and run.lines[-1].position > made for run in each.runs)]
         if served and self.task.on_duplicate == "return":
-            return set().union(*map(_results_of, served))
+            # A spare has another id, and no result to take over.
+            has_spare = any(run.lines[0].task_id != each.answer.task_id for each in served if each.answer for run in each.runs)
+            return set().union(*map(_results_of, served), [Result("FAILURE", "DuplicateTask")] * has_spare)
         return {{"raise": Result("FAILURE", "DuplicateTask")}.get(self.task.on_duplicate, SKIPPED)} if served else set()
 
     def _may_be_skipped(self) -> bool:

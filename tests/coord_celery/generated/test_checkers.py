@@ -341,6 +341,15 @@ def test_guarded_task_is_compared_with_a_plain_task():
     assert "its runs" in "".join(check_plain(history(sent(0) + no_run(0) + run(0), [success(0)]), plain))
 
 
+def test_only_a_later_call_of_a_key_may_be_waiting_for_a_moment_without_a_conflict():
+    def found(waiting):
+        runs = [[*run(call)[:1], *delivery(call, "stored WAITING") * (call == waiting), *run(call)[1:]] for call in (0, 1)]
+        return "".join(check_plain(history(runs[0] + runs[1]), history(run(0) + run(1))))
+
+    assert "call 0 differs in its runs" in found(0)
+    assert found(1) == ""
+
+
 def test_log_leaves_out_a_line_that_is_being_written(tmp_path):
     log = Log(tmp_path / "log")
     log.write("made", 0)
