@@ -2,15 +2,19 @@
 
 import contextlib
 import logging
+import random
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 from coord_celery import Limit, SingletonConflict, limited_task, singleton_task
+from coord_celery.running import admission
 from coord_celery.running.unstarted import abandon
 from coord_celery.waiting.parking import parking_path
 
 from coord_core import errors
 from coord_core.client.jobs import Jobs
-from tests.coord_celery.queued import dispatch, lock_of, parked, run_next, take
+from tests.coord_celery.queued import dispatch, lock_of, parked, run, run_next, take
 
 CRM = Limit("crm", limit=2)
 TOKENS = Limit("tokens", rate_limit="10/d", burst=10, cost=lambda size: size)
@@ -25,7 +29,7 @@ def is_queue_empty(app):
 def make(app, ran):
     def make(decorator, **options):
         @decorator(app, name="work", shared=False, **options)
-        def work(size):
+        def work(size, padding=""):
             ran.append(size)
 
         return work
@@ -40,11 +44,11 @@ def blocked(request, app, make, ran):
 
     def blocked(**options):
         decorator, own = {
-            "lock": (singleton_task, {"scope": "running"}),
+            "lock": (singleton_task, {"scope": "running", "unique_on": ("size",)}),
             "limit": (limited_task, {"limits": [CRM]}),
             "rate": (limited_task, {"rate_limit": "1/d"}),
             "shared rate": (limited_task, {"limits": [TOKENS]}),
-            "cooldown": (singleton_task, {"scope": "running", "cooldown": 3600}),
+            "cooldown": (singleton_task, {"scope": "running", "unique_on": ("size",), "cooldown": 3600}),
             "pause": (limited_task, {"limits": [CRM]}),
         }[request.param]
         work = make(decorator, **own, **options)
@@ -144,3 +148,72 @@ def test_task_goes_back_to_the_broker_until_the_nodes_are_upgraded(app, make, ra
     assert all("upgrade the nodes first" in text for text in (result.info["reason"], caplog.text))
     run_next(work)
     assert (ran, app.coord_link.client().parking(parking_path(app)).info()) == ([1], None)
+
+
+def test_message_that_is_too_large_to_wait_goes_back_to_the_broker_and_does_not_fail(app, blocked):
+    work = blocked(on_unavailable=("raise", "fail"))
+    result = work.apply_async((10, random.Random(0).randbytes(300_000).hex()))
+    run_next(work)
+    assert (result.state, parked(app), is_queue_empty(app)) == ("WAITING", 0, False)
+
+
+@pytest.mark.parametrize("options", [{"on_full": "skip"}, {"max_waiting": 6}])
+def test_options_apply_again_as_soon_as_a_pause_with_a_backlog_has_ended(app, make, monkeypatch, options):
+    monkeypatch.setattr(admission, "BACKLOG_S", 3600)
+    work = make(limited_task, limits=[CRM], **options)
+    CRM.pause(3600, app=app)
+    for _ in range(7):
+        work.delay(1)
+        run_next(work)
+    with app.coord_link.client().semaphore("/crm", 2, permits=2, label="running"):
+        CRM.resume(app=app)
+        result = work.delay(1)
+        run_next(work)
+        assert result.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("how", ["join", "skip", "fail"])
+def test_task_whose_turn_it_is_causes_no_conflict(app, make, ran, how):
+    work = make(singleton_task, scope="running", unique_on=(), on_conflict=how)
+    app.backend.mark_as_done("ending", None)
+    with lock_of(work, 0, label="ending"):
+        work.delay(0)
+        run_next(work)
+    for size in (1, 2, 3):
+        work.delay(size)
+        run_next(work)
+    dispatch(app)
+    run_next(work)
+    assert ran == [1, 2, 3, 0]
+
+
+def test_wait_timeout_counts_if_a_shared_limit_is_full_after_a_holder_that_was_ending(app, make):
+    work = make(singleton_task, scope="running", wait_timeout=0.01, limits=[CRM])
+    app.backend.mark_as_done("ending", None)
+    with app.coord_link.client().semaphore("/crm", 2, permits=2):
+        with lock_of(work, 1, label="ending"):
+            result = work.delay(1)
+            run_next(work)
+        dispatch(app)
+        run_next(work)
+    assert isinstance(result.result, SingletonConflict)
+
+
+def test_task_that_needs_nothing_runs_without_the_cluster(make, ran, monkeypatch):
+    work = make(singleton_task, scope="queued", on_unavailable=("raise", "fail"))
+    work.delay(1)
+    monkeypatch.setattr(Jobs, "acquire", Mock(side_effect=errors.Unavailable("no leader")))
+    run_next(work)
+    assert ran == [1]
+
+
+def test_copy_that_waits_like_a_new_call_is_removed_when_the_original_ends(app):
+    @singleton_task(app, name="work", shared=False, scope="running", until="start", acks_late=True)
+    def work():
+        lock_of(work).acquire()
+        with ThreadPoolExecutor(1) as other:
+            other.submit(run, work, message, redelivered=True).result()
+
+    work.delay()
+    run(work, message := take(work))
+    assert parked(app) == 0

@@ -48,7 +48,8 @@ TABLE = {
     "nor for a join": (singleton(on_conflict="join"), NEW, ENDING, Do.WAIT, None),
     "another project's holder is none": (singleton(on_conflict="skip"), NEW, FOREIGN, Do.WAIT, 1),
     "its tasks may be those that wait": (singleton(), NEW, replace(FOREIGN, shares_queue=True), Do.WAIT, None),
-    "a turn is no conflict": (singleton(on_conflict="fail"), NEW, TURN, Do.WAIT, 1),
+    "a turn is no conflict": (singleton(on_conflict="fail"), NEW, TURN, Do.WAIT, None),
+    "a retry that has waited is not skipped": (singleton(on_conflict="skip"), replace(RETRY, has_waited=True), HELD, Do.WAIT, None),
     "a stand-in joins": (singleton(on_conflict="skip"), replace(NEW, is_stand_in=True), HELD, Do.JOIN, None),
     "a stand-in takes no place": (singleton(), replace(NEW, is_stand_in=True), TURN, Do.REQUEUE, None),
     "a full limit": (limited(max_waiting=3), NEW, FULL, Do.WAIT, 3),
@@ -97,7 +98,7 @@ def test_wait_timeout_counts_for_every_kind_of_wait_and_for_all_together(seen):
 @pytest.mark.parametrize(("how", "do"), [("wait", Do.RETURN), ("skip", Do.RETURN), ("fail", Do.FAIL)])
 def test_task_that_finds_the_queue_full_is_skipped_or_fails(how, do):
     options = singleton(on_conflict=how)
-    assert when_queue_is_full(options, "k", decide(options, NEW, TURN)).do is do
+    assert when_queue_is_full(options, "k", decide(options, NEW, ENDING)).do is do
 
 
 def test_only_an_outage_fails_a_task_with_on_unavailable():

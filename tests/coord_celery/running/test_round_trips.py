@@ -175,7 +175,7 @@ def test_backlog_is_parked_with_one_request_and_starts_with_another(app, sent_re
     assert [name for name in sent_requests if not name.startswith(("Parking", "Unsub"))] == ["AcquireAll", "ReleaseFor"]
 
 
-def test_retry_waits_for_its_earlier_attempt_and_is_not_overtaken_by_a_call_that_would_be_skipped(app, ran):
+def test_retry_that_has_waited_for_its_earlier_attempt_is_not_skipped_for_a_faster_call(app, ran):
     @singleton_task(app, name="task", shared=False, scope="running", on_conflict="skip", unique_on=())
     def task(text):
         ran.append(text)
@@ -183,8 +183,9 @@ def test_retry_waits_for_its_earlier_attempt_and_is_not_overtaken_by_a_call_that
     sent = task.apply_async(("retry",), retries=1)
     with lock_of(task, "", label=sent.id):
         run_next(task)
-    task.delay("new")
-    run_next(task)
+    with lock_of(task, ""):
+        dispatch(app)
+        run_next(task)
     dispatch(app)
     run_next(task)
     assert ran == ["retry"]

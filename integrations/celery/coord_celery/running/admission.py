@@ -59,11 +59,13 @@ _REVOKED_CHECKS_MAX = 100
 #: A duplicate that should copy another task's result can arrive before that task has run.  It is requeued at most this many times,
 #: and then runs its own body.
 _EARLY_REQUEUES_MAX = 5
+#: A task that has gone back to the broker this often, for example because it is too large to be parked, stops giving way to others.
+_REQUEUES_BEHIND_MAX = 3
 
 #: If this many tasks waited for a key this many seconds ago, the next one will wait, too.  So its first request has the message.
 BACKLOG_MIN, BACKLOG_S = 5, 0.5
-#: When this process has last parked a task behind a backlog, and what was in its way, by the app's link and the key.
-_backlogs: dict[tuple[object, str], tuple[float, Seen]] = {}
+#: When this process has last parked a task behind a backlog, and the answer, by the app's link and the key.
+_backlogs: dict[tuple[object, str], tuple[float, Blocked]] = {}
 _BACKLOGS_MAX = 1_000
 
 
@@ -81,9 +83,10 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     except errors.UnsupportedVersion as error:
         logger.error("Task %s[%s] cannot run yet; upgrade the nodes first: %s", run.task.name, run.task_id, error)
         return requeue(run.options, SingletonConflict(run.key, None, "the plugin needs newer nodes: upgrade the nodes first"))
-    except errors.WrongType as error:
-        logger.warning("Task %s[%s] cannot take its limits, and tries again: %s", run.task.name, run.task_id, error)
-        return requeue(run.options, SingletonConflict(run.key, None, str(error)))
+    except (errors.WrongType, errors.LimitExceeded) as error:
+        if not run.demand.key:
+            raise  # the task's own function has raised it
+        return requeue(run.options, SingletonConflict(run.key, None, f"the task cannot wait in the cluster: {error}"))
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         return requeue(run.options, CoordUnavailable(run.key, None, str(error)))
     finally:
@@ -116,33 +119,25 @@ def _check_turn(run: Run) -> Outcome | None:
 def _acquire(run: Run) -> Outcome:
     """Take all needs, or park the message with them, unless the decision is another."""
     message, turn, backlog = _message_of(run), _use_turn(run), (run.task.coord_link, run.demand.key)
-    seen_s, seen = _backlogs.get(backlog, (0.0, None))
-    waiting, idle = None, 0
-    if seen is not None and time.monotonic() < seen_s + BACKLOG_S and not (run.number or message.is_retry):
-        guess = decide(run.options, message, seen)
-        waiting = guess if guess.do is Do.WAIT and guess.waiting_max is None and not is_redelivered(run.request) else None
+    seen_s, answer = _backlogs.get(backlog, (0.0, None))
+    waiting, seen, idle = None, None, 0
+    if answer is not None and time.monotonic() < seen_s + BACKLOG_S and _always_waits(run, message):
+        waiting = decide(run.options, message, _look_at(run, answer))
     for _ in range(_ATTEMPTS):
-        try:
-            answer = _ask(run, turn, None if waiting is None else _prepare_wait(run, waiting, idle))
-        except (errors.LimitExceeded, errors.InvalidRequest) as error:
-            if waiting is None:
-                raise
-            return requeue(run.options, CoordUnavailable(run.key, None, f"the task cannot wait in the cluster: {error}"))
+        if waiting is not None and waiting.do is not Do.WAIT:
+            return waiting
+        answer = _ask(run, turn, None if waiting is None else _prepare_wait(run, waiting, idle))
         if answer is None:
             return RUN
         if answer.reason == "done":
-            if (dropped := run.check_copies()) is not None:
-                return dropped
-            message, waiting = _message_of(run), None
+            waiting, message = run.check_copies(), _message_of(run)
         elif waiting is None or answer.reason == "copy":
             waiting = decide(run.options, message, seen := _look_at(run, answer))
-            if waiting.do is not Do.WAIT:
-                return waiting
         elif answer.is_parked:
             if len(_backlogs) >= _BACKLOGS_MAX:
                 _backlogs.clear()
-            if answer.waiting >= BACKLOG_MIN and seen is not None and not (seen.is_ending or seen.is_foreign):
-                _backlogs[backlog] = time.monotonic(), replace(seen, holder=None if answer.holder is None else answer.holder.label)
+            if answer.waiting >= BACKLOG_MIN:
+                _backlogs[backlog] = time.monotonic(), answer
             return waiting
         elif waiting.waiting_max is not None:
             known, (idle, ahead) = idle, _count_waiting(run)
@@ -151,6 +146,20 @@ def _acquire(run: Run) -> Outcome:
                     _ask(run, "", parking.spare_wait(run.task, run.demand, ahead[0]))
                 return when_queue_is_full(run.options, run.key, waiting)
     return requeue(run.options, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
+
+
+def _always_waits(run: Run, message: Message) -> bool:
+    """Whether the message waits, whatever is in its way."""
+    is_plain = not (run.number or is_redelivered(run.request) or message.is_retry or message.is_stand_in or message.joins)
+    return is_plain and run.options.conflict == "wait" and run.options.waiting_max is None
+
+
+def _overtakes(run: Run) -> bool:
+    """Whether the message takes free room although other tasks wait for it."""
+    options, headers = run.options, run.headers
+    # It has replaced those tasks, or they are no conflict for it.
+    has_no_queue = (CONDITION_HEADER in headers or options.conflict != "wait") and not (options.limits or run.demand.has_rate)
+    return STAND_IN_HEADER not in headers and (has_no_queue or headers.get(ATTEMPT_HEADER, 0) >= _REQUEUES_BEHIND_MAX)
 
 
 def _use_turn(run: Run) -> str:
@@ -179,8 +188,7 @@ def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None
         NO_OWNER,
         demand.needs,
         turn=turn,
-        # A call that has replaced the tasks that wait need not wait for them.
-        overtakes=CONDITION_HEADER in run.headers and not (run.options.limits or STAND_IN_HEADER in run.headers),
+        overtakes=_overtakes(run),
         ordered=demand.ordered,
         route=demand.route,
         done="" if number is None or (wait is not None and wait.replace) else run_record_path(task, number),
@@ -190,7 +198,12 @@ def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None
         wait=wait,
     )
     run.add_fence()
-    answer = Jobs(task.coord_link.client()).acquire(job, run.task_id, run.held)
+    try:
+        answer = Jobs(task.coord_link.client()).acquire(job, run.task_id, run.held)
+    except errors.CoordError:
+        if demand.needs or own_lock:
+            raise
+        return None  # it needs nothing, and its reservation is deleted later
     if isinstance(answer, Blocked):
         run.remove_fence()
         return answer
@@ -222,7 +235,7 @@ def _count_waiting(run: Run) -> tuple[int, list[str]]:
 def _message_of(run: Run) -> Message:
     request, has_waited = run.request, run.parked_header is not None
     deadline, stamp = run.headers.get(DEADLINE_HEADER), stamp_in(vars(request))
-    is_resent = is_second_number(run.number)
+    is_resent, workflow = is_second_number(run.number), WorkflowRun.parse(stamp).path if stamp else ""
     return Message(
         run.task_id,
         run.key,
@@ -236,7 +249,8 @@ def _message_of(run: Run) -> Message:
         has_rate=run.demand.has_rate,
         is_stand_in=standing_in.silent_holder(run) is not None,
         joins=None if has_waited else run.headers.get(JOINED_HEADER),
-        workflow=WorkflowRun.parse(stamp).path if stamp else "",
+        has_one_need=len(run.demand.needs) == 1,
+        workflow=workflow if any(need.path == workflow for need in run.demand.needs) else "",
     )
 
 
@@ -249,13 +263,14 @@ def _look_at(run: Run, answer: Blocked) -> Seen:
     seen = Seen(answer.reason, path, whose, None if answer.holder is None else answer.holder.label)
     if answer.holder is None or seen.holder == run.task_id or need is None:
         return seen
-    if is_own and project.is_other(other := Project.of_owner(answer.holder)):
+    owners, matters = [answer.holder], ending.needs_marker(run) if is_own else options.when_limit_is_full != "wait"
+    if matters and need.limit > 1:
+        owners = [party.owner for party in run.task.coord_link.client().semaphore(path, 1).state(100, 0).holders]
+    if is_own and (other := next(filter(project.is_other, map(Project.of_owner, owners)), None)):
         return replace(seen, holder=None, is_foreign=True, shares_queue=other.app == project.app)
-    if not (ending.needs_marker(run) if is_own else options.when_limit_is_full != "wait"):
+    if not matters:
         return seen
-    holders = [answer.holder.label]
-    if need.kind != LOCK and need.limit > 1:
-        holders = [party.owner.label for party in run.task.coord_link.client().semaphore(path, 1).state(100, 0).holders]
+    holders = [owner.label for owner in owners]
     if not holders or run.task_id in holders or (not is_own and run.headers.get(FOLLOWS_HEADER) in holders):
         return replace(seen, is_ending=True)
     return replace(seen, is_ending=ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders))

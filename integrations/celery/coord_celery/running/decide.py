@@ -108,10 +108,11 @@ class Message:
     may_be_copy: bool = True
     has_parent: bool = False
     has_rate: bool = False
+    has_one_need: bool = True
     is_stand_in: bool = False
     #: The task whose result its publisher has told it to take.
     joins: str | None = None
-    #: The lock of the workflow of which it is a step.
+    #: The lock of the workflow of which it is a step, if it needs that lock itself.
     workflow: str = ""
 
 
@@ -146,15 +147,15 @@ def decide(options: GuardOptions, message: Message, seen: Seen) -> Outcome:
         return requeue(options, SingletonConflict(message.key, message.task_id, "the broker has delivered it twice"))
     if seen.reason == "copy" or (seen.holder == message.task_id and message.may_be_copy and seen.whose is not Whose.SHARED):
         return Outcome(Do.WAIT_FOR_LOCK, path=seen.path, other=message.task_id)
-    if seen.reason == "full" and seen.path == message.workflow:
+    if message.workflow:
         why = "the task is a step of the workflow that has this lock, and would wait for itself"
-        return fail(SingletonConflict(seen.path, None, why))
+        return fail(SingletonConflict(message.workflow, None, why))
     if seen.whose is Whose.KEY and seen.holder != message.task_id:
         if message.is_stand_in and seen.holder is None:
             return requeue(options, SingletonConflict(message.key, None, "a task that has waited goes first"))
         if message.is_stand_in:
             return Outcome(Do.JOIN, path=seen.path, other=seen.holder)
-        if seen.holder is not None and (seen.holder == message.joins or (how == "join" and not seen.is_ending)):
+        if seen.holder is not None and (seen.holder == message.joins or (how == "join" and _is_conflict(message, seen))):
             return Outcome(Do.JOIN, path=seen.path, other=seen.holder, timeout=options.wait_timeout)
     if how in ("skip", "fail") and _is_conflict(message, seen):
         if seen.whose is Whose.SHARED:
@@ -169,15 +170,15 @@ def decide(options: GuardOptions, message: Message, seen: Seen) -> Outcome:
 
 
 def _is_conflict(message: Message, seen: Seen) -> bool:
-    """A task that has waited for a limit is not skipped later: it may have waited for a rate."""
+    """A task that has waited for a limit may have waited for a rate, and a retry for its last attempt.  Both go on waiting."""
     is_another = seen.reason == "full" and seen.holder not in (None, message.task_id) and not seen.is_ending
-    return is_another and (seen.whose is Whose.KEY or not message.has_waited)
+    return is_another and not (message.has_waited and (message.is_retry or seen.whose is not Whose.KEY))
 
 
 def _wait(options: GuardOptions, message: Message, seen: Seen, waiting_max: int | None) -> Outcome:
     """`wait_timeout` counts for all waits of a message together."""
     timeout, deadline = options.wait_timeout, None
-    if seen.is_ending or seen.is_foreign:
+    if (seen.is_ending or seen.is_foreign) and message.has_one_need:
         timeout = None
     elif timeout is None:
         timeout = None if seen.whose is Whose.SHARED else options.parked_s  # at its timeout, a task loses its place in the queue
@@ -196,7 +197,8 @@ def _waiting_max(options: GuardOptions, message: Message, seen: Seen, how: str) 
     # The task that waits may be the first message of a task that was sent again, or belong to the other project.
     if message.is_retry or message.has_waited or message.is_resent or seen.shares_queue:
         return None
-    if seen.reason in _REASONS or (message.has_rate and seen.reason != "full" and seen.whose is not Whose.KEY):
+    is_behind_rate = message.has_rate and seen.whose is not Whose.KEY
+    if seen.reason in _REASONS or (seen.reason == "parked" and (how != "wait" or is_behind_rate)):
         return None
     if seen.whose is Whose.SHARED:
         return options.waiting_at_limit_max if how == "wait" else None

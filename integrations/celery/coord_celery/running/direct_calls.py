@@ -5,6 +5,7 @@ uses what a run in its own thread holds, because it cannot wait until that has e
 """
 
 import contextlib
+import math
 import time
 from collections.abc import Sequence
 from fractions import Fraction
@@ -13,7 +14,7 @@ from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
 from coord_celery.errors import SingletonConflict
 from coord_celery.project import Project
 from coord_celery.running import ending
-from coord_celery.running.decide import RUN, Outcome, fail, skip
+from coord_celery.running.decide import RUN, Outcome, fail, skip, timed_out
 from coord_celery.running.run_state import Phase, Run
 from coord_core import errors
 from coord_core.client.jobs import Jobs, Part
@@ -30,8 +31,11 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
     if not needs:
         return RUN
     client = run.task.coord_link.client()
+    deadline = time.monotonic() + (run.options.wait_timeout or math.inf)
     with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
         while left_s := max((Jobs(client).paused_s(path) for path in {path for need in needs for path in need.pauses}), default=0):
+            if time.monotonic() >= deadline:
+                return timed_out(run.options, run.key)
             time.sleep(min(left_s, _PAUSE_POLL_S))
     run.add_fence()
     gates = [need for need in needs if need.kind != RATE]

@@ -15,7 +15,7 @@ from celery.exceptions import Reject
 
 from coord_celery.adapter.request import DELIVERY, UNREPORTED_END
 from coord_celery.copies import held_long_s, is_delivered_again, record_run, remembered_s, run_record_path
-from coord_celery.errors import CoordUnavailable
+from coord_celery.errors import CoordUnavailable, SingletonConflict
 from coord_celery.messages import (
     ATTEMPT_HEADER,
     Condition,
@@ -91,7 +91,8 @@ def _pass_on(run: Run, outcome: Outcome) -> Outcome:
                 parking.unpark(task, key)
             parking.park(task, outcome.path, timeout=outcome.timeout, joins=outcome.other if outcome.do is Do.JOIN else None)
         except errors.CoordError as error:
-            outcome = requeue(run.options, CoordUnavailable(run.key, None, f"the task cannot wait in the cluster: {error}"))
+            kind = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
+            outcome = requeue(run.options, kind(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
     if outcome.do is Do.REQUEUE:
         outcome = _send_back(run, outcome)
     elif outcome.comes_again:
@@ -225,7 +226,10 @@ def _prevent_copies(run: Run, number: str | None) -> None:
         if number is not None:
             record_run(run.task, run.task.coord_link.client(), number)
         if may_wait and not run.is_call:
-            for key in [run.lock_path] if parked_header is None else turn_keys(run.headers):
+            # A copy waits for the run's own lock.  Without that, it waits like a new call.
+            is_unlocked = run.has_started and run.lock is None and bool(run.demand.needs)
+            of_copies = [run.lock_path] * run.takes_lock + [run.demand.key] * is_unlocked
+            for key in of_copies if parked_header is None else turn_keys(run.headers):
                 parking.unpark(run.task, key)
         if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
             withdraw_number(run.task.coord_link, reservation_path(run.task.name, run.key), run.task_id)
