@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from coord_celery.waiting.parking import parking_path
 
 from tests.support.waiting import until
 
@@ -77,4 +78,7 @@ def test_runs_within_the_burst_allowance_start_without_delay(shop, name):
     for result in [shop.task("paced_after_a_burst").delay(name) for _ in range(3)]:
         result.get(timeout=60)
     fourth = shop.task("paced_after_a_burst").delay(name)
-    until(lambda: fourth.state == "WAITING", "the fourth has to wait")
+    shop.wait_parked(fourth)
+    assert fourth.state == "WAITING"
+    lot = shop.client.parking(parking_path(shop.app))
+    assert any(lot.unpark(key.key, fourth.id) for key in lot.info().keys)  # other tests share the shop
