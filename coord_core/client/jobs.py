@@ -184,7 +184,7 @@ class Jobs:
         return str(self._run(Recheck(self._core.full_path(path), after)).after)
 
     def pause(self, path: str, seconds: float | None, keep_s: float = 0) -> float:
-        """Pause a path, or end its pause with None; return for how many seconds it is paused now."""
+        """Pause a path, or end its pause with None; return how many seconds are left of it, or were."""
         pause_ms = None if seconds is None else round(1000 * seconds)
         return int(self._run(Pause(self._core.full_path(path), pause_ms, round(1000 * keep_s))).left_ms) / 1000
 

@@ -120,7 +120,7 @@ class Blocked(ResultStruct, frozen=True, tag=45):
 class Recheck(OperationStruct, frozen=True, tag=47):
     """Give the first job of each key a turn without room, because its needs may have changed.  Answers `Rechecked`.
 
-    If that job is unparked or comes back without one of its needs, the next one follows, and so on.
+    If that job is unparked, the next one follows, and so on.  So it does after any job that comes back needing less.
     """
 
     path: str
@@ -144,6 +144,7 @@ class Pause(OperationStruct, frozen=True, tag=48):
 
 
 class Paused(ResultStruct, frozen=True, tag=47):
+    #: For a pause that this request has ended: what was left of it.
     left_ms: int
 
 

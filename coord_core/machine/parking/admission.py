@@ -246,7 +246,9 @@ class Admission:
             return None
         queue = lot.queues[key]
         self._parking.remove(lot, queue, piece)
-        if isinstance(piece, Job) and piece.number < piece.queue.doubted and _has_all(operation.needs, piece.terms.needs):
+        if isinstance(piece, Job) and not _has_all(operation.needs, piece.terms.needs):
+            piece.queue.doubted = self._entry.index
+        elif isinstance(piece, Job) and piece.number < piece.queue.doubted:
             piece.queue.doubted = LogIndex(0)
         return queue
 
@@ -370,7 +372,8 @@ def _blocked_by(need: Need) -> Blocked:
 
 
 def _has_all(needs: tuple[Need, ...], former: tuple[Need, ...]) -> bool:
-    return {(need.kind, need.path) for need in needs} >= {(need.kind, need.path) for need in former}
+    amounts = {(need.kind, need.path): need.amount for need in needs}
+    return all(amounts.get((need.kind, need.path), 0) >= need.amount for need in former)
 
 
 def _queue(lot: Lot | None, key: str) -> KeyQueue | None:

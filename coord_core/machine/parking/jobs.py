@@ -106,7 +106,7 @@ class JobQueue(KeyQueue):
         super().__init__(path, key, "", 0)  # `lock_path` is only shown: it is the first need of the job that was parked last
         #: The job that waits in a line.
         self.first: Job | None = None
-        #: The jobs that were parked before this index may have other needs by now (`Recheck`).
+        #: The jobs that were parked before this index may need less by now (`Recheck`).
         self.doubted = LogIndex(0)
 
     def enqueue(self, piece: Piece) -> None:

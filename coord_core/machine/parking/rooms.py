@@ -243,9 +243,10 @@ class Rooms(WithoutHolders):
         if operation.pause_ms:
             room.paused_until_ms = max(room.paused_until_ms, now_ms + operation.pause_ms)
             room.kept_until_ms = max(room.kept_until_ms, room.paused_until_ms + operation.keep_ms)
-        elif operation.pause_ms is None and (left_ms := self.paused_ms(room.path)):
+        left_ms = self.paused_ms(room.path)
+        if operation.pause_ms is None and left_ms:
             room.paused_until_ms, room.kept_until_ms = now_ms, room.kept_until_ms - left_ms
-        return Paused(self.paused_ms(room.path))
+        return Paused(left_ms)
 
     def _query_pause(self, query: PauseInfo) -> PauseState | Failed:
         return failures.check_path(query.path) or PauseState(self.paused_ms(query.path))

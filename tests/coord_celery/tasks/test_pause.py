@@ -51,7 +51,7 @@ def test_pause_of_a_key_has_the_path_that_its_tasks_name(app, team, hashes):
     team.pause("2h", key=7)
     team.pause("1h", key=7)
     assert [paused_hours(app, path) for path in paths] == [0, 2]
-    team.resume(key=7)
+    assert [team.resume(), team.resume(key=7), team.resume(key=7)] == [False, True, False]
     assert [paused_hours(app, path) for path in paths] == [0, 0]
 
 
@@ -90,7 +90,8 @@ def test_pause_needs_no_cluster_in_a_test_of_a_task(monkeypatch):
 def test_commands_pause_and_resume_a_limit_of_the_app(app, team):
     assert invoke(app, "pause", team.name, "2h", "--key", "acme") == (0, f"{team.name} (acme) is paused for 2 h 0 m\n")
     assert invoke(app, "pause", team.root, "1h")[0] == 0
-    assert invoke(app, "resume", team.name)[0] == 0
+    assert invoke(app, "resume", team.name) == (0, f"the pause of {team.name} is over\n")
+    assert "was not paused; a pause of one key" in invoke(app, "resume", team.name)[1]
     assert [paused_hours(app, path) for path in team.pause_paths("acme")] == [0, 2]
 
 

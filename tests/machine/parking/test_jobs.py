@@ -413,7 +413,7 @@ def test_later_end_of_two_pauses_counts_and_a_pause_can_be_ended(scene: Scene) -
     ]
     scene.park("a1", ONE)
     assert scene.log.machine.query(PauseInfo("/pause"), scene.log.time_ms + 100) == PauseState(800)
-    assert scene.program.call(Pause("/pause", None)).result == Paused(0)
+    assert [scene.program.call(Pause("/pause", None)).result.left_ms > 0 for _ in range(2)] == [True, False]
     assert scene.turns() == "a1"
 
 
@@ -472,6 +472,30 @@ def test_recheck_goes_on_if_the_key_of_a_job_stays_and_its_need_is_gone(scene: S
     scene.release(B)
     scene.run("a1")
     assert scene.turns() == "a2"
+
+
+@pytest.mark.parametrize("is_rechecked", [False, True])
+@pytest.mark.parametrize("kind", [PERMITS, RATE])
+def test_jobs_that_have_become_lighter_do_not_wait_for_their_former_amounts(scene: Scene, kind: str, is_rechecked: bool) -> None:
+    light, heavy = (Need(kind, "/x", amount, 4, 1, 3_600_000) for amount in (1, 4))
+    scene.hold(*[A] * is_rechecked)
+    scene.park("a1 a2 a3 a4 a5 a6", *[A] * is_rechecked, heavy, wait=replace(WAIT, replace=True))
+    if is_rechecked:
+        scene.program.call(Recheck(LOT))
+    for name in ("a1", "a2", "a3", "a4"):
+        assert scene.turns() == name
+        assert isinstance(scene.come_back(name, needs=(light,), wait=WAIT), AllGranted)
+    assert scene.turns() == "a5"
+    assert scene.come_back("a5", needs=(light,), wait=WAIT).is_parked
+    assert scene.turns() == ""
+
+
+def test_job_that_has_become_heavier_causes_no_turns(scene: Scene) -> None:
+    scene.park("a1", ONE, wait=replace(WAIT, replace=True))
+    scene.park("a2", TWO)
+    assert scene.turns() == "a1"
+    assert isinstance(scene.come_back("a1", needs=(TWO,), wait=WAIT), AllGranted)
+    assert scene.turns() == ""
 
 
 def test_recheck_handles_the_keys_in_pages() -> None:

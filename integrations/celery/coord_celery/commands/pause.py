@@ -54,5 +54,9 @@ def resume(ctx: click.Context, name: str, key: str | None) -> None:
 
     The pause of a whole limit and those of its keys are separate: each needs its own resume.
     """
-    _find_limit(ctx.obj.app, name, key).resume(key, ctx.obj.app)
-    click.echo(f"the pause of {_describe(name, key)} is over")
+    limit = _find_limit(ctx.obj.app, name, key)
+    if limit.resume(key, ctx.obj.app):
+        click.echo(f"the pause of {_describe(name, key)} is over")
+    else:
+        hint = "; a pause of one key and a pause of all keys each need their own resume" if limit.key else ""
+        click.echo(f"{_describe(name, key)} was not paused{hint}")

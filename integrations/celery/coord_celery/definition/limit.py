@@ -109,9 +109,9 @@ class Limit:
             raise errors.InvalidRequest(f"a pause must be from 0 seconds to a year, not {duration!r}", field="duration")
         return self._set_pause(seconds, key, app)
 
-    def resume(self, key: object = None, app: Celery | None = None) -> None:
-        """End the pause that `pause` has started with the same `key`.  Raises as `pause` does."""
-        self._set_pause(None, key, app)
+    def resume(self, key: object = None, app: Celery | None = None) -> bool:
+        """End the pause that `pause` has started with the same `key`; return False if there is none.  Raises as `pause` does."""
+        return self._set_pause(None, key, app) > 0
 
     def _set_pause(self, seconds: float | None, key: object, app: Celery | None) -> float:
         if app is None:
