@@ -86,7 +86,7 @@ async def test_pause_blocks_a_job_until_it_is_ended(scene: Scene) -> None:
     assert 3_000 < await scene.go(scene.jobs.paused_s, "/pause") <= 3_600
     assert await scene.acquire(wait=Wait(b"")) == Blocked("paused", "/pause", is_parked=True)
     assert await scene.go(scene.jobs.recheck, "/lot") == ""
-    assert await scene.go(scene.jobs.pause, "/pause", None) == 0
+    assert await scene.go(scene.jobs.pause, "/pause", None) > 0
     assert isinstance(await scene.acquire(turn="key"), Taken)
 
 

@@ -266,9 +266,9 @@ class _AttemptChecker:
         if task.on_duplicate == "replace":
             called = position(self.history.of(self.call), "made")
             # `send_task` replaces nothing, so its retry gives way to an older call that is still queued.
-            if self.call.how == "send_task" and self.attempt.retries:
-                if any(other.runs and other.last_start > made.position for other in self.others):
-                    return True
+            gives_way = self.call.how == "send_task" and self.attempt.retries
+            if gives_way and any(other.runs and other.last_start > made.position for other in self.others):
+                return True
             return any(other.is_sent and (other.answer is None or other.answer.position > called) for other in self.others)
         if task.on_conflict == "skip":
             return self._has_conflict()

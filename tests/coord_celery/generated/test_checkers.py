@@ -198,7 +198,7 @@ def test_only_a_newer_call_replaces_a_task():
 
 @pytest.mark.parametrize("how", ["send_task", "apply_async"])
 def test_older_call_replaces_only_the_retry_of_a_call_that_has_replaced_nothing(how):
-    attempt = start(1) + [line("sent", 1, retries=1)] + delivery(1, "left body retries", "on_retry", "postrun RETRY")
+    attempt = [*start(1), line("sent", 1, retries=1), *delivery(1, "left body retries", "on_retry", "postrun RETRY")]
     lines = sent(0) + sent(1) + attempt + run(0) + no_run(1, "stored SUCCESS", retries=1)
     found = violations(check_served, lines, [success(0), SKIPPED], [Call(1, how=how)], on_duplicate="replace")
     assert ("call 1 was skipped" in found) == (how == "apply_async")
