@@ -287,6 +287,7 @@ class PoolChildConnection:
         if self._slot is None:
             self._slot = self._shared_state.claim()
         self._slot.attach(session, attachment)
+        self._write_on_lost_policy()
         self._client, self._session = client, session
 
     def _close_previous_attachment(self, successor: Client, session: int) -> None:

@@ -264,10 +264,11 @@ class Run:
         if self.fence or all(need.kind == RATE for need in self.demand.needs):
             return
         connection = self.connection = self.task.coord_link.connection()
+        session = connection.client().session  # a fence applies to the session that the process is attached to
         fence = self.fence = _FENCES[self.options.on_lost]
         enforce = connection.add_fence(fence, self.key)
         if enforce is not None:
-            self._stop_listening = connection.client().session.on_lock_broken(partial(self._on_lock_broken, enforce))
+            self._stop_listening = session.on_lock_broken(partial(self._on_lock_broken, enforce))
 
     def _on_lock_broken(self, enforce: Callable[[], None], broken: LockBroken) -> None:
         """Treat a break of this run's lock like the end of its lease."""
