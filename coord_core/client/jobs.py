@@ -34,7 +34,7 @@ NO_OWNER = Owner("", 0, "")
 
 def rate_need(path: str, per_s: float, burst: int, amount: int = 1, pauses: tuple[str, ...] = ()) -> Need:
     """Return the need of a rate, with the same numbers as `Client.rate_limiter` sends."""
-    permits, per_ms, _ = parse_rate(per_s, burst)
+    permits, per_ms, burst = parse_rate(per_s, burst)
     return Need(RATE, path, amount, burst, permits, per_ms, pauses)
 
 

@@ -56,6 +56,8 @@ from coord_core.types import RequestNumber
 _GRANTED = RateGranted()
 
 _IDLE_REMOVAL_INTERVAL_MS = 1_000
+#: A snapshot has 64 bits for a level.
+_LEVEL_MIN = -(2**62)
 
 
 class Limiter(Queued):
@@ -107,8 +109,15 @@ class Limiter(Queued):
         if common > RATE_PER_MS_MAX:
             common = RATE_PER_MS_MAX // per_ms * per_ms
         self.widest = max(self.capacity, burst)
-        self.level = self.level * common // self.per_ms
-        self.permits, self.per_ms, self.burst = permits * (common // per_ms), common, burst
+        permits *= common // per_ms
+        level = self.level * common // self.per_ms
+        if level < 0:  # Jobs were charged for a start that is just ahead.  A slower rate must not take longer to make up for that.
+            level = max(level, self.level * permits // self.permits, _LEVEL_MIN)
+        self.level, self.permits, self.per_ms, self.burst = level, permits, common, burst
+
+    def owe(self, units: int) -> None:
+        """Take units that the bucket may not have yet."""
+        self.level = max(_LEVEL_MIN, self.level - units)
 
     def change_in_first_version(self, permits: int, per_ms: int, burst: int) -> None:
         """Change the rate and the burst as version 1 does: permits above the new burst are lost."""
@@ -205,7 +214,8 @@ class Limiters(Claims[Limiter]):
         if not isinstance(limiter, Limiter):
             self._names.add(path, limiter := bucket)
         refill = delay_ms * bucket.permits
-        limiter.level = min(bucket.burst * bucket.per_ms, bucket.level + refill) - amount * bucket.per_ms - refill
+        limiter.level = min(bucket.burst * bucket.per_ms, bucket.level + refill)
+        limiter.owe(amount * bucket.per_ms + refill)
         limiter.as_of_ms = self._entry.time_ms
         self._schedule_or_remove(path, limiter)
 

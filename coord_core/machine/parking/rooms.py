@@ -303,7 +303,7 @@ class Rooms(WithoutHolders):
 
     def charge_pace(self, need: Need) -> None:
         pace = self.pace(need, self.bucket(need))
-        pace.level -= min(need.amount, pace.burst) * pace.per_ms
+        pace.owe(min(need.amount, pace.burst) * pace.per_ms)
         self.touch(need.path).pace = pace
 
     # --- the `Resource` interface -------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ A job that was delivered is in one of these states:
 
 from collections.abc import Mapping
 from functools import partial
+from heapq import nsmallest
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ from coord_core.machine.base.bounds import (
     MOVES_MAX,
     ROUTE_PAUSE_MS_MAX,
     SLICE_EVERY_MS,
+    TURNS_ENDED_MAX,
 )
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
@@ -154,7 +156,7 @@ class Scheduler(WithoutHolders):
 
     def granted_for(self, done: str) -> None:
         """`AcquireFor` has granted a lock for the job with this mark.  That ends its turn."""
-        for job in sorted(self._by_done.get(done, ()), key=attrgetter("number")):
+        for job in nsmallest(TURNS_ENDED_MAX, self._by_done.get(done, ()), key=attrgetter("number")):
             lot = self._tables.look_up(job.queue)
             self.came_back(job)
             self.drop(job)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from coord_core.machine import tear_down
-from coord_core.machine.base.bounds import COLLECT_MS_MIN, DURATION_MS_MAX, KEYS_RECHECKED_MAX
+from coord_core.machine.base.bounds import COLLECT_MS_MIN, DURATION_MS_MAX, KEYS_RECHECKED_MAX, TURNS_ENDED_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import (
     LOCK,
@@ -26,6 +26,7 @@ from coord_core.protocol.jobs import (
     Rechecked,
     Wait,
 )
+from coord_core.protocol.limiters import RATE_PER_MS_MAX, RATE_PERMITS_MAX
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.operations import AcquireFor, Cancel
 from coord_core.protocol.parking import CalledNext, CallNext, Park, ParkingClaim, ParkingCommit, ParkingFetch, ParkingInfo, Unpark
@@ -496,6 +497,24 @@ def test_job_that_has_become_heavier_causes_no_turns(scene: Scene) -> None:
     assert scene.turns() == "a1"
     assert isinstance(scene.come_back("a1", needs=(TWO,), wait=WAIT), AllGranted)
     assert scene.turns() == ""
+
+
+@pytest.mark.parametrize(("fast", "per_ms"), [((1, 10), 60_000), ((RATE_PERMITS_MAX, 1), RATE_PER_MS_MAX)])
+def test_early_start_costs_a_slower_rate_no_more_than_its_delay(scene: Scene, fast: tuple, per_ms: int) -> None:
+    other = Need(RATE, "/other", 1, 1, 1, 300)
+    scene.ask("a1", other)
+    assert scene.ask("b1", other, Need(RATE, "/r", 1, 1, *fast), overtakes=True).delay_ms > 0
+    scene.park("c1", Need(RATE, "/r", 1, 1, 1, per_ms))
+    assert scene.turns_after(per_ms + 300) == "c1"
+
+
+def test_one_grant_ends_a_bounded_number_of_turns() -> None:
+    scene = Scene()
+    scene.log.check_every = 1_000
+    for number in range(TURNS_ENDED_MAX + 1):
+        scene.park(f"a{number}", Need(PERMITS, "/s", 1, 1_000), wait=replace(WAIT, replace=True, done="/done"))
+    scene.worker.call(AcquireFor(LockAcquire("/a", 0, OWNER), "/done"))
+    assert scene.keys()["a"].called == 1
 
 
 def test_recheck_handles_the_keys_in_pages() -> None:
