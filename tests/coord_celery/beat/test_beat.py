@@ -104,6 +104,8 @@ def test_fifty_leaders_die_one_after_the_other_and_no_due_time_is_missed(make_be
     for number in range(50):
         until(lambda: sum(process.poll() is None for process in beats.processes) < 3, "one of three has died", timeout_s=120)
         beats.start(dies=f"{INSTANTS[number % 3]} {(1, 3, 8, 12)[number % 4]}")
+    # A victim that stood behind the survivor would never lead, and never die.
+    until(lambda: {each.pid for each in beats.processes if each.poll() is None} <= {beats.leader()}, "one is left", timeout_s=120)
     survivor = beats.start()
     for victim in beats.processes[:-1]:
         assert victim.wait(120) == -signal.SIGKILL
