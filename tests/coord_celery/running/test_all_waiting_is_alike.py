@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from coord_celery import Limit, SingletonConflict, limited_task, singleton_task
-from coord_celery.running import admission
+from coord_celery.running import admission, direct_calls
 from coord_celery.running.unstarted import abandon
 from coord_celery.waiting.parking import parking_path
 
@@ -217,3 +217,30 @@ def test_copy_that_waits_like_a_new_call_is_removed_when_the_original_ends(app):
     work.delay()
     run(work, message := take(work))
     assert parked(app) == 0
+
+
+class Integer(int):
+    """Like the numbers of NumPy, it cannot be sent as it is, and neither can its sums."""
+
+    def __add__(self, other):
+        return Integer(int(self) + other)
+
+
+def test_options_may_be_numbers_of_a_library(app, make, ran):
+    two = Integer(2)
+    shared = Limit("crm", limit=two, rate_limit="1/d", burst=two, cost=two)
+    work = make(limited_task, limit=two, rate_limit="1/d", burst=two, limits=[shared], max_waiting=two)
+    work.delay(1)
+    run_next(work)
+    with app.coord_link.client().semaphore("/crm", 2):
+        work.delay(2)
+        run_next(work)
+        assert (ran, parked(app)) == ([1], 1)
+
+
+def test_direct_call_does_not_start_in_a_pause_that_has_begun_while_it_waited(app, make, ran, monkeypatch):
+    app.conf.coord_eager, take = True, direct_calls._take
+    monkeypatch.setattr(direct_calls, "_take", lambda *args: CRM.pause(3600, app=app) and take(*args))
+    with pytest.raises(SingletonConflict):
+        make(limited_task, limits=[CRM], wait_timeout=0.01)(1)
+    assert ran == []

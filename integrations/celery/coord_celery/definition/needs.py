@@ -49,7 +49,7 @@ class Demand:
 def demand_of(options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str) -> Demand:
     """`name`, `key`, `limit`: those of the task and its call.  `route`: the broker's queue."""
     path, rate = options.gate_path(name, key), options.starts_a_second
-    own = Need(PERMITS, path, 1, limit) if limit is not None else Need(LOCK, path) if options.locks else None
+    own = Need(PERMITS, path, 1, int(limit)) if limit is not None else Need(LOCK, path) if options.locks else None
     ranked = [(_OWN_LIMIT, own)] if own else []
     ranked += [(_KEYED_RATE, rate_need(rate_path(name, key), rate, options.starts_at_once))] if rate else []
     ranked += [each for use in uses for each in _needs_of(use)]
@@ -71,7 +71,8 @@ def _needs_of(use: Use) -> list[tuple[int, Need]]:
     limit, pauses, is_keyed = use.limit, use.limit.pause_paths(use.key), use.key is not None
     found = []
     if limit.limit is not None:
-        need = Need(LOCK if limit.limit == 1 else PERMITS, shared_path(limit.name, use.key), use.cost, limit.limit, pauses=pauses)
+        size = int(limit.limit)  # it may be an integer of a library
+        need = Need(LOCK if size == 1 else PERMITS, shared_path(limit.name, use.key), use.cost, size, pauses=pauses)
         found.append((_KEYED_LIMIT if is_keyed else _SHARED_LIMIT, need))
     if rate := limit.starts_a_second:
         rank = _KEYED_RATE if is_keyed else _SLOW_SHARED_RATE if rate < _SLOW_RATE else _SHARED_RATE

@@ -32,11 +32,8 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
         return RUN
     client = run.task.coord_link.client()
     deadline = time.monotonic() + (run.options.wait_timeout or math.inf)
-    with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
-        while left_s := max((Jobs(client).paused_s(path) for path in {path for need in needs for path in need.pauses}), default=0):
-            if time.monotonic() >= deadline:
-                return timed_out(run.options, run.key)
-            time.sleep(min(left_s, _PAUSE_POLL_S))
+    if (outcome := _wait_for_pauses(run, deadline)) is not None:
+        return outcome
     run.add_fence()
     gates = [need for need in needs if need.kind != RATE]
     for need in sorted(gates, key=lambda need: (need.path != run.lock_path, need.limit, need.kind == LOCK, need.path)):
@@ -44,7 +41,17 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
             return outcome
     for need in (need for need in needs if need.kind == RATE):
         client.rate_limiter(need.path, Fraction(1000 * need.permits, need.per_ms), need.limit).acquire(need.amount)
-    return RUN
+    return _wait_for_pauses(run, deadline) or RUN  # the holder that it has waited for may have started one
+
+
+def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
+    jobs, paths = Jobs(run.task.coord_link.client()), {path for need in run.demand.needs for path in need.pauses}
+    with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
+        while left_s := max(map(jobs.paused_s, paths), default=0):
+            if time.monotonic() >= deadline:
+                return timed_out(run.options, run.key)
+            time.sleep(min(left_s, _PAUSE_POLL_S))
+    return None
 
 
 def _is_own(run: Run, need: Need) -> bool:

@@ -95,7 +95,7 @@ def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: flo
     id, message = _message_of(task)
     message.headers.update(headers)
     wait, timeout = _wait(task, demand, id, message), _cap_timeout_at_expiry(task, timeout)
-    return id, replace(wait, wait_ms=None if timeout is None else math.ceil(1000 * timeout), waiting_max=waiting_max)
+    return id, replace(wait, wait_ms=None if timeout is None else math.ceil(1000 * timeout), waiting_max=int(waiting_max))
 
 
 def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
