@@ -32,6 +32,7 @@ from coord_core.client.tricks.forced_gc import PeriodicCollector
 from coord_core.errors import CoordError, InvalidRequest
 from coord_core.protocol.elections import ElectionResign, Entered
 from coord_core.protocol.groups import GroupLeave
+from coord_core.protocol.jobs import AllGranted
 from coord_core.protocol.locks import Granted, LockRelease
 from coord_core.protocol.read_write import ReadWriteGranted, ReadWriteRelease
 from coord_core.protocol.remote_calls import WorkCancel, WorkScheduled
@@ -337,7 +338,7 @@ class Driver:
             if future.done():
                 # The caller's task was cancelled and has not run since. Keep the result, so that `withdraw` can release it when the
                 # task runs.
-                if isinstance(outcome, Claimed) or _release_for("", outcome) is not None:
+                if isinstance(outcome, Claimed | AllGranted) or _release_for("", outcome) is not None:
                     self._unclaimed[call] = outcome
             elif isinstance(outcome, CoordError):
                 future.set_exception(outcome)

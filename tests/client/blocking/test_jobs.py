@@ -13,7 +13,7 @@ from coord_core import CoordError, LockLost
 from coord_core.client.jobs import NO_OWNER, Jobs, Taken, rate_need
 from coord_core.client.runtime.driver import Driver
 from coord_core.errors import UnsupportedVersion
-from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, Blocked, Need, Wait
+from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, AllGranted, Blocked, Need, Wait
 from coord_core.protocol.locks import LockBroken
 from coord_core.protocol.revocations import Revocation
 from tests.client.interrupting import interrupt_everywhere
@@ -117,6 +117,23 @@ async def test_call_that_is_cancelled_after_its_grant_has_arrived_holds_nothing(
         return call, future
 
     monkeypatch.setattr(Driver, "submit", submit_and_cancel_at_the_answer)
+    with pytest.raises((asyncio.CancelledError, CoordError)):
+        await scene.acquire()
+    await scene.check_nothing_is_held()
+
+
+async def test_call_that_is_cancelled_just_before_its_grant_arrives_holds_nothing(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve = Driver._resolve_futures
+
+    def cancel_and_resolve(driver: Driver, resolved: list[Any]) -> None:
+        for call, outcome in resolved:
+            if isinstance(outcome, AllGranted):
+                driver._futures[call].cancel()
+        resolve(driver, resolved)
+
+    monkeypatch.setattr(Driver, "_resolve_futures", cancel_and_resolve)
     with pytest.raises((asyncio.CancelledError, CoordError)):
         await scene.acquire()
     await scene.check_nothing_is_held()
