@@ -10,10 +10,11 @@ import json
 import os
 import pickle
 import signal
+import threading
 import time
 from pathlib import Path
 
-from celery import Celery, Task, current_task
+from celery import Celery, Task, current_task, signals
 from celery.exceptions import Reject
 from coord_celery import init_app, limited_task, singleton_task
 from coord_celery.messages import ATTEMPT_HEADER, TaskMessage
@@ -70,6 +71,23 @@ def linger(task, *_):
     gate = task.request.kwargs.get("linger")
     if gate is not None:
         until(Path(gate).exists, "the retry has overtaken")
+
+
+@signals.task_prerun.connect
+def signal_during_request(task, args, **_):
+    """Let the process of the task `signalled` get a signal at its "request" for the lock, or before it sees the "grant"."""
+    if not task.name.endswith(".signalled") or len(args) < 3:
+        return
+    jobs, (_, signum, moment) = importlib.import_module("coord_core.client.jobs").Jobs, args
+    acquire = jobs._acquire
+
+    async def signalled(*arguments):
+        jobs._acquire = acquire
+        answer = await acquire(*arguments) if moment == "grant" else None
+        signal.pthread_kill(threading.main_thread().ident, signum)
+        return answer or await acquire(*arguments)
+
+    jobs._acquire = signalled
 
 
 def log_request(task):
@@ -146,6 +164,10 @@ def declare_tasks(app):
     @singleton_task(app, shared=False, bind=True, unique_on=("name",))
     def guarded(self, name, gate=None):
         return work(self, gate)
+
+    @singleton_task(app, shared=False, bind=True, unique_on=("name",))
+    def signalled(self, name, signum=None, moment=None):
+        return work(self, None)
 
     @singleton_task(app, shared=False, bind=True, unique_on=("name",), on_conflict="skip")
     def guarded_once(self, name, gate=None):

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import celery
@@ -294,10 +293,9 @@ def test_second_delivery_waits_for_the_end_of_the_first(shop, name):
 
 
 def test_retry_waits_for_the_lock_of_its_previous_attempt_instead_of_being_skipped(shop, name):
-    """It waits for the lock while the attempt before it holds it, so no other task can get the lock first."""
     first_attempt = held_under(shop, "guarded_once", name, f"retry-{name}")
     result = shop.task("guarded_once").apply_async((name,), task_id=f"retry-{name}", retries=1)
-    until(first_attempt.waiters, "the retry asks")
+    shop.wait_parked(result)
     first_attempt.release()
     assert result.get(timeout=60)
     assert len(shop.runs_of(name)) == 1
@@ -315,41 +313,24 @@ def test_skipped_task_frees_its_reservation(shop, name):
     assert shop.task("guarded_once").delay(name).id != first.id
 
 
-def test_process_killed_while_it_requests_the_lock_frees_its_reservation(shop, name):
+@pytest.mark.parametrize("moment", ["request", "grant"])
+def test_process_killed_while_it_requests_the_lock_frees_its_reservation(shop, name, moment):
     """The main process deletes the reservation when it reports the task as lost."""
-    lock = held_under(shop, "guarded_once", name, f"asks-{name}")
-    first = shop.task("guarded_once").apply_async((name,), task_id=f"asks-{name}", retries=1)
-    asking = until(lambda: [party for party in lock.waiters() if party.owner.label == first.id], "the task asks")
-    os.kill(asking[0].owner.pid, signal.SIGKILL)
+    first = shop.task("signalled").delay(name, int(signal.SIGKILL), moment)
     with pytest.raises(WorkerLostError):
         first.get(timeout=60)
-    lock.release()
-    assert until_new(shop.task("guarded_once"), first.id, name).get(timeout=60)
+    assert until_new(shop.task("signalled"), first.id, name).get(timeout=60)
 
 
-@pytest.mark.parametrize("is_granted", [False, True], ids=["in the queue", "before the response is read"])
-def test_soft_time_limit_while_acquiring_leaves_nothing_held(shop, name, is_granted):
-    """The test sends the limit's signal itself, to choose the moment."""
-    lock = held_under(shop, "guarded_once", name, f"asks-{name}")
-    result = shop.task("guarded_once").apply_async((name,), task_id=f"asks-{name}", retries=1)
-    pid = until(lock.waiters, "the task asks")[0].owner.pid
-    try:
-        if is_granted:  # only then: any thread of a stopped process can get the signal, and the grant wakes the main thread
-            os.kill(pid, signal.SIGSTOP)
-            until(lambda: subprocess.getoutput(f"ps -o state= -p {pid}").startswith("T"), "its process is stopped")
-            lock.release()
-            assert lock.holder().owner.pid == pid
-        os.kill(pid, SIG_SOFT_TIMEOUT)
-    finally:
-        os.kill(pid, signal.SIGCONT)
+@pytest.mark.parametrize("moment", ["request", "grant"])
+def test_soft_time_limit_while_acquiring_leaves_nothing_held(shop, name, moment):
+    """The process sends itself the limit's signal, to choose the moment."""
+    result = shop.task("signalled").delay(name, int(SIG_SOFT_TIMEOUT), moment)
     with pytest.raises(SoftTimeLimitExceeded):
         result.get(timeout=60)
-    until(lambda: not lock.waiters(), "the task has left the lock's queue")
-    if not is_granted:
-        lock.release()
-    until(lambda: not lock.locked(), "the lock is free")
-    os.kill(pid, 0)  # the process lives, so its death has not freed the lock
+    until(lambda: not shop.lock("signalled", f'name="{name}"').locked(), "the lock is free")
     assert shop.runs_of(name) == []
+    assert until_new(shop.task("signalled"), result.id, name).get(timeout=60)
 
 
 def test_chord_with_a_duplicate_in_its_header_completes(shop, name):
