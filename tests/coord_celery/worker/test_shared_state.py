@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import gc
 import multiprocessing
 import os
 import signal
@@ -88,9 +89,11 @@ def claim_and_hold(path, ready, leave):
 def test_processes_that_claim_at_once_get_different_slots(shared_state):
     context = multiprocessing.get_context("fork")
     ready, leave = context.Semaphore(0), context.Event()
-    children = [context.Process(target=claim_and_hold, args=(str(shared_state.path), ready, leave)) for _ in range(12)]
+    children = [context.Process(target=claim_and_hold, args=(str(shared_state.path), ready, leave), daemon=True) for _ in range(12)]
+    gc.disable()  # a child must not finalize the garbage of other tests, which can wait for their connections
     for child in children:
         child.start()
+    gc.enable()
     for _ in children:
         assert ready.acquire(timeout=60)
     assert sorted(slot.pid for slot in shared_state.occupied()) == sorted(child.pid or 0 for child in children)
