@@ -357,9 +357,11 @@ class SwallowsExit(Scheduler):
 def test_beat_exits_even_if_system_exit_is_swallowed(shop, start_beat):
     """Celery's results send requests to Redis in `__del__`, so a signal sometimes arrives during that method."""
     beat = start_beat(SwallowsExit, tick=TICK)
+    beat.until(lambda: beat.scheduler.sent >= 2, "the signal has come")  # a late tick still publishes all that is due
+    sent = beat.scheduler.sent
     with pytest.raises(SystemExit):
-        beat.wait_published(9)
-    assert len(published(shop)) == 2
+        beat.scheduler.tick()
+    assert len(published(shop)) == sent
     beat.scheduler.close()
     assert shop.client.election("/celery/beat/shop").leader() is None
 

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import sys
 
+import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from coord_celery import singleton_task
 
@@ -11,6 +12,7 @@ from tests.coord_celery.workflows.bench import Bench
 from tests.support.waiting import until
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Python ignores it while it closes a generator
 def test_lock_is_released_whichever_call_of_the_plugin_is_interrupted(app):
     bench, grants, calls = Bench(app), [], []
 
