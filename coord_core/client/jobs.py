@@ -20,7 +20,19 @@ from coord_core.client.resources.lock_handle import RELEASE_ERRORS, AsyncGrant, 
 from coord_core.client.session.session import SessionState
 from coord_core.errors import LockLost
 from coord_core.protocol.base import Owner
-from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, PauseInfo, Recheck
+from coord_core.protocol.jobs import (
+    LABELS_MAX,
+    LOCK,
+    RATE,
+    AcquireAll,
+    AllGranted,
+    Blocked,
+    Expire,
+    Need,
+    Pause,
+    PauseInfo,
+    Recheck,
+)
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
@@ -183,6 +195,12 @@ class Jobs:
         """Recheck the next keys of a lot; return the last one, or "" if there are no more."""
         return str(self._run(Recheck(self._core.full_path(path), after)).after)
 
+    def expire(self, path: str, labels: Sequence[str]) -> None:
+        """End the wait of all jobs of a lot that have one of these labels."""
+        for start in range(0, len(labels), LABELS_MAX):
+            while self._run(Expire(self._core.full_path(path), tuple(labels[start : start + LABELS_MAX]))).count:
+                pass
+
     def pause(self, path: str, seconds: float | None, keep_s: float = 0) -> float:
         """Pause a path, or end its pause with None; return how many seconds are left of it, or were."""
         pause_ms = None if seconds is None else round(1000 * seconds)
@@ -196,5 +214,5 @@ class Jobs:
 
         return self._client.run(ask) / 1000
 
-    def _run(self, operation: Recheck | Pause) -> Any:
+    def _run(self, operation: Recheck | Expire | Pause) -> Any:
         return self._client.run(lambda: self._core.driver().run(operation, operation.path))

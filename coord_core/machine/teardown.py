@@ -36,6 +36,7 @@ def tear_down(machine: Machine, budget: int) -> bool:
             budget -= _drop_claims(index, budget)
     budget -= _drop_rooms(machine._parking.rooms.by_path, budget)
     budget -= _drop_items(machine._parking.scheduler._by_done, budget)
+    budget -= _drop_sorted(machine._parking.scheduler._by_label, budget)
     budget -= _drop_parked(machine._parking.tables, budget)
     streams = machine._streams
     for table in (

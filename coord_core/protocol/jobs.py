@@ -17,6 +17,8 @@ NEEDS_MAX = 128
 PAUSES_MAX = 2
 #: Maximum number of jobs that wait under one key.
 JOBS_WAITING_MAX = 200_000
+#: Maximum number of labels in one `Expire`.
+LABELS_MAX = 100
 #: For how long a turn claims its room: by default, and at most.
 CLAIM_MS_DEFAULT = 2_000
 CLAIM_MS_MAX = 600_000
@@ -56,6 +58,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     replace: bool = False
     #: Its turn also ends when `AcquireFor` is granted with this `done`, as a client of an earlier release does it.
     done: str = ""
+    #: The name by which `Expire` finds it.  Several jobs can have the same.
+    label: str = ""
 
 
 class AcquireAll(OperationStruct, frozen=True, tag=46):
@@ -131,6 +135,18 @@ class Recheck(OperationStruct, frozen=True, tag=47):
 class Rechecked(ResultStruct, frozen=True, tag=46):
     #: The last key that was handled, if there may be more.  Empty: there are none.
     after: str
+
+
+class Expire(OperationStruct, frozen=True, tag=49):
+    """End the wait of the jobs with these labels, under any key, as their `wait_ms` would.  Answers `Expired`."""
+
+    path: str
+    labels: tuple[str, ...]
+
+
+class Expired(ResultStruct, frozen=True, tag=48):
+    #: The number of jobs.  Unless it is 0, there may be more.
+    count: int
 
 
 class Pause(OperationStruct, frozen=True, tag=48):

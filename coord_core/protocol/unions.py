@@ -82,6 +82,7 @@ Operation: TypeAlias = (
     | parking.CallNext
     | jobs.AcquireAll
     | jobs.Recheck
+    | jobs.Expire
     | jobs.Pause
     | streams.Subscribe
     | streams.Unsubscribe
@@ -118,6 +119,7 @@ Result: TypeAlias = (
     | jobs.AllGranted
     | jobs.Blocked
     | jobs.Rechecked
+    | jobs.Expired
     | jobs.Paused
     | streams.Subscribed
     | streams.Joined

@@ -273,13 +273,16 @@ class Shop:
         status = self.client.parking(parking_path(self.app)).info(0)
         return status.pieces if status else 0
 
+    def parked_ids(self):
+        lot = self.client.parking(parking_path(self.app))
+        status = lot.info()
+        return [piece.id for key in (status.keys if status else ()) for piece in lot.waiting(key.key)]
+
     def wait_parked(self, *results):
         """Wait until the cluster has parked these tasks.  Their state changes earlier, when others could still overtake them."""
-        lot = self.client.parking(parking_path(self.app))
 
         def are_parked():
-            status = lot.info()
-            pieces = [piece.id for key in (status.keys if status else ()) for piece in lot.waiting(key.key)]
+            pieces = self.parked_ids()
             return all(any(piece.startswith(result.id) for piece in pieces) for result in results)
 
         until(are_parked, "they wait", poll_s=0.025)

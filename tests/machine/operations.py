@@ -17,7 +17,7 @@ from coord_core.protocol.base import Fence, Owner
 from coord_core.protocol.counters import CounterAdd, CounterSet
 from coord_core.protocol.elections import ElectionEnter, ElectionResign, ElectionTransfer
 from coord_core.protocol.groups import GroupJoin, GroupLeave, GroupRemove, GroupUpdate
-from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, Recheck, Wait
+from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
@@ -381,6 +381,7 @@ def _acquire_all(it: "Everything") -> GeneratedRequest:
         return granted.process, (SemaphoreRelease if "semaphore" in path else LockRelease)(path, granted.answer.token)
     times = draw.choice((None, None, 300)), draw.choice((2, 100)), draw.choice((10, 100, 2_000)), draw.choice((50, 1_000))
     wait = Wait(draw.randbytes(3), *times, draw.choice(("", "", "group")), draw.random() < 0.1, draw.choice(("", it.path("done"))))
+    wait = replace(wait, label=draw.choice(("", "one", "two")))
     needs = tuple({need.path: need for need in (_need(it) for _ in range(draw.randint(1, 3)))}.values())
     if chance < 0.6:
         job = it.among(AcquireAll, lambda job: isinstance(job.answer, Blocked) and job.answer.is_parked).operation
@@ -394,6 +395,10 @@ def _acquire_all(it: "Everything") -> GeneratedRequest:
 
 def _recheck(it: "Everything") -> GeneratedRequest:
     return it.anyone(), Recheck(it.path("parking"), it.random.choice(("", *_JOB_KEYS)))
+
+
+def _expire(it: "Everything") -> GeneratedRequest:
+    return it.anyone(), Expire(it.path("parking", 3), it.random.choice((("one",), ("two", "one"), ("",))))
 
 
 def _pause(it: "Everything") -> GeneratedRequest:
@@ -475,6 +480,7 @@ OPERATIONS: dict[type, "Callable[[Everything], GeneratedRequest]"] = {
     CallNext: _call_next,
     AcquireAll: _acquire_all,
     Recheck: _recheck,
+    Expire: _expire,
     Pause: _pause,
 }
 

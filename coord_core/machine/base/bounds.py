@@ -100,7 +100,8 @@ POSITIONS_MAX = 64
 
 #: Maximum size of the needs of all parked jobs.  They are kept in memory.
 NEEDS_BYTES_MAX = 256 * 1024 * 1024
-#: Maximum number of keys that one `Recheck` handles, and of turns of jobs that one `CallNext` or `AcquireFor` ends.
+#: Maximum number of keys that one `Recheck` handles, and of turns of jobs that one `CallNext` or `AcquireFor` ends, and of waits
+#: that one `Expire` ends.
 KEYS_RECHECKED_MAX = 100
 TURNS_ENDED_MAX = 100
 #: A job gets its turn this long before its rates allow its start, because the turn takes time to reach a worker.

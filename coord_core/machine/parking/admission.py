@@ -33,6 +33,7 @@ from coord_core.protocol.jobs import (
     CLAIM_MS_MAX,
     DELAY_MS_MAX,
     JOBS_WAITING_MAX,
+    LABELS_MAX,
     LOCK,
     NEEDS_MAX,
     PAUSES_MAX,
@@ -41,6 +42,8 @@ from coord_core.protocol.jobs import (
     AcquireAll,
     AllGranted,
     Blocked,
+    Expire,
+    Expired,
     Need,
     Recheck,
     Rechecked,
@@ -86,7 +89,7 @@ class Admission:
 
     @property
     def operations(self) -> Mapping[type[Any], OperationHandler]:
-        return {AcquireAll: self._acquire_all, Recheck: self._recheck}
+        return {AcquireAll: self._acquire_all, Recheck: self._recheck, Expire: self._expire}
 
     def _acquire_all(self, attachment: Attachment, request: RequestNumber, operation: AcquireAll) -> Result:
         if attachment.detached is not None:
@@ -267,7 +270,7 @@ class Admission:
             return None
         terms = terms_of(operation, wait)
         failure = self._tables.check_capacity(lot, size_of(operation.id, wait.message))
-        if (size := self._scheduler.needs_bytes + terms.size + len(wait.done)) > NEEDS_BYTES_MAX:
+        if (size := self._scheduler.needs_bytes + terms.size + len(wait.done) + len(wait.label)) > NEEDS_BYTES_MAX:
             failure = failures.over_limit("bytes of the needs of all parked jobs", NEEDS_BYTES_MAX, size)
         failure = failure or self._names.check_capacity(3, 4 * PATH_BYTES_MAX)  # for the lot, the queue and the job
         found = failure or lot or self._tables.create(operation.path)
@@ -277,7 +280,7 @@ class Admission:
         left = [queue for key in keys if (queue := self._take_out(lot, key, operation)) is not None]
         queue = self._tables.job_queue(lot, operation.path, operation.key)
         job = Job(operation.id, entry.index, queue, terms, Progress())
-        job.since_ms, job.grace_ms, job.done = entry.time_ms, wait.grace_ms, wait.done
+        job.since_ms, job.grace_ms, job.done, job.label = entry.time_ms, wait.grace_ms, wait.done, wait.label
         if former is not None and not former.expired:
             job.position, job.since_ms = former.position, former.since_ms
             if isinstance(former, Job):
@@ -309,6 +312,12 @@ class Admission:
                 return Rechecked(key)
         return Rechecked("")
 
+    def _expire(self, attachment: Attachment, request: RequestNumber, operation: Expire) -> Result:
+        if len(operation.labels) > LABELS_MAX:
+            return failures.over_limit("labels", LABELS_MAX, len(operation.labels))
+        lot = self._names.find(operation.path, Lot)
+        return lot if isinstance(lot, Failed) else Expired(self._scheduler.expire(operation.path, operation.labels))
+
     # --- checks ------------------------------------------------------------------------------------------------------------------
 
     def _check_paths(self, operation: AcquireAll) -> Failed | None:
@@ -336,8 +345,9 @@ def _check(operation: AcquireAll) -> Failed | None:
         return failure
     if not needs:
         return failures.invalid("needs", "must not be empty for a job that waits")
-    if not 0 <= failures.utf8_length(wait.group) <= PIECE_KEY_BYTES_MAX:
-        return failures.invalid("group", f"must be at most {PIECE_KEY_BYTES_MAX} bytes of UTF-8")
+    for name, text in (("group", wait.group), ("label", wait.label)):
+        if not 0 <= failures.utf8_length(text) <= PIECE_KEY_BYTES_MAX:
+            return failures.invalid(name, f"must be at most {PIECE_KEY_BYTES_MAX} bytes of UTF-8")
     if wait.done and (failure := failures.check_path(wait.done)) is not None:
         return failure
     numbers = ("waiting_max", wait.waiting_max, JOBS_WAITING_MAX), ("claim_ms", wait.claim_ms, CLAIM_MS_MAX)

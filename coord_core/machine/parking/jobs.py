@@ -71,7 +71,7 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
 
 
 class Job(Piece):
-    __slots__ = ("collecting", "done", "number", "progress", "queue", "terms")
+    __slots__ = ("collecting", "done", "label", "number", "progress", "queue", "terms")
 
     kind: ClassVar[str] = "job"
 
@@ -83,14 +83,18 @@ class Job(Piece):
         other = queue.waiting[-1] if queue.waiting else None
         self.terms: Terms = other.terms if isinstance(other, Job) and other.terms == terms else terms
         self.progress = progress
-        #: See `Wait.done`.
-        self.done = ""
+        #: See `Wait`.
+        self.done = self.label = ""
         #: Fires when it gives up the needs that it has claimed while it waits.
         self.collecting: Timer | None = None
 
     @property
     def name(self) -> str:
         return f"job:{self.number}"
+
+    @property
+    def needs_bytes(self) -> int:
+        return self.terms.size + len(self.done) + len(self.label)
 
     @property
     def route(self) -> str:
@@ -131,6 +135,7 @@ class JobRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     progress: Progress
     collecting: TimerRow | None
     done: str
+    label: str
 
 
 class JobQueueRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -144,10 +149,8 @@ def job_row(job: Job) -> tuple[JobRow, int]:
     queue, collecting = job.queue, None if job.collecting is None else job.collecting.row()
     # A row can be encoded later, so it needs a copy of what changes.
     progress = msgspec.structs.replace(job.progress)
-    row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done)
-    return row, _JOB_BYTES + sum(
-        map(len, (queue.path, queue.key, job.id, progress.room, progress.contest, job.done))
-    ) + job.terms.size
+    row = JobRow(queue.path, queue.key, job.number, piece_row(job), job.terms, progress, collecting, job.done, job.label)
+    return row, _JOB_BYTES + job.needs_bytes + sum(map(len, (queue.path, queue.key, job.id, progress.room, progress.contest)))
 
 
 def route_path(lot_path: str, route: str) -> str:

@@ -13,7 +13,7 @@ A job that was delivered is in one of these states:
 - *expired*: it is removed with the commit.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from heapq import nsmallest
 from operator import attrgetter
@@ -34,6 +34,7 @@ from coord_core.machine.base.bounds import (
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
 from coord_core.machine.base.snapshot_format import decode
+from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.base.timers import Timer
 from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, job_row
 from coord_core.machine.parking.key_queues import restore_piece
@@ -60,7 +61,7 @@ class Obstacle(NamedTuple):
 
 
 class Scheduler(WithoutHolders):
-    __slots__ = ("_by_done", "_entry", "_names", "_rooms", "_tables", "_timers", "needs_bytes")
+    __slots__ = ("_by_done", "_by_label", "_entry", "_names", "_rooms", "_tables", "_timers", "needs_bytes")
 
     named = Job
     operations: Mapping[type[Any], OperationHandler] = {}
@@ -75,6 +76,8 @@ class Scheduler(WithoutHolders):
         self._rooms = rooms
         #: The jobs that have a turn, by `Job.done`.
         self._by_done: dict[str, set[Job]] = {}
+        #: The jobs that wait and have a label, by their lot's path, their label and their number.
+        self._by_label: SortedList[tuple[str, str, int, Job]] = SortedList()
         #: The size of the terms of all jobs.
         self.needs_bytes = 0
 
@@ -85,9 +88,9 @@ class Scheduler(WithoutHolders):
         queue = job.queue
         self._tables.store_message(self._tables.look_up(queue), job, message)
         self._names.add(job.name, job)
-        self.needs_bytes += job.terms.size + len(job.done)
+        self.needs_bytes += job.needs_bytes
         queue.pieces[job.id], queue.lock_path = job, job.terms.needs[0].path
-        queue.enqueue(job)
+        self._start_waiting(job)
         if wait_ms is not None:
             job.timer = self._timers.set(self._entry.time_ms + wait_ms, partial(self._on_timer, job))
 
@@ -105,7 +108,7 @@ class Scheduler(WithoutHolders):
             self._tables.release_message(lot, job)
         job.timer = self._cancel(job.timer)
         self._names.drop(job.name)
-        self.needs_bytes -= job.terms.size + len(job.done)
+        self.needs_bytes -= job.needs_bytes
         del queue.pieces[job.id]
         if queue.called.pop(job.id, None) is not None and job.done:
             self._by_done[job.done].remove(job)
@@ -162,13 +165,41 @@ class Scheduler(WithoutHolders):
             self.drop(job)
             self._tables.drop_if_empty(job.queue.path, lot)
 
+    def expire(self, path: str, labels: Iterable[str]) -> int:
+        """End the wait of the jobs with these labels, as far as one entry may; return their number."""
+        count = 0
+        for label in labels:
+            while count < TURNS_ENDED_MAX and (not count or self._entry.work_left > 0):
+                found = next(self._by_label.since((path, label)), None)
+                if found is None or found[:2] != (path, label):
+                    break
+                self._entry.effects.work += _work_of(found[-1])
+                self._expire(found[-1])
+                count += 1
+        return count
+
+    def _expire(self, job: Job) -> None:
+        lot = self._tables.look_up(job.queue)
+        self._names.will_change(job.name, job)
+        self._stop_waiting(job)
+        job.expired = True
+        self._tables.deliver(lot, job.queue, job)
+        self.advance(job.queue)
+
     def _start_grace(self, job: Job) -> None:
         """Remember a turn that has no claim for its grace period, which starts when it is committed."""
         job.timer = self._cancel(job.timer)
         if job.committed:
             job.timer = self._timers.set(self._entry.time_ms + job.grace_ms, partial(self._on_timer, job))
 
+    def _start_waiting(self, job: Job) -> None:
+        job.queue.enqueue(job)
+        if job.label:
+            self._by_label.add((job.queue.path, job.label, job.number, job))
+
     def _stop_waiting(self, job: Job) -> None:
+        if job.label:
+            self._by_label.remove((job.queue.path, job.label, job.number))
         if job.progress.room:
             self._leave_line(job)
         del job.queue.waiting[job.queue.ahead_of(job)]
@@ -180,10 +211,7 @@ class Scheduler(WithoutHolders):
         self._timers.count_as(_work_of(job))
         job.timer = None
         if job.delivery is None:
-            self._stop_waiting(job)
-            job.expired = True
-            self._tables.deliver(lot, job.queue, job)
-            self.advance(job.queue)
+            self._expire(job)
         elif job.progress.claims:
             self._set_late(job, is_late=True)
             self._end_claims(job)
@@ -385,9 +413,9 @@ class Scheduler(WithoutHolders):
             queue, lot = _restored_queue(self._tables, row.path, row.key), self._tables.restored(row.path)
             job = queue.pieces[row.piece.id] = Job(row.piece.id, row.number, queue, row.terms, row.progress)
             restore_piece(job, row.piece)
-            job.done = row.done
+            job.done, job.label = row.done, row.label
             if job.delivery is None:
-                queue.enqueue(job)
+                self._start_waiting(job)
             elif not job.expired:
                 self._add_called(job)
             self._tables.restore_message(lot, queue, job)
@@ -407,7 +435,7 @@ class Scheduler(WithoutHolders):
                 room = self._rooms.restored(path)
                 room.claimed += amount
                 room.firm += amount * job.progress.is_firm
-            self.needs_bytes += job.terms.size + len(job.done)
+            self.needs_bytes += job.needs_bytes
             self._names.restore(job.name, job)
         return len(found)
 

@@ -222,11 +222,13 @@ Extended lease_ms revocation
 Revocation index path token waits broken
 AcquireAll path key id owner needs turn overtakes ordered route done queued own_lock checks_label wait
 Need kind path amount limit permits per_ms pauses
-Wait message wait_ms waiting_max claim_ms grace_ms group replace done
+Wait message wait_ms waiting_max claim_ms grace_ms group replace done label
 AllGranted token delay_ms
 Blocked reason path holder waiting is_parked
 Recheck path after
 Rechecked after
+Expire path labels
+Expired count
 Pause path pause_ms keep_ms
 Paused left_ms
 PauseInfo path

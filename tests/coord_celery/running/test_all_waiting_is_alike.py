@@ -8,6 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from coord_celery import Limit, SingletonConflict, limited_task, singleton_task
+from coord_celery.revoked import record_received
 from coord_celery.running import admission, direct_calls
 from coord_celery.running.unstarted import abandon
 from coord_celery.waiting.parking import parking_path
@@ -83,6 +84,18 @@ def test_wait_timeout_ends_the_wait(app, blocked, ran):
     dispatch(app)
     run_next(work)
     assert (type(result.result), parked(app), ran) == (SingletonConflict, 0, [])
+
+
+@pytest.mark.parametrize("task_id", [None, "job/1", "long " * 100], ids=["usual", "own", "long"])
+def test_revoked_task_goes_to_a_worker_at_once(app, blocked, ran, task_id):
+    """The workers would forget the revocation before its turn."""
+    work = blocked()
+    results = [work.apply_async((10,), task_id=each) for each in (f"{task_id}0", task_id)]
+    for _ in results:
+        run_next(work)
+    record_received(app, [*range(150), results[1].id], terminate=False)
+    dispatch(app)
+    assert (take(work).headers["id"], parked(app), ran) == (results[1].id, 1, [])
 
 
 @pytest.mark.parametrize("options", [{"on_full": "skip"}, {"on_full": "fail"}, {"max_waiting": 1}])

@@ -92,15 +92,17 @@ def test_task_fails_after_its_wait_timeout(shop, name, held):
 
 
 def test_task_that_was_revoked_while_it_waited_blocks_no_other_task(shop, name, held):
-    """It is dropped when it is next in the queue, and the next task runs at once, not after `LOST_S`, which is an hour here."""
+    """It ends while the lock is still held, and the next task runs at once, not after `LOST_S`, which is an hour here."""
     first, gate = held("in_turn")
     revoked, next_one = shop.task("in_turn").delay(name), shop.task("in_turn").delay(name)
     shop.wait_parked(revoked, next_one)
+    assert revoked.id in shop.parked_ids()
     shop.revoke(revoked.id)
-    shop.open_gate(gate)
-    assert first.get(timeout=60) < next_one.get(timeout=60)
+    until(lambda: revoked.id not in shop.parked_ids(), "it has left the queue")
     with pytest.raises(TaskRevokedError):
         revoked.get(timeout=60)
+    shop.open_gate(gate)
+    assert first.get(timeout=60) < next_one.get(timeout=60)
 
 
 def test_retry_is_not_skipped_however_many_wait(shop, name):

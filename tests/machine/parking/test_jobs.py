@@ -10,6 +10,7 @@ from coord_core.machine import tear_down
 from coord_core.machine.base.bounds import COLLECT_MS_MIN, DURATION_MS_MAX, KEYS_RECHECKED_MAX, TURNS_ENDED_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import (
+    LABELS_MAX,
     LOCK,
     NEEDS_MAX,
     PERMITS,
@@ -17,6 +18,8 @@ from coord_core.protocol.jobs import (
     AcquireAll,
     AllGranted,
     Blocked,
+    Expire,
+    Expired,
     Need,
     Pause,
     Paused,
@@ -179,6 +182,7 @@ INVALID = {
     "no key": {"key": ""},
     "long route": {"route": "x" * 513},
     "long group": {"wait": replace(WAIT, group="x" * 513)},
+    "long label": {"wait": replace(WAIT, label="x" * 513)},
     "no claim": {"wait": replace(WAIT, claim_ms=0)},
     "long wait": {"wait": replace(WAIT, wait_ms=DURATION_MS_MAX + 1)},
 }
@@ -283,6 +287,25 @@ def test_waiting_job_expires_and_the_next_one_follows(scene: Scene) -> None:
     scene.park("b1", ONE)
     assert scene.turns_after(100) == "a1! b1"
     assert list(scene.keys()) == ["b"]
+
+
+def test_expire_ends_the_wait_of_the_jobs_with_a_label_under_any_key(scene: Scene) -> None:
+    scene.hold(ONE, A)
+    scene.park("a1", TWO, wait=replace(WAIT, label="x", wait_ms=100))
+    scene.park("b1", ONE, wait=replace(WAIT, label="xx"))
+    scene.park("c1", A)
+    scene.park("c2", A, wait=replace(WAIT, label="x"))
+    assert scene.worker.call(Expire("/another", ("x",))).result == Expired(0)
+    assert scene.worker.call(Expire(LOT, ("", "x", "y"))).result == Expired(2)
+    assert scene.turns_after(100) == "a1! c2! b1"
+    assert scene.worker.call(Expire(LOT, ("x", "xx"))).result == Expired(0), "b1 is on its way to a worker"
+
+
+def test_expire_is_bounded(scene: Scene) -> None:
+    scene.hold(A)
+    scene.park(" ".join(f"a{number}" for number in range(TURNS_ENDED_MAX + 1)), A, wait=replace(WAIT, label="x"))
+    assert code(scene.worker.call(Expire(LOT, ("x",) * (LABELS_MAX + 1))).result) == "LimitExceeded"
+    assert [scene.worker.call(Expire(LOT, ("x",))).result.count for _ in range(3)] == [TURNS_ENDED_MAX, 1, 0]
 
 
 def test_job_that_is_parked_twice_waits_once(scene: Scene) -> None:
@@ -562,7 +585,8 @@ def test_replaced_machine_frees_its_jobs_in_small_steps_without_the_garbage_coll
     scene.log.check_every = 1_000
     scene.hold(ONE)
     for number in range(200):
-        scene.ask(f"a{number}", ONE, key=str(number % keys), route="queue", wait=Wait(b"", 9_000, replace=True, done="/done"))
+        wait = Wait(b"", 9_000, replace=True, done="/done", label=str(number))
+        scene.ask(f"a{number}", ONE, key=str(number % keys), route="queue", wait=wait)
     jobs = [job for queue in scene.log.machine.parking.lots[LOT].queues.values() for job in queue.pieces.values()]
     freed = []
     counted = type("Counted", (type(jobs[0]),), {"__slots__": (), "__del__": lambda _: freed.append(1)})

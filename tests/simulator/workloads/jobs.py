@@ -7,7 +7,7 @@ result.
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError
 from coord_core.protocol.base import Owner
-from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Need, Pause, Recheck, Wait
+from coord_core.protocol.jobs import LOCK, RATE, AcquireAll, AllGranted, Blocked, Expire, Need, Pause, Recheck, Wait
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
 from coord_core.protocol.semaphores import SemaphoreRelease
@@ -42,11 +42,12 @@ class JobWorker(ParkingWorker):
             self._schedule_next_action()
 
     def _revoke_task(self) -> None:
-        self._schedule_next_action()
+        """End the wait of all tasks of one key."""
+        self._call(Expire(LOT, (self._rng.choice(list(NEEDS)),)), lambda _: self._schedule_next_action())
 
     def _run_task(self, turn: str, name: str) -> None:
         key, process, is_finishing = name.partition(" ")[0], self._process, self._shared_records.is_finishing
-        wait = Wait(name.encode(), self._rng.choice((None,) * 9 + (2_000,)), claim_ms=CLAIM_MS, grace_ms=GRACE_MS)
+        wait = Wait(name.encode(), self._rng.choice((None,) * 9 + (2_000,)), claim_ms=CLAIM_MS, grace_ms=GRACE_MS, label=key)
         owner, own_lock, is_ordered = Owner("simulated", 1, name), f"/jobs/own/{name}", NEEDS[key][0].kind == LOCK
         job = AcquireAll(
             LOT, key, name, owner, NEEDS[key], turn, False, is_ordered, "broker", done_path(name), None, own_lock, wait=wait

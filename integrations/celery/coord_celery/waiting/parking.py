@@ -17,6 +17,7 @@ array: body, headers, options, and with a signing key the signature.  Release 0.
 
 import math
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 from uuid import UUID
@@ -49,6 +50,7 @@ from coord_celery.messages import (
 from coord_celery.paths import app_path, parked_id, spare_id
 from coord_celery.signing import Keyring
 from coord_core import ParkingLot, errors
+from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import CLAIM_MS_DEFAULT, Wait
 from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
 
@@ -95,7 +97,8 @@ def wait_of(task: Task, demand: Demand, headers: dict[str, Any], *, timeout: flo
     id, message = _message_of(task)
     message.headers.update(headers)
     wait, timeout = _wait(task, demand, id, message), _cap_timeout_at_expiry(task, timeout)
-    return id, replace(wait, wait_ms=None if timeout is None else math.ceil(1000 * timeout), waiting_max=int(waiting_max))
+    wait_ms = None if timeout is None else math.ceil(1000 * timeout)
+    return id, replace(wait, wait_ms=wait_ms, waiting_max=int(waiting_max), label=_label_of(task.request.id))
 
 
 def spare_wait(task: Task, demand: Demand, waiting_id: str) -> tuple[str, Wait]:
@@ -124,6 +127,15 @@ def park(task: Task, lock: str, *, timeout: float | None, joins: str | None = No
     stored, timeout = _encode_for_parking(task, message, key, id), _cap_timeout_at_expiry(task, timeout)
     if _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000) is None:
         raise errors.LimitExceeded("no more tasks can wait for this lock")
+
+
+def end_waits(app: Celery, task_ids: Iterable[object]) -> None:
+    """Send these tasks to a worker now, if they wait for their needs.  Raises `CoordError`."""
+    Jobs(app.coord_link.client()).expire(parking_path(app), [*map(_label_of, task_ids)])
+
+
+def _label_of(task_id: object) -> str:
+    return parked_id(str(task_id), 0, 0)
 
 
 def unpark_spare(task: Task, key: str) -> None:
