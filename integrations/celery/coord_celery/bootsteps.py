@@ -24,7 +24,7 @@ from coord_celery.link import AppLink
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
-from coord_celery.revoked import record_received
+from coord_celery.running.unstarted import on_revoke_received
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
 from coord_celery.waiting.task_dispatcher import TaskDispatcher
@@ -68,7 +68,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
         self._prepare_tasks(worker, settings)
-        wrap_received_commands(record_received)
+        wrap_received_commands(on_revoke_received)
         # With `-O fast`, the order of arrival is not enforced: a task can wait in a busy pool process while later tasks start.
         directory = None if self._shared_state is None else self._shared_state.path.parent
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)

@@ -6,9 +6,6 @@ then the task looks as if it would run.
 The process that revokes a task writes its id before `revoke` returns.  Workers write it too, because the command may come from
 another program.  A record that is wrong costs only one more run.
 
-A worker that gets the command also ends the task's wait in the cluster.  So the message comes while the workers still remember the
-id, and a revoked task keeps no other one waiting.
-
 The ids are spread over `_BUCKETS` values, which keep the last `_IDS_MAX` each.  So a namespace stores at most 230 KB.
 """
 
@@ -24,7 +21,6 @@ from celery.utils.functional import maybe_list
 
 from coord_celery.cleanup import cleanup
 from coord_celery.paths import WORKFLOW_TASK
-from coord_celery.waiting.parking import end_waits
 from coord_core import Client, Versioned, errors
 
 logger = logging.getLogger("coord.celery")
@@ -104,35 +100,33 @@ def _split_entries(content: bytes) -> list[bytes]:
 
 
 def record_sent(app: Celery, task_id: Any, *, terminate: bool) -> None:
-    """Record the tasks of a command that this process has sent.  Never raises an error of the cluster."""
-    if not _has_guarded_tasks(app):
+    """Record the tasks of a command that this process has sent."""
+    _record_revoked(app, task_id, terminate=terminate, waits=True)
+
+
+def record_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
+    """Record the tasks of a command that this worker has received, in the background."""
+    _record_revoked(app, task_id, terminate=terminate, waits=False)
+
+
+def has_guarded_tasks(app: Celery) -> bool:
+    guarded = (task for name, task in app.tasks.items() if name != WORKFLOW_TASK and hasattr(task, "coord_options"))
+    return not app.conf.task_always_eager and any(guarded)
+
+
+def _record_revoked(app: Celery, task_id: Any, *, terminate: bool, waits: bool) -> None:
+    """Record one task or a list of them, if the app has singleton or limited tasks.  Never raises an error of the cluster."""
+    if not has_guarded_tasks(app):
         return
     task_ids = list(maybe_list(task_id) or ())
 
     def act() -> None:
         record(app.coord_link.client(), task_ids, terminate=terminate)
 
-    if app.coord_link.must_not_block:
+    if not waits or app.coord_link.must_not_block:
         cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)
         return
     try:
         act()
     except (errors.CoordError, ImproperlyConfigured) as error:
         logger.warning("coord learns only from a worker that %d tasks are revoked: %s", len(task_ids), error)
-
-
-def record_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
-    """Record the tasks of a command that this worker has received, and end their waits, in the background."""
-    task_ids = list(maybe_list(task_id) or ())
-
-    def act() -> None:
-        record(app.coord_link.client(), task_ids, terminate=terminate)
-        end_waits(app, task_ids)
-
-    if _has_guarded_tasks(app):
-        cleanup.put(f"the record of {len(task_ids)} revoked tasks", act)
-
-
-def _has_guarded_tasks(app: Celery) -> bool:
-    guarded = (task for name, task in app.tasks.items() if name != WORKFLOW_TASK and hasattr(task, "coord_options"))
-    return not app.conf.task_always_eager and any(guarded)

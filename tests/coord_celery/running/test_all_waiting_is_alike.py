@@ -8,9 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 from coord_celery import Limit, SingletonConflict, limited_task, singleton_task
-from coord_celery.revoked import record_received
 from coord_celery.running import admission, direct_calls
-from coord_celery.running.unstarted import abandon
+from coord_celery.running.unstarted import abandon, on_revoke_received
 from coord_celery.waiting.parking import parking_path
 
 from coord_core import errors
@@ -93,7 +92,7 @@ def test_revoked_task_goes_to_a_worker_at_once(app, blocked, ran, task_id):
     results = [work.apply_async((10,), task_id=each) for each in (f"{task_id}0", task_id)]
     for _ in results:
         run_next(work)
-    record_received(app, [*range(150), results[1].id], terminate=False)
+    on_revoke_received(app, [*range(150), results[1].id], terminate=False)
     dispatch(app)
     assert (take(work).headers["id"], parked(app), ran) == (results[1].id, 1, [])
 

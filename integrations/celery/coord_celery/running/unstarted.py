@@ -5,18 +5,21 @@ It reads them from the message's headers, because the main process cannot calcul
 the cluster are made in the background.
 """
 
+from functools import partial
 from typing import Any
 
 from celery import Celery, states
 from celery.app.task import Context
+from celery.utils.functional import maybe_list
 
+from coord_celery import revoked
 from coord_celery.cleanup import cleanup
 from coord_celery.messages import Reservation, WindowHeader, may_share_id, number_of, own_headers, turn_keys
 from coord_celery.pool import arrival_order
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon_reservation
 from coord_celery.running.results import stored_state
-from coord_celery.waiting.parking import parking_path, piece_id
+from coord_celery.waiting.parking import end_waits, parking_path, piece_id
 
 
 def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, error: BaseException | None = None) -> None:
@@ -43,6 +46,17 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
 
     if request.id is not None and (reservation or window or turns or is_forwarded):
         cleanup.put(f"the reservation and the turn of task {request.id}", act)
+
+
+def on_revoke_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
+    """Record the tasks of a command that this worker has received, and end their waits in the cluster.
+
+    So their messages come while the workers still remember the ids, and a revoked task keeps no other one waiting.
+    """
+    revoked.record_received(app, task_id, terminate=terminate)
+    if revoked.has_guarded_tasks(app):
+        task_ids = list(maybe_list(task_id) or ())
+        cleanup.put(f"the waits of {len(task_ids)} revoked tasks", partial(end_waits, app, task_ids))
 
 
 def keeps_result(request: Any) -> bool:
