@@ -10,8 +10,10 @@ import pytest
 from celery import chord
 from celery.exceptions import NotRegistered
 from coord_celery import LockLost, singleton_workflow
+from coord_celery.pool.shared_state import process_started
 
 from tests.coord_celery.earlier_release import environment_of
+from tests.coord_celery.processes import is_running
 from tests.coord_celery.workflows.step_log import STEPS, assert_calls_do_not_overlap, log_of, started, step, wait_free
 from tests.support.cluster.releases import released
 from tests.support.tiers import slow
@@ -118,8 +120,10 @@ def test_long_step_keeps_the_lock_as_long_as_it_can_renew_the_lease(shop):
     until(lambda: log_of(shop, call="long")[-1]["at"] > began + 13e9, "the step has run for longer than hold")
     shop.open_gate(gate)
     pid = started(shop, "blocks")[0]["pid"]
+    since = process_started(pid)
+    assert is_running(pid, since)
     assert second.get(timeout=60) == "next"
-    assert not Path(f"/proc/{pid}").exists()
+    assert not is_running(pid, since)  # Celery may not have reaped it yet
     assert first.state == "FAILURE"
     assert_calls_do_not_overlap(shop)
 
