@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coord_core.machine import VERSION_MAX, Applied, Machine
+from coord_core.machine.parking.jobs import JobQueue
 from coord_core.protocol.commands import ExpireSession, OpenSession, SetMachineVersion, Tick
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import LimiterInfo
@@ -206,9 +207,17 @@ class World:
     def watch_room(self, since_ms: dict[Task, int] | None = None) -> None:
         """From now on, look four times a second for tasks that wait although they have room and an idle worker."""
         waiting = [task for task in self.tasks.values() if task.started_ms is None and not task.end and task.route.idle]
+        behind = self._behind_a_new_probe()
+        waiting = [task for task in waiting if task.id not in behind]
         ready = {task: (since_ms or {}).get(task, self.now_ms) for task in waiting if all(map(self._has_room, self._needs(task)))}
         self.unused = max([self.unused, *((self.now_ms - first_ms, task.id) for task, first_ms in ready.items())])
         self.after(250, self.watch_room, ready)
+
+    def _behind_a_new_probe(self) -> set[str]:
+        """After a deploy, a queue gives out its tasks one trip after the other.  Return those of the queues that are doing so."""
+        queues = [queue for queue in self.machine.parking.lots[LOT].queues.values() if isinstance(queue, JobQueue)]
+        probes = [job for queue in queues for job in queue.called.values() if job.progress.is_probe]
+        return {job.id for probe in probes if self.now_ms - probe.progress.called_ms < 1_000 for job in probe.queue.waiting}
 
     def starts(self, since_ms: int = 0, until_ms: int = DAY_MS) -> list[Task]:
         """Return the tasks that have started in this time, in order."""

@@ -111,7 +111,7 @@ def test_no_kind_of_task_starves_under_endless_load(seed: int) -> None:
 
 
 @pytest.mark.quick(0, more=1)
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(40), 528123230])  # the last one removes a lock with a long queue and slow trips
 def test_all_tasks_start_soon_and_without_many_trips(seed: int) -> None:
     check_without_faults(seed)
 
