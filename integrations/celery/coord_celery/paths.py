@@ -161,6 +161,11 @@ def app_path(app_name: str | None, leaf: str) -> str:
     return f"{APPS}/{_segment(app_name or '', NAME_BYTES_MAX)}/{leaf}"
 
 
+def lot_path(app_name: str | None) -> str:
+    """Return the path of the parking lot for an app's tasks."""
+    return app_path(app_name, "waiting")
+
+
 def replies_path(task_id: str) -> str:
     return f"/celery/replies/{_segment(task_id, ID_BYTES_MAX)}"
 

@@ -170,7 +170,8 @@ def test_second_delivery_waits_for_as_long_as_the_first_runs(shop, name, held, d
     first, gate = held("in_turn_impatiently")
     deliver_again(first)
     shop.wait_parked(first)
-    time.sleep(1)  # sleep for twice the task's `wait_timeout`
+    with pytest.raises(SingletonConflict, match="did not come within"):  # a later call waits for the whole `wait_timeout`
+        shop.task("in_turn_impatiently").delay(name).get(timeout=60)
     shop.wait_parked(first)
     assert first.state == states.PENDING
     shop.open_gate(gate)

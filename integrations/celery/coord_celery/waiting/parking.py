@@ -47,7 +47,7 @@ from coord_celery.messages import (
     new_number,
     number_of,
 )
-from coord_celery.paths import app_path, parked_id, spare_id
+from coord_celery.paths import lot_path, parked_id, spare_id
 from coord_celery.signing import Keyring
 from coord_core import ParkingLot, errors
 from coord_core.client.jobs import Jobs
@@ -84,7 +84,7 @@ class Location:
 
 def parking_path(app: Celery) -> str:
     """Return the path of the parking lot for this app's tasks."""
-    return app_path(app.main, "waiting")
+    return lot_path(app.main)
 
 
 def location_of(app: Celery, key: str, id: str) -> Location:

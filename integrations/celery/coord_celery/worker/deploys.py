@@ -9,7 +9,7 @@ import hashlib
 import logging
 import threading
 
-from coord_celery.paths import app_path
+from coord_celery.paths import app_path, lot_path
 from coord_celery.worker.membership import WorkerInfo
 from coord_core import Client, errors
 from coord_core.client.jobs import Jobs
@@ -30,7 +30,7 @@ class DeployWatch:
     """A thread that runs while the dispatcher is active: `with DeployWatch(app.main, client): ...`."""
 
     def __init__(self, app_name: str | None, client: Client) -> None:
-        self._jobs, self._lot = Jobs(client), client.parking(app_path(app_name, "waiting"))
+        self._jobs, self._lot = Jobs(client), client.parking(lot_path(app_name))
         self._workers = client.group(app_path(app_name, "workers"))
         #: The digest of the last set that was handled completely.  The next dispatcher continues from it.
         self._stored = client.value(app_path(app_name, "definitions"))
