@@ -330,8 +330,8 @@ def test_real_workers_see_resent_tasks_as_they_were_published(make_shop, kind):
         for name in published:
             locks.enter_context(shop.lock("told_in_turn", f'name="{name}"'))
         ids = calls.publish("told_in_turn", "waited")
+        until(lambda: shop.waiting() == len(ids), "all wait")  # before the others, which wait in the same parking lot
         calls.publish("told_at_last", "put back")
         calls.publish("told_at_a_pace", "paced")
-        until(lambda: shop.waiting() == len(ids), "all wait")
     for way in ("waited", "put back", "paced"):
         assert calls.reports(way) == published
