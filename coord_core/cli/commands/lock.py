@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import signal
+import sys
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
@@ -29,6 +30,7 @@ from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after,
 from coord_core.cli.supervisor.leased_command import CommandLease, Signals, command_and_guard, run_under_lease
 from coord_core.errors import CoordError, LockLost, LostError, Skipped, Unavailable
 from coord_core.health.explain import owner_in_sentence
+from coord_core.text import command_line
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from coord_core.protocol.semaphores import SemaphoreParty
 
     Handle: TypeAlias = AsyncDistributedLock | AsyncDistributedSemaphore
-
-logger = logging.getLogger("coord.cli")
 
 #: After this time, `coord lock` prints what it waits for.
 SILENT_WAIT_SECONDS = 1.0
@@ -64,6 +64,7 @@ RELEASE_SECONDS_MAX = 3.0
 Examples:
   coord lock /jobs/nightly -- ./backup.sh --full
   coord lock /jobs/report --once-per 20h -- ./report
+  coord lock /jobs/report -- ./report    # a rerun by hand
   coord lock /jobs/nightly --no-wait -- sh -c 'date; id'
   coord lock /jobs/nightly --wait 30s --ttl 5s -- ./import
   coord lock /jobs/thumbnails -N 3 -- ./thumbnails
@@ -83,7 +84,16 @@ Examples:
 @click.option(
     "--once-per",
     type=DURATION,
-    help="Skip COMMAND, and exit with 0, if it has succeeded within this time on any machine.  For a nightly job, use 20h.",
+    help="Skip COMMAND, and exit with 0, if it has succeeded within this time on any machine.  For a nightly job, use 20h."
+    "  Leave it out for a rerun by hand.",
+)
+@click.option(
+    "-E",
+    "--skip-exit-code",
+    type=click.IntRange(0, 255),
+    metavar="CODE",
+    help="Exit with CODE if COMMAND is skipped: by --once-per, or because the lock is not free after --wait or --no-wait."
+    "  [default: 0 with --once-per, otherwise 75]",
 )
 @click.option(
     "-N", "--permits", type=click.IntRange(1, 10_000), help="Allow this many holders at a time: a semaphore instead of a lock."
@@ -104,6 +114,7 @@ def lock(
     wait: float | None,
     no_wait: bool,
     once_per: float | None,
+    skip_exit_code: int | None,
     permits: int | None,
     kill_after: float | None,
     linger: float,
@@ -126,7 +137,11 @@ def lock(
 
     With --once-per, start the same command on several machines.  One runs it.  The others wait, print nothing, and exit with 0;
     if it fails or is killed, the next one runs it.  The period counts from the start of the `coord lock` that has succeeded.
-    `coord locks why NAME` shows the last run, and `coord locks forget NAME` allows another one.
+    `coord locks why NAME` shows the last run.
+
+    To rerun a job by hand, leave out --once-per.  With it, the rerun starts a new period, which can make the next scheduled run be
+    skipped; `coord locks forget NAME` ends that period.  A skip prints a warning if the last run is two hours or half a period ago,
+    unless another call was skipped within the last tenth of the period.
 
     With -N, up to N commands run at a time.  Use the same N everywhere: the first command sets the limit.
 
@@ -134,7 +149,7 @@ def lock(
     Exit codes:
       3         no node answers, or none leads
       74        with --once-per: COMMAND has succeeded, but may run again
-      75        the lock was not acquired
+      75        the lock was not acquired; see --skip-exit-code
       76        the lease was lost or the lock was broken, and COMMAND was ended
       126, 127  COMMAND cannot be started
       128 + N   signal N ended COMMAND
@@ -145,7 +160,8 @@ def lock(
         raise click.UsageError("--once-per must be longer than 0; to run COMMAND in any case, leave the option out")
     if once_per is not None and (permits is not None or order is not None):
         raise click.UsageError("--once-per cannot be combined with -N or --order")
-    options = LockOptions(settings, name, ttl, 0.0 if no_wait else wait, permits, kill_after, order, linger, once_per)
+    wait = 0.0 if no_wait else wait
+    options = LockOptions(settings, name, ttl, wait, permits, kill_after, order, linger, once_per, skip_exit_code)
     with command_and_guard(settings, command) as (child, guard):
         return asyncio.run(_run_under_lock(options, child, guard))
 
@@ -170,6 +186,8 @@ class LockOptions:
     linger: float = LINGER_SECONDS
     #: The period of --once-per in seconds; None: the command runs each time.
     once_per: float | None = None
+    #: The exit code if the command is skipped; None: 0 with --once-per, otherwise 75.
+    skip_exit_code: int | None = None
 
 
 async def _run_under_lock(options: LockOptions, child: Child, guard: CommandGuard) -> int:
@@ -198,7 +216,10 @@ async def _run_once_per_period(
     signals: Signals,
     run_command: "Callable[[AsyncGrant], Awaitable[int]]",
 ) -> int:
-    """Run the command unless it is done.  It prints nothing if all is well, because cron mails any output."""
+    """Run the command unless it is done.  If all is well, it prints only to a terminal, because cron mails any output."""
+    from coord_core.client.resources.attempt import late_skips
+
+    late_skips.setLevel(logging.ERROR if options.settings.quiet else logging.WARNING)
     clock = asyncio.get_running_loop().time
     began, code = clock(), None
     try:
@@ -212,14 +233,25 @@ async def _run_once_per_period(
             if signals.ending is not None:  # a signal may have interrupted the command, so do not record the run as done
                 raise CommandFailed(code, f"{label} has ended after {signal.Signals(signals.ending).name}, so it may run again")
     except Skipped as skipped:
-        logger.info("skipped: %s", skipped.message)
+        _note_for_person(options, f"skipped: {skipped.message}")
+        return options.skip_exit_code or Exit.OK
     except TimeoutError as error:
         raise CommandFailed(Exit.NOT_ACQUIRED, str(error)) from error
     except CoordError as error:
         if code is None:
             raise
         raise CommandFailed(Exit.NOT_RECORDED, f"{label} has succeeded, but may run again: {error.__cause__ or error}") from error
+    forget = command_line("coord locks forget", options.path)
+    _note_for_person(
+        options, f"this run has started a period of {show_duration(period)}; if it was a rerun by hand, run `{forget}`"
+    )
     return Exit.OK
+
+
+def _note_for_person(options: LockOptions, line: str) -> None:
+    """Print a line only on a terminal, or with --verbose."""
+    if sys.stderr.isatty() or options.settings.verbose:
+        options.settings.note(f"coord: {line}")
 
 
 async def _run_command(
@@ -275,7 +307,11 @@ async def _acquire(options: LockOptions, client: "AsyncClient", handle: "Handle"
     finally:
         explaining.cancel()
     if grant is None:
-        raise CommandFailed(Exit.NOT_ACQUIRED, f"{options.path} is {await _describe_holder(options, client)}")
+        why = f"{options.path} is {await _describe_holder(options, client)}"
+        if options.skip_exit_code is None:
+            raise CommandFailed(Exit.NOT_ACQUIRED, why)
+        options.settings.note(f"coord: skipped: {why}")  # the caller expects skips, so this is no error
+        raise CommandFailed(options.skip_exit_code)
     return grant
 
 

@@ -153,7 +153,9 @@ def why(settings: Settings, name: str) -> None:
         elif is_free(state) and done is None and not paused_s:
             settings.note(_namespace_hint(client, name))
         if done is not None:
-            write_line(f"Its work is done: {done}.  `{command_line('coord locks forget', name)}` allows another run.")
+            write_line(f"Its work is done: {done}.")
+            ending = command_line("coord locks forget", name)
+            write_line(f"For an extra run, use `coord lock` without --once-per.  `{ending}` ends the period.")
 
 
 @locks.command(epilog="Example:  coord locks forget /jobs/report")
@@ -162,12 +164,17 @@ def why(settings: Settings, name: str) -> None:
 def forget(settings: Settings, name: str) -> None:
     """Forget that the work of the lock NAME is done.
 
-    The next `coord lock NAME --once-per` then runs its command, and starts a new period.  Exit code 5: it is not recorded as done.
+    The next `coord lock NAME --once-per` then runs its command, and starts a new period.  Use this after a rerun by hand with
+    --once-per, whose period could make the next scheduled run be skipped.
+
+    You do not need this for a rerun: `coord lock NAME -- COMMAND` without --once-per always runs, and does not move the period.
+
+    Exit code 5: the work is not recorded as done.
     """
     client = client_of(settings)
     if not run(client, _once_per_marker_value(client, name).delete()):
         raise CommandFailed(Exit.NOT_FOUND, f"{name} is not recorded as done.  {_namespace_hint(client, name)}")
-    settings.note(f"the next run of {name} is not skipped")
+    settings.note(f"the next run of {name} is not skipped, and starts a new period; for a rerun by hand, leave out --once-per")
 
 
 @locks.command("break", epilog='Example:  coord locks break /jobs/nightly --token 4711 --reason "h1 is off the network"')

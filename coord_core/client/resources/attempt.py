@@ -3,13 +3,14 @@
 A `with` statement cannot skip its body, so entering raises `Skipped`.  The body never runs without the lock.
 
 `once_per` is a `Job` whose mark is a value below the lock's path.  The mark's TTL is the rest of the period, so cluster time
-decides when the work is due again.  This process's clock only measures durations.
+decides when the work is due again.  This process's clock only measures durations, and decides about a warning.
 """
 
 import asyncio
 import logging
+import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import wraps
 from types import TracebackType
@@ -21,18 +22,24 @@ from coord_core.client.resources.value import AsyncDistributedValue
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
 from coord_core.errors import CoordError, InvalidRequest, LockLost, OutcomeUnknown, RetryableError, SessionExpired, Skipped
 from coord_core.system.clocks import clock
-from coord_core.text import show_duration
+from coord_core.text import command_line, escaped, show_duration
 
 if TYPE_CHECKING:
     from coord_core.client.resources.lock import AsyncDistributedLock
 
 logger = logging.getLogger("coord.client")
+#: Warns of late skips.  It is a logger of its own, so that a program can turn it off, and `coord lock` can turn it on.
+late_skips = logging.getLogger("coord.once_per")
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 #: Suffix of a lock's path for the value that marks the current period's work as done.  It is stored, so it must not change.
 DONE_SUFFIX = "/.once"
+#: Suffix for a value that exists for a tenth of the period after each skip.
+_RECENT_SKIP_SUFFIX = "/.skip"
+#: A skip is late if the work has ended this long ago, or half a period ago.
+_LATE_S = 2 * 3600.0
 
 _POLL_INTERVAL_S_MIN = 0.02
 _POLL_INTERVAL_S_MAX = 1.0
@@ -107,7 +114,12 @@ class PeriodicRun(Run):
         if self._is_free and (grant := await lock.try_acquire(job=Job(done=self._mark.path))) is not None:
             return grant
         if (mark := await self._mark.get()) is not None:
-            raise Skipped(f"{lock.path} is done: {mark.value.decode(errors='replace')}", reason="done")
+            last_run = mark.value.decode(errors="replace")
+            message = f"{lock.path} is done: {last_run}.  For an extra run, take the lock without once_per or --once-per"
+            if await self._note_skip(last_run):
+                advice = f"If the last run was a rerun by hand, `{command_line('coord locks forget', lock.path)}` ends its period"
+                late_skips.warning("skipped late in the period: %s.  %s", escaped(message), advice)
+            raise Skipped(message, reason="done")
         state = await lock._client.lock_state(lock.path, 0)
         self._is_free = state.holder is None and state.closed is None
         self._unavailable_reason = "" if state.closed is None else f"is closed ({state.closed.reason})"
@@ -122,6 +134,15 @@ class PeriodicRun(Run):
                 holder = state.holder.owner.describe()
                 self._unavailable_reason = f"has been held by {holder} for {show_duration(held_s)}, which is longer than the period"
         return None
+
+    async def _note_skip(self, last_run: str) -> bool:
+        """Record a skip, and return whether it is late: long after the work, and not one of a series of frequent calls."""
+        is_late = _seconds_since_success(last_run) > min(_LATE_S, self._period_s / 2)
+        recent = AsyncDistributedValue(self._lock._client, self._lock.path + _RECENT_SKIP_SUFFIX)
+        with suppress(CoordError):  # the call is skipped in any case
+            is_late = is_late and await recent.get() is None
+            await recent.set(b"", ttl=self._period_s / 10)
+        return is_late
 
     async def succeed(self, grant: AsyncGrant) -> None:
         """Write the mark.  `release(done_for=...)` cannot: it stores no text, and does not report that the cluster is full."""
@@ -144,7 +165,7 @@ class PeriodicRun(Run):
                 return
 
     def _done_marker_text(self, left_s: float) -> str:
-        """Return the content of the mark.  It is only for display."""
+        """Return the content of the mark.  It is for display, and `_seconds_since_success` reads it."""
         now = datetime.now(UTC)
         ended, due = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now, now + timedelta(seconds=left_s)))
         return f"{self._lock._owner.describe()} succeeded at {ended}; runs are skipped until about {due}"
@@ -157,6 +178,15 @@ class PeriodicRun(Run):
             if not error.code:
                 logger.warning("the work under %s was ended by sys.exit(), so it is not recorded as done", self._lock.path)
             raise
+
+
+def _seconds_since_success(mark: str) -> float:
+    """Return how long ago the work has ended at least, by the clocks of two machines; 0 if the mark does not say."""
+    try:
+        ended = datetime.fromisoformat(re.findall(r" succeeded at ([-\d :]+) UTC;", mark)[-1] + "Z")
+    except (IndexError, ValueError):
+        return 0.0
+    return (datetime.now(UTC) - ended).total_seconds() - 1  # the mark has whole seconds
 
 
 class AsyncAttempt:

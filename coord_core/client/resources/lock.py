@@ -241,6 +241,10 @@ class AsyncDistributedLock(AsyncLockHandle):
         a call waits, and runs the work if that process fails. It waits until the end of the
         period, or for the handle's `timeout`.
 
+        For a rerun by hand, take the lock without `once_per`. Otherwise the rerun starts a new
+        period, and the next scheduled run may be skipped. The logger `coord.once_per` warns of
+        a skip that is late in its period.
+
         Args:
             period: Seconds, from the start of the call that has succeeded. Make it shorter than
                 the time between two scheduled runs: 20 hours for a nightly job.

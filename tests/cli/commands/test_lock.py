@@ -352,6 +352,49 @@ def test_last_run_of_a_once_per_lock_can_be_shown_and_cleared(cluster: Dev) -> N
     assert once() == (0, "ran\n", "")
 
 
+@pytest.mark.quick(0, more=2)
+@pytest.mark.parametrize(
+    ("name", "options", "code"),
+    [
+        ("/done", "--once-per 20h --skip-exit-code 99", 99),
+        ("/held", "--no-wait -E 0", 0),
+        ("/held", "--wait 3s -E 99", 99),
+        ("/held", "--once-per 20h --no-wait -E 99", 99),
+        ("/full", "-N 1 --no-wait -E 99", 99),
+        ("/free", "--once-per 20h -E 99", 5),
+        ("/free", "--no-wait -E 99", 5),
+        ("/closed", "--once-per 20h --no-wait -E 0", Exit.NOT_ACQUIRED),
+    ],
+)
+def test_skip_exit_code_applies_to_every_skip_and_to_nothing_else(cluster: Dev, name: str, options: str, code: int) -> None:
+    with coord_core.connect(f"{cluster.url}?ttl=5m&timeout=1m") as client, client.lock("/held"), client.semaphore("/full", 1):
+        client.lock("/done").once_per(3600)(int)()
+        (closed := client.lock("/closed")).acquire()
+        closed.release(quarantine=3600)
+        found = retry_until_answered(
+            lambda: coord("--url", cluster.url, "-q", "lock", name, *options.split(), "--", "sh", "-c", "exit 5")
+        )
+    assert (found.returncode, bool(found.stderr)) == (code, code == Exit.NOT_ACQUIRED), found.stderr
+
+
+@pytest.mark.more
+def test_late_skip_says_on_stderr_how_to_rerun(cluster: Dev) -> None:
+    with coord_core.connect(f"{cluster.url}?timeout=1m") as client:
+        client.value("/late/.once").set(b"h1 succeeded at 2020-03-01 10:00:00 UTC; runs are skipped until about ...")
+    found = run_lock(cluster, "/late", "echo", "ran", more=("--once-per", "20h"))
+    assert (found.returncode, found.stdout) == (0, "")
+    assert re.fullmatch(r"coord: skipped late .* without .*--once-per.* `coord locks forget /late` .*\n", found.stderr)
+
+
+@pytest.mark.slow
+def test_once_per_on_a_terminal_says_how_to_rerun(cluster: Dev) -> None:
+    screen, terminal = os.openpty()
+    with open(screen) as shown, open(terminal, "w") as stderr:
+        for advice in ("`coord locks forget /typed`", "without once_per or --once-per"):
+            subprocess.run([*COORD, "--url", cluster.url, "lock", "/typed", "--once-per", "20h", "true"], stderr=stderr, check=True)
+            assert advice in shown.readline()
+
+
 @pytest.mark.more
 def test_once_per_success_that_cannot_be_recorded_exits_with_74(cluster: Dev) -> None:
     """The command creates a counter at the path where the success would be recorded."""

@@ -5,6 +5,7 @@ import random
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
 from functools import wraps
 from typing import Any
 
@@ -116,6 +117,56 @@ async def test_period_of_once_per_starts_at_the_call_not_at_the_end_of_the_work(
     await shell.go(holder.release)
     await asyncio.wait_for(waiting, TIMEOUT_S)
     assert written == ttls
+
+
+def set_wall_clock_ahead(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    class Later(datetime):
+        @classmethod
+        def now(cls, tz: Any = UTC) -> Any:
+            return datetime.now(tz) + timedelta(seconds=seconds)
+
+    monkeypatch.setattr(attempt, "datetime", Later)
+
+
+@pytest.mark.parametrize(
+    ("period", "hours", "warnings"), [(20, 0, 0), (20, 1.5, 0), (20, 2.5, 1), (20, 17, 1), (1, 0.25, 0), (1, 0.75, 1), (144, 3, 1)]
+)
+async def test_skip_warns_only_if_it_is_late_in_its_period(
+    shell: Shell, node: list[str], monkeypatch: Any, caplog: Any, period: int, hours: float, warnings: int
+) -> None:
+    work = decorated(shell, shell.connect(node).lock("/a").once_per(period * HOUR), lambda: "ran")
+    assert await shell.go(work) == "ran"
+    set_wall_clock_ahead(monkeypatch, hours * HOUR)
+    assert await shell.go(work) is None
+    assert caplog.text.count("`coord locks forget /a`") == warnings
+
+
+def test_frequent_skips_warn_only_after_a_pause(coord: CoordNode, monkeypatch: Any, caplog: Any) -> None:
+    ttls, real_put = {}, values.Values.put
+    monkeypatch.setattr(values.Values, "put", lambda self, it: ttls.update({it.path[-5:]: it.ttl_ms}) or real_put(self, it))
+    for minute in range(0, 60, 5):
+        set_wall_clock_ahead(monkeypatch, minute * 60)
+        coord.client.lock("/a").once_per(HOUR)(int)()
+    assert ("skipped late" in caplog.text, ttls[".skip"]) == (False, 6 * 60_000)
+    coord.client.value("/a/.skip").delete()  # as if it had expired
+    for _ in range(3):
+        coord.client.lock("/a").once_per(HOUR)(fail)()
+    assert caplog.text.count("skipped late") == 1
+
+
+def test_late_skip_that_cannot_be_recorded_still_warns(coord: CoordNode, monkeypatch: Any, caplog: Any) -> None:
+    once = coord.client.lock("/a").once_per(20 * HOUR)
+    once(int)()
+    coord.client.counter("/a/.skip").set(1)
+    set_wall_clock_ahead(monkeypatch, 17 * HOUR)
+    assert once(fail)() is None
+    assert "skipped late" in caplog.text
+
+
+@pytest.mark.parametrize("mark", [b"", b"\xff", b"h1 succeeded at 2026-13-45 25:00:00 UTC;"])
+def test_mark_without_a_valid_time_skips_the_work(coord: CoordNode, mark: bytes) -> None:
+    coord.client.value("/a/.once").set(mark)
+    assert coord.client.lock("/a").once_per(HOUR)(fail)() is None
 
 
 async def test_once_per_that_waits_for_a_whole_period_skips_the_work_or_times_out(
