@@ -73,7 +73,7 @@ with create_engine("sqlite://").connect() as connection, connection.begin():
 
 @pytest.mark.slow
 def test_pip_builds_a_wheel_from_a_git_url(tmp_path: Path):
-    """As in the README, from this repository's last commit.  pip needs a host in the address."""
+    """As in docs/install.md, from this repository's last commit.  pip needs a host in the address."""
     if not (ROOT / ".git").exists():
         pytest.skip("these sources are not in git")
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir", str(tmp_path)]

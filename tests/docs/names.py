@@ -28,6 +28,8 @@ ELSEWHERE = {
     "LockTimeout",
     "LockingQueue",
     "DoubleBarrier",
+    "Election.cancel",
+    "Lock.cancel",
     "beat_cron_starting_deadline",
     "beat_scheduler",
     "blocking_timeout",
@@ -50,6 +52,7 @@ ELSEWHERE = {
     "lock.is_still_owner",  # a method of tooz
     "include_deferred",  # an attribute of Airflow's pools
     "lock.output",  # an attribute of Airflow's operators
+    "logging_level",  # a setting of Airflow
     "max_active_runs",
     "on_failure_fail_dagrun",
     "post_fork",
