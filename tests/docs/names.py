@@ -43,6 +43,10 @@ ELSEWHERE = {
     "worker_process_init",
     # names of other programs
     "--auto-compaction-retention",  # an option of etcd
+    "--preload",  # an option of gunicorn
+    "--enable-threads",  # options of uWSGI
+    "--py-call-uwsgi-fork-hooks",
+    "huey_consumer",
     "--volume",  # an option of Docker
     "--server-side",  # an option of Helm
     "OrderedReady",  # a value in Kubernetes
