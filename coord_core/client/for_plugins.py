@@ -7,8 +7,6 @@ This module does not load the blocking client.  It does load the async one, so A
 
 # ruff: noqa: I001 -- sorted by reason
 
-from typing import TYPE_CHECKING
-
 # The console's HTTP API sends commands for the detached sessions of its callers, and cancels a call when its caller disconnects.
 from coord_core.client.runtime.driver import Driver as Driver
 from coord_core.client.session.session import CallId as CallId
@@ -20,13 +18,6 @@ from coord_core.client.resources.topic_data import messages as messages
 from coord_core.client.resources.topic_data import From as From
 from coord_core.client.resources.topic_data import parse_start as parse_start
 
-# Rows in the results of public methods.  The console and Celery's monitoring need their types for annotations.
-from coord_core.client.resources.parking import ParkedKeyStatus as ParkedKeyStatus
-from coord_core.client.resources.parking import WaitingPiece as WaitingPiece
-from coord_core.client.resources.topic_data import GroupStatus as GroupStatus
-from coord_core.client.resources.topic_data import TopicListed as TopicListed
-from coord_core.client.operators.listing import LockListing as LockListing
-
 # The console shows a lock without knowing its kind, and its pause.
 from coord_core.client.any_lock import fetch_any_lock_state as fetch_any_lock_state
 from coord_core.client.any_lock import fetch_pause_left_s as fetch_pause_left_s
@@ -37,7 +28,7 @@ from coord_core.client.client import AsyncClient as AsyncClient
 from coord_core.client.resources.lock import AsyncDistributedLock as AsyncDistributedLock
 from coord_core.client.resources.topic import AsyncDistributedTopic as AsyncDistributedTopic
 from coord_core.client.resources.topic_data import TopicMessage as TopicMessage
-
-if TYPE_CHECKING:
-    # The result of the blocking `subscribe`.  Celery's event handlers need its type for annotations.
-    from coord_core.client.blocking.subscription import Subscription as Subscription
+from coord_core.client.resources.topic_data import TopicListed as TopicListed
+from coord_core.client.resources.parking import ParkedKeyStatus as ParkedKeyStatus
+from coord_core.client.resources.parking import WaitingPiece as WaitingPiece
+from coord_core.client.operators.listing import LockListing as LockListing

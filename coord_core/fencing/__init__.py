@@ -41,6 +41,7 @@ __all__ = [
     "Fencing",
     "MemoryFences",
     "RedisFences",
+    "SqlFenceStore",
     "SqlFences",
     "StaleToken",
     "WsgiFencing",
@@ -53,7 +54,7 @@ escape_log("coord.fencing")
 
 if TYPE_CHECKING:
     from coord_core.fencing.column import FencedColumn
-    from coord_core.fencing.sql import SqlFences
+    from coord_core.fencing.sql import SqlFences, SqlFenceStore
 else:  # `__getattr__` is hidden from type checkers, because it would make them accept any name
 
     def __getattr__(name: str) -> object:
@@ -61,10 +62,10 @@ else:  # `__getattr__` is hidden from type checkers, because it would make them 
             from coord_core.fencing.column import FencedColumn
 
             return FencedColumn
-        if name == "SqlFences":
-            from coord_core.fencing.sql import SqlFences
+        if name in ("SqlFences", "SqlFenceStore"):
+            from coord_core.fencing import sql
 
-            return SqlFences
+            return getattr(sql, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:

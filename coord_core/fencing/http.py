@@ -29,6 +29,7 @@ from urllib.parse import quote, unquote
 from coord_core.errors import InvalidRequest, StaleToken
 from coord_core.fencing.tokens import Fencing, Holding, fencing_of
 
+#: The name of the HTTP header that carries the fencing token.
 HEADER = "Coord-Fencing-Token"
 #: "The server does not meet one of the preconditions that the requester put on the request header fields" (RFC 9110, 15.5.13).
 STALE_STATUS = 412

@@ -40,6 +40,8 @@ class BarrierInfo(QueryStruct, frozen=True, tag=64):
 
 
 class BarrierState(AnswerStruct, frozen=True, tag=164):
+    """The parties that wait at a barrier."""
+
     #: The number of parties.  0: nobody waits, and the next request sets it.
     parties: int
     #: The waiting parties, in order of arrival.

@@ -52,7 +52,10 @@ class LimiterInfo(QueryStruct, frozen=True, tag=23):
 
 
 class LimiterState(AnswerStruct, frozen=True, tag=123):
-    """`burst` 0: the bucket is full and nobody waits, so the cluster stores nothing.  The next request sets the rate."""
+    """The rate and the bucket of a rate limiter: `permits` are added every `per_ms` milliseconds, up to `burst`.
+
+    If `burst` is 0, the bucket is full and nobody waits, so the cluster stores nothing.  The next request sets the rate.
+    """
 
     permits: int
     per_ms: int

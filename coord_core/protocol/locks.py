@@ -22,7 +22,7 @@ HELD_NAMED_MAX = 3
 
 
 class LockParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One holder or waiter."""
+    """A holder of a lock, or a client that waits for a lock or at a barrier."""
 
     session: SessionId
     attachment: AttachmentId
@@ -135,6 +135,8 @@ class LockBreak(OperationStruct, frozen=True, tag=20):
 
 
 class LockBroken(ResultStruct, frozen=True, tag=20):
+    """An operator or a program has taken a lock from its holder."""
+
     path: str
     token: FencingToken
     #: The former holder.

@@ -318,6 +318,8 @@ class Sample(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class NodeStatus(_Message, frozen=True, tag=24):
+    """What a node reports about itself and the cluster."""
+
     seq: int
     cluster_id: str
     node: str

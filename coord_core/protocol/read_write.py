@@ -50,7 +50,7 @@ class ReadWriteInfo(QueryStruct, frozen=True, tag=62):
 
 
 class ReadWriteParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One holder or waiter."""
+    """A reader or writer that holds a read-write lock, or waits for it."""
 
     session: SessionId
     attachment: AttachmentId
@@ -64,6 +64,8 @@ class ReadWriteParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReadWriteState(AnswerStruct, frozen=True, tag=162):
+    """The holders and the waiters of a read-write lock."""
+
     #: The writer, or all readers in order of their grants.
     holders: tuple[ReadWriteParty, ...]
     holders_total: int

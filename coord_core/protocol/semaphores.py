@@ -76,7 +76,7 @@ class SemaphoreInfo(QueryStruct, frozen=True, tag=22):
 
 
 class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One holder or waiter."""
+    """A holder of permits, or a client that waits for them."""
 
     session: SessionId
     attachment: AttachmentId
@@ -92,6 +92,8 @@ class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SemaphoreState(AnswerStruct, frozen=True, tag=122):
+    """The limit, the holders and the waiters of a semaphore."""
+
     #: None: there is no such semaphore.  The first request sets its limit.
     limit: int | None
     #: Whether an operator has set the limit, so that it stays even when the semaphore is unused.

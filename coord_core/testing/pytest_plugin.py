@@ -56,6 +56,7 @@ class CoordNode:
         return client
 
     def close(self) -> None:
+        """Close all clients of this node.  The fixture does that after the test."""
         # Close the first client last, because the node stops with it.
         for client in reversed(self._clients):
             client.close(timeout=0.5)

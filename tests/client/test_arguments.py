@@ -27,8 +27,7 @@ from coord_core.client import arguments
 from coord_core.protocol.administration import TransferLeadership
 from coord_core.testing.pytest_plugin import CoordNode
 from coord_core.types import NodeId
-from scripts import reference
-from tests.client.class_pairs import INTERNAL_MEMBERS
+from tests.client.class_pairs import methods_of
 
 TIMEOUT_S = 60
 
@@ -314,14 +313,12 @@ class Call(NamedTuple):
 
 
 def calls_of(kind: type) -> list[Call]:
-    inside = INTERNAL_MEMBERS.get(kind.__name__, set())
-    methods = {name: method for name, method in reference.methods_of(kind).items() if name not in inside}
-    return [Call(kind.__name__, name, inspect.signature(method)) for name, method in methods.items()]
+    return [Call(kind.__name__, name, inspect.signature(method)) for name, method in methods_of(kind).items()]
 
 
 def classes() -> Iterator[type]:
     """Yield all public classes of the blocking client that have methods with arguments."""
-    for thing in (*(getattr(coord_core, name) for name in coord_core.__all__), *reference.RETURNED.values()):
+    for thing in (getattr(coord_core, name) for name in coord_core.__all__):
         is_ours = inspect.isclass(thing) and not issubclass(thing, BaseException | enum.Enum) and thing not in RECORDS
         if is_ours and not thing.__name__.startswith("Async") and any(call.arguments() for call in calls_of(thing)):
             yield thing

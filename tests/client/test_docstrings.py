@@ -11,16 +11,15 @@ import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, NewType
 
 import pytest
 
 import coord_core
 import coord_core.client
-from coord_core.errors import CoordError
 from coord_core.testing.pytest_plugin import CoordNode
-from scripts import blocking, reference
-from tests.client.class_pairs import CLASS_PAIRS, INTERNAL_MEMBERS
+from scripts import blocking
+from tests.client.class_pairs import CLASS_PAIRS, methods_of
 
 #: The cluster of all examples.
 URL = "coord://h1,h2,h3/app"
@@ -33,20 +32,13 @@ CLIENT = Path(coord_core.client.__file__).parent
 
 def documented() -> Iterator[tuple[str, Any]]:
     """Yield every public function, class and method, by its name."""
-    things = [getattr(coord_core, name) for name in coord_core.__all__]
-    for thing in (*things, *reference.RETURNED.values()):
-        if inspect.isclass(thing) and issubclass(thing, BaseException):
+    for thing in (getattr(coord_core, name) for name in coord_core.__all__):
+        if isinstance(thing, NewType) or (inspect.isclass(thing) and issubclass(thing, BaseException)):
             continue
         yield thing.__name__, thing
         if inspect.isclass(thing):
-            for name, member in members(thing).items():
+            for name, member in methods_of(thing).items():
                 yield f"{thing.__name__}.{name}", member
-
-
-def members(kind: type) -> dict[str, Any]:
-    return {
-        name: method for name, method in reference.methods_of(kind).items() if name not in INTERNAL_MEMBERS.get(kind.__name__, ())
-    }
 
 
 DOCUMENTED = dict(documented())
@@ -108,23 +100,15 @@ def test_docstrings_document_their_arguments():
 
 
 def test_class_docstrings_have_an_example_after_the_summary():
-    """After a line that says what they are."""
-    classes = {name: inspect.getdoc(thing) or "" for name, thing in DOCUMENTED.items() if inspect.isclass(thing)}
+    """After a line that says what they are.  Records need none."""
+    kinds = [thing for thing in DOCUMENTED.values() if inspect.isclass(thing) and not hasattr(thing, "__match_args__")]
+    classes = {kind.__name__: inspect.getdoc(kind) or "" for kind in kinds}
     assert [name for name, text in classes.items() if not re.match(r"\S.*\n\n {4}\S", text)] == []
 
 
 def words(thing: Any) -> str:
     """Return a docstring on one line: its lines may break elsewhere."""
     return " ".join((inspect.getdoc(thing) or "").split())
-
-
-def test_reference_has_every_public_name():
-    """The blocking names are listed by topic, the others separately."""
-    things = {name: getattr(coord_core, name) for name in coord_core.__all__}
-    errors = {name for name, thing in things.items() if inspect.isclass(thing) and issubclass(thing, CoordError)}
-    asynchronous = {name for name in things if "async" in name.lower()}
-    shown = {name for names in reference.groups().values() for name in names}
-    assert shown | errors | asynchronous == {*things, *reference.RETURNED} - {"Consumer"}
 
 
 @pytest.mark.parametrize("folder", [CLIENT, *(path.parent for path in CLIENT.glob("*/__init__.py"))], ids=lambda path: path.name)

@@ -118,8 +118,9 @@ def _exposed_types(thing: Any) -> Iterator[type]:
         for name, hint in _hints(thing).items():
             if name[0] != "_":
                 yield from _classes(hint)
-        for name, member in (item for home in _own_base_classes(thing) for item in vars(home).items()):
+        for name, defined in (item for home in _own_base_classes(thing) for item in vars(home).items()):
             if name[0] != "_":
+                member = getattr(thing, name, defined)  # follows the aliases of `released_names`
                 call = member.fget if isinstance(member, property) else getattr(member, "func", member)
                 yield from _classes(_hints(call).get("return"))
 

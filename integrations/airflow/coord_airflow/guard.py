@@ -96,7 +96,7 @@ class SectionGuard:
         with handling_termination(_exit_on_signal):  # the task's `on_kill` expects no call before the task has started
             # Each iteration checks all locks, because the run may lose one while the task waits for another.
             while missing := self._find_missing_locks(needed):
-                self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor.wanted())), locks, context)
+                self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor._wanted())), locks, context)
         # Another task may have reacquired a lock after this task's arguments were rendered.
         if self._since_s is not None or any(lock.is_retaken(held) for lock, held in self._held_locks()):
             _render_templates_again(self._ti, context)
@@ -180,7 +180,7 @@ class SectionGuard:
         """Take a lock for the run, or find that another task of the run has done so.  The task waits as the lock's task does."""
         task = self._ti.task
         sensor: HoldingSensor = lock.sensor
-        what = f"{task.task_id} works only under {name_of(sensor.wanted())}, but its run does not have it"
+        what = f"{task.task_id} works only under {name_of(sensor._wanted())}, but its run does not have it"
         # A human-in-the-loop task has done no work while it was deferred.
         if self._resumes_after_deferral and not any(kind.__name__ == "HITLOperator" for kind in type(task).__mro__):
             raise LockLost(f"{what} any more: another run may have worked while this task was deferred")
@@ -200,7 +200,7 @@ class SectionGuard:
         slot = Slot(context, must_stay=self._resumes_after_deferral, is_brief=bool(sensor.deferrable))
         wait = Wait(context, slot, others, lock.session_name(), self._has_waited, lock.publish)
         try:
-            held = sensor.obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, timeout_s), wait)
+            held = sensor._obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, timeout_s), wait)
         except TaskDeferred as deferral:
             deferral.method_name = f"{_START_METHOD} {self._since_s}"
             raise

@@ -12,6 +12,7 @@ from airflow.sdk import BaseOperator
 
 from coord_airflow.compat import AirflowRescheduleException
 from coord_airflow.session import QUARANTINE_S
+from coord_core.aliases import released_names
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
@@ -30,32 +31,33 @@ _POLL_INTERVAL_S = 1.0
 START_AGAIN_AFTER_S = 15.0
 
 
+@released_names("hold_s is_dag_test outlast_cleared_tasks require_unpaused_dag times_out")
 class HoldLimit(BaseOperator):
     """An operator whose DAG run keeps a lock for `hold` seconds at most, and not longer than `ttl` seconds after its timeout."""
 
     hold: float
     ttl: float
     #: When the run times out, in Unix time.  None: never.
-    times_out: float | None = None
+    _times_out: float | None = None
     #: The task instance if this is a retry; otherwise None.
     _repeated: Any = None
     #: The task instance if a scheduler will start the next tasks; None in a test run.
     _scheduled: Any = None
-    is_dag_test = False
+    _is_dag_test = False
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
-        self.is_dag_test = is_dag_test(context["dag_run"])
-        self._scheduled = None if self.is_dag_test else context["ti"]
+        self._is_dag_test = is_dag_test(context["dag_run"])
+        self._scheduled = None if self._is_dag_test else context["ti"]
         timeout, began = context["dag"].dagrun_timeout, context["dag_run"].start_date
         if timeout is not None and began is not None:
-            self.times_out = (began + timeout).timestamp()
+            self._times_out = (began + timeout).timestamp()
         if is_task_test(context["ti"]):
             self.log.info("this is a test of a single task, so it keeps nothing for the next ones")
             self.hold, self._scheduled = _TEST_HOLD_S, None
         self._repeated = context["ti"] if context["ti"].try_number > 1 else None
 
-    def require_unpaused_dag(self) -> None:
+    def _require_unpaused_dag(self) -> None:
         """Raise an `AirflowRescheduleException` if the DAG is paused, because Airflow would not start the next tasks.
 
         Airflow starts this task again when the DAG is no longer paused.  Call this while the task holds the lock; the caller
@@ -74,7 +76,7 @@ class HoldLimit(BaseOperator):
             self.log.warning("could not ask Airflow whether the DAG is paused: %s", error)
             return False
 
-    def outlast_cleared_tasks(self) -> None:
+    def _outlast_cleared_tasks(self) -> None:
         """Wait until no task of the run is `restarting`: a user has cleared it, and Airflow has yet to end its process.
 
         Otherwise the next tasks could work at the same time as that process.  Call this while the task holds the lock and would
@@ -89,8 +91,8 @@ class HoldLimit(BaseOperator):
             self.log.info("waiting until Airflow has ended the earlier process of %s", ", ".join(restarting))
             time.sleep(_POLL_INTERVAL_S)
 
-    def hold_s(self) -> float:
-        return remaining_hold_s(self.hold, self.ttl, self.times_out)
+    def _hold_s(self) -> float:
+        return remaining_hold_s(self.hold, self.ttl, self._times_out)
 
 
 def is_dag_test(run: Any) -> bool:

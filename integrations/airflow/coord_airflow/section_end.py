@@ -26,6 +26,7 @@ from coord_airflow.runs.lease import end_leases
 from coord_airflow.runs.shape import sections
 from coord_airflow.runs.states import States, states_beside
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration
+from coord_core.aliases import released_names
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 
 if TYPE_CHECKING:
@@ -40,11 +41,12 @@ _EXIT_GRACE_S = 5.0
 _PR_SET_PDEATHSIG = 1
 
 
+@released_names("end end_section releases")
 class SectionEnd(BaseOperator):
     """Ends a section.  `quarantine`: seconds for which the next holder waits if a task before this one may still be running."""
 
     #: The kind of resource that the operator releases: "lock", "semaphore" or "election".
-    releases: ClassVar[str]
+    _releases: ClassVar[str]
 
     def __init__(self, *, quarantine: Seconds = QUARANTINE_S, **kwargs: Any) -> None:
         # If the DAG's `default_args` turned these on, one failed release would keep all later runs from releasing their locks.
@@ -52,15 +54,15 @@ class SectionEnd(BaseOperator):
         self.quarantine = duration("quarantine", quarantine)
 
     @abstractmethod
-    def end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: "Client", quarantine: float) -> None:
         """End the section in `quarantine` seconds.  `client` has the session of the task that started it.
 
         It is called again after a `RetryableError` or `OutcomeUnknown`, and in the next try if this one is killed.  So it calls
         `remember_end` before it releases anything.  If nothing is held, and `is_end_remembered`, an earlier call has released it.
         """
 
-    def end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
-        """Call `end`, and retry until the cluster answers unless `is_patient` is false.
+    def _end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
+        """Call `_end`, and retry until the cluster answers unless `is_patient` is false.
 
         `began`: the output of the task that started the section.
         """
@@ -85,7 +87,7 @@ class SectionEnd(BaseOperator):
                     end_leases(observer, began, quarantine)
                     with hook.open(ttl=TTL_S, label=session.label, detached=session.detached()) as client:
                         try:
-                            return self.end(client, quarantine)
+                            return self._end(client, quarantine)
                         except (RetryableError, OutcomeUnknown):
                             client.abandon()  # `close` could free the lock without the safety delay after a release
                             raise

@@ -16,6 +16,7 @@ from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperato
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
 from coord_airflow.runs.shape import can_skip_others, takes
 from coord_airflow.session import QUARANTINE_S, Seconds
+from coord_core.aliases import released_names
 from coord_core.errors import InvalidRequest
 
 __all__ = ["LockedSection", "locked_section"]
@@ -58,6 +59,7 @@ def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = 
     return LockedSection(paths, limit, quarantine, options)
 
 
+@released_names("locks unlocks")
 class LockedSection(DependencyMixin):
     """The result of `with locked_section(...) as section`.  It can be chained like a task group: `a >> section >> b`."""
 
@@ -77,8 +79,8 @@ class LockedSection(DependencyMixin):
         self._first_path = paths[0]
         self._limit, self._quarantine, self._options = limit, quarantine, _DEFAULTS | options
         #: The tasks that take the locks, in the order in which they run, and those that release them.
-        self.locks: list[Any] = []
-        self.unlocks: list[Any] = []
+        self._locks: list[Any] = []
+        self._unlocks: list[Any] = []
         self._tasks: list[Any] = []
         self._earlier_task_ids: set[str] = set()
         #: Ids of the tasks that this class itself has set upstream of the first acquiring task.
@@ -89,16 +91,16 @@ class LockedSection(DependencyMixin):
         """The output of the task that takes the first of the given locks, for a `Fence`."""
         return next(
             lock.output
-            for lock, path in zip(self.locks, self._paths, strict=True)
+            for lock, path in zip(self._locks, self._paths, strict=True)
             if path is self._first_path or path == self._first_path
         )
 
     def __enter__(self) -> "LockedSection":
-        if self.locks:
+        if self._locks:
             raise InvalidRequest("a section can have only one `with` block: call locked_section again", field="paths")
         for path, suffix in zip(self._paths, self._unused_task_id_suffixes(), strict=False):
             self._add_lock(path, suffix)
-        for earlier, later in pairwise(self.locks):
+        for earlier, later in pairwise(self._locks):
             earlier >> later
         self._earlier_task_ids = set(self._dag.task_dict)
         return self
@@ -119,15 +121,15 @@ class LockedSection(DependencyMixin):
             if task.start_from_trigger:  # Airflow would start the task in the triggerer, where nothing checks the lock.
                 task.start_from_trigger = False
                 getattr(task, "partial_kwargs", {}).pop("start_from_trigger", None)
-        for lock in self.locks:
-            lock.wraps = frozenset(task.task_id for task in created)
-        self.locks[0].on_parsed = self._place_first_lock
-        self._own_edges = set(self.locks[0].upstream_task_ids)
+        for lock in self._locks:
+            lock._wraps = frozenset(task.task_id for task in created)
+        self._locks[0]._on_parsed = self._place_first_lock
+        self._own_edges = set(self._locks[0].upstream_task_ids)
         # Airflow allows only the trigger rule ALL_SUCCESS after a setup.
-        self.locks[-1] >> [task for task in _root_tasks(created) if task.trigger_rule == TriggerRule.ALL_SUCCESS]
+        self._locks[-1] >> [task for task in _root_tasks(created) if task.trigger_rule == TriggerRule.ALL_SUCCESS]
         # Leave out branch tasks, which would skip the teardown.
         for last in _leaf_tasks([task for task in created if not can_skip_others(task)]):
-            last >> self.unlocks
+            last >> self._unlocks
 
     # --- methods that Airflow calls for `>>` --------------------------------------------------------------------------------------
 
@@ -166,8 +168,8 @@ class LockedSection(DependencyMixin):
             lock, release = AcquireSemaphoreOperator(semaphore=path, limit=self._limit, **taking), ReleaseSemaphoreOperator
         lock.trigger_rule = TriggerRule.ALL_SUCCESS
         releasing = {"task_id": f"unlock{suffix}", "task_display_name": name and f"unlock {name}", "execution_timeout": None}
-        self.locks.append(lock)
-        self.unlocks.append(release(held=lock.output, quarantine=self._quarantine, **releasing).as_teardown(setups=lock))
+        self._locks.append(lock)
+        self._unlocks.append(release(held=lock.output, quarantine=self._quarantine, **releasing).as_teardown(setups=lock))
 
     def _unused_task_id_suffixes(self) -> Iterator[str]:
         group = TaskGroupContext.get_current(self._dag) or self._dag.task_group
@@ -180,8 +182,8 @@ class LockedSection(DependencyMixin):
 
         Airflow calls this after it has read the DAG's whole file.
         """
-        first, roots = self.locks[0], self.roots
-        first.on_parsed = None
+        first, roots = self._locks[0], self.roots
+        first._on_parsed = None
         # `before >> group` makes `before` upstream of the task that acquires the lock.  Make `before` upstream of the first tasks
         # in the `with` block instead.
         sources = {task.task_id for group in first.iter_mapped_task_groups() for task in group.iter_mapped_dependencies()}
@@ -195,7 +197,7 @@ class LockedSection(DependencyMixin):
                 before.set_downstream(
                     [root for root in roots if not (root.upstream_task_ids & inside or root in before.downstream_list)]
                 )
-        roots = _root_tasks([task for task in self._tasks if task.task_id in first.wraps])
+        roots = _root_tasks([task for task in self._tasks if task.task_id in first._wraps])
         later = first.get_flat_relative_ids()
         tasks = {task for task in _nearest_upstream_tasks(roots) if task.task_id not in later | first.upstream_task_ids}
         # Do not put the lock after a `LeaderSensor` that guards only some of the section's tasks.  In a standby deployment, that
@@ -228,7 +230,7 @@ def _leader_sensors(task: Any) -> set[Any]:
 
 def _is_section_lock(task: Any) -> bool:
     """Return whether a `locked_section` has added this task to take a lock."""
-    return bool(getattr(task, "wraps", None))
+    return bool(getattr(task, "_wraps", None))
 
 
 def _outermost_group(task: Any, *, without: Any) -> Iterable[Any]:

@@ -18,7 +18,7 @@
 """
 
 from coord_celery.app import init_app
-from coord_celery.beat.entries import BeatEntries
+from coord_celery.beat.entries import BeatEntries, ListedEntry
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.options import LimitedOptions, SingletonOptions
 from coord_celery.errors import CoordUnavailable, DuplicateTask, LockLost, SingletonConflict, SingletonError
@@ -38,6 +38,7 @@ __all__ = [
     "Limit",
     "LimitedOptions",
     "LimitedTask",
+    "ListedEntry",
     "LockLost",
     "SingletonConflict",
     "SingletonError",

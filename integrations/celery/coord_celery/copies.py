@@ -97,7 +97,7 @@ def remembered_s(task: Task, number: str | None) -> float:
     """Return for how many seconds to remember that the running task's message has run, with this number."""
     if is_second_number(number):
         return SENT_AGAIN_S
-    least_s: float = max(REMEMBERED_S, task.coord_options.cooldown_s)
+    least_s: float = max(REMEMBERED_S, task.coord_options._cooldown_s)
     return max(least_s, held_s(task) + 2 * _visibility_timeout_s(task)) if is_delivered_again(task) else least_s
 
 
@@ -139,5 +139,5 @@ def number_to_run(task: Task, client: Client, number: str) -> str | None:
 
 
 def _visibility_timeout_s(task: Task) -> float:
-    timeout_s: float = task.coord_link.settings.visibility_timeout_s
+    timeout_s: float = task._coord_link.settings.visibility_timeout_s
     return timeout_s

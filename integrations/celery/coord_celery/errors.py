@@ -14,10 +14,12 @@ Both work because `args` are exactly the constructor's arguments, and plain valu
 from typing import Any
 
 from coord_core import errors
+from coord_core.aliases import released_names
 
 __all__ = ["CoordUnavailable", "DuplicateTask", "LockLost", "SingletonConflict", "SingletonError"]
 
 
+@released_names("summary")
 class SingletonError(errors.CoordError):
     """Base class of these errors.
 
@@ -29,10 +31,10 @@ class SingletonError(errors.CoordError):
     `key`: the key of the call.  `holder_task_id`: the id of the task that holds the key; None if it is not known.
     """
 
-    summary = "singleton task"
+    _summary = "singleton task"
 
     def __init__(self, key: str = "", holder_task_id: str | None = None, reason: str = "") -> None:
-        super().__init__(_format_message(self.summary, key, holder_task_id, reason), key=key, holder_task_id=holder_task_id)
+        super().__init__(_format_message(self._summary, key, holder_task_id, reason), key=key, holder_task_id=holder_task_id)
         self.key = key
         self.holder_task_id = holder_task_id
         self.reason = reason
@@ -57,7 +59,7 @@ class DuplicateTask(SingletonError):
     other task's worker seemed to be dead.
     """
 
-    summary = "a task with this key is already queued or running"
+    _summary = "a task with this key is already queued or running"
 
 
 class SingletonConflict(SingletonError):
@@ -70,7 +72,7 @@ class SingletonConflict(SingletonError):
     seconds.
     """
 
-    summary = "the task did not run"
+    _summary = "the task did not run"
 
 
 class LockLost(SingletonError, errors.LockLost):
@@ -83,7 +85,7 @@ class LockLost(SingletonError, errors.LockLost):
     A store that checks the fencing token refuses writes that are already on their way.
     """
 
-    summary = "this task has lost its lock"
+    _summary = "this task has lost its lock"
 
 
 class CoordUnavailable(SingletonError, errors.Unavailable):
@@ -97,7 +99,7 @@ class CoordUnavailable(SingletonError, errors.Unavailable):
     At run it means that the task's body was not called; from `self.coord.check()`, that the lock may or may not be held.
     """
 
-    summary = "coord did not answer"
+    _summary = "coord did not answer"
 
 
 def _format_message(summary: str, key: str, holder: str | None, reason: str) -> str:

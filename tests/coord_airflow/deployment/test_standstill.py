@@ -30,7 +30,7 @@ from tests.coord_airflow.locks.interventions import left_s
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
-LIMIT = SimpleNamespace(hold=1000, ttl=60, times_out=None)
+LIMIT = SimpleNamespace(hold=1000, ttl=60, _times_out=None)
 
 
 def reschedulable_context(run_id: str) -> Any:

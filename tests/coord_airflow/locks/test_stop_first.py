@@ -254,7 +254,7 @@ def test_task_cannot_extend_its_lease_during_the_release(client: coord_core.Clie
     """A user has marked it, and it still runs.  The next holder would wait for the whole new lease."""
     lease = lease_of_a_task(resource)
     operator = end(resource, lease.held)
-    monkeypatch.setattr(type(operator), "end", lambda *_: lease.extend())
+    monkeypatch.setattr(type(operator), "_end", lambda *_: lease.extend())
     with pytest.raises(coord_core.LockLost, match="has ended the work"):
         operator.execute(task_context())
 
@@ -267,7 +267,7 @@ def test_release_during_an_operators_command_leaves_a_task_the_quarantine_to_sto
     lease, rival = lease_of_a_task(row.resource), Rival(client, row.resource)
     rival.take_away(row.way)
     if row.way == KILL:  # The cluster would let the release wait until the session has ended.
-        monkeypatch.setattr(type(end(row.resource, lease.held)), "end", lambda *_: None)
+        monkeypatch.setattr(type(end(row.resource, lease.held)), "_end", lambda *_: None)
     with contextlib.suppress(coord_core.LockLost, coord_core.LeadershipLost):
         end(row.resource, lease.held).execute(task_context())
     assert 300 < rival.promised_s() <= 600

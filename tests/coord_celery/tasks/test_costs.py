@@ -18,7 +18,7 @@ def ask(prompt, extra=2): ...
 
 def cost_of(app, limit, *args, body=ask, options=None, **kwargs):
     task = limited_task(app, name="ask", shared=False, limits=[limit], **options or {})(body)
-    return task.coord_limit_cost(limit, args, kwargs)
+    return task._coord_limit_cost(limit, args, kwargs)
 
 
 @pytest.mark.parametrize(("cost", "amount"), [(3, 3), (2.1, 3), (0, 1), (10, 10), (Decimal("4.5"), 5), (Fraction(1, 3), 1)])

@@ -47,7 +47,7 @@ def test_invalid_duration_is_refused_and_ends_no_pause(app, team, duration):
 @pytest.mark.parametrize("hashes", [False, True])
 def test_pause_of_a_key_has_the_path_that_its_tasks_name(app, team, hashes):
     app.conf.coord_hash_keys = hashes
-    paths = team.pause_paths(app.tasks["query"].coord_limit_key(team, (7,), {}))
+    paths = team._pause_paths(app.tasks["query"].coord_limit_key(team, (7,), {}))
     team.pause("2h", key=7)
     team.pause("1h", key=7)
     assert [paused_hours(app, path) for path in paths] == [0, 2]
@@ -92,7 +92,7 @@ def test_commands_pause_and_resume_a_limit_of_the_app(app, team):
     assert invoke(app, "pause", team.root, "1h")[0] == 0
     assert invoke(app, "resume", team.name) == (0, f"the pause of {team.name} is over\n")
     assert "was not paused; a pause of one key" in invoke(app, "resume", team.name)[1]
-    assert [paused_hours(app, path) for path in team.pause_paths("acme")] == [0, 2]
+    assert [paused_hours(app, path) for path in team._pause_paths("acme")] == [0, 2]
 
 
 def test_commands_refuse_an_unknown_name_and_a_key_of_a_limit_without_keys(app):

@@ -18,6 +18,7 @@ from coord_airflow.compat import AirflowException, AirflowSkipException, BaseHoo
 from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
+from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError
 from coord_core.text import escaped
 
@@ -34,6 +35,7 @@ _TEST_TIMEOUT_S = 5.0
 _RETRY_DELAY_S = 1.0
 
 
+@released_names("aurl url")
 class CoordHook(BaseHook):
     """Calls the cluster of an Airflow connection from within a task.
 
@@ -53,24 +55,24 @@ class CoordHook(BaseHook):
     def __init__(self, coord_conn_id: str = default_conn_name, *, logger_name: str | None = None) -> None:
         super().__init__(logger_name=logger_name)
         self.coord_conn_id = coord_conn_id
-        self._url: ClientUrl | None = None
+        self._parsed_url: ClientUrl | None = None
         self._client: Client | None = None
         #: A context manager that `lock` enters while it waits.  `@locked` sets it to interrupt the wait.
         self._while_waiting: Callable[..., contextlib.AbstractContextManager[None]] = lambda *_: contextlib.nullcontext()
 
     @property
-    def url(self) -> "ClientUrl":
+    def _url(self) -> "ClientUrl":
         """The cluster's URL.  Raises `AirflowNotFoundException` or, if a field of the connection is wrong, `InvalidUrl`."""
-        if self._url is None:
-            self._url = parse_connection(self.get_connection(self.coord_conn_id))
-        return self._url
+        if self._parsed_url is None:
+            self._parsed_url = parse_connection(self.get_connection(self.coord_conn_id))
+        return self._parsed_url
 
-    async def aurl(self) -> "ClientUrl":
-        """`url` for triggers: does not block the event loop."""
-        if self._url is None:
+    async def _aurl(self) -> "ClientUrl":
+        """`_url` for triggers: does not block the event loop."""
+        if self._parsed_url is None:
             # Shielded because the triggerer of Airflow 3.1 exits if a request is cancelled before its response arrives.
-            self._url = parse_connection(await asyncio.shield(self.aget_connection(self.coord_conn_id)))
-        return self._url
+            self._parsed_url = parse_connection(await asyncio.shield(self.aget_connection(self.coord_conn_id)))
+        return self._parsed_url
 
     def get_conn(self) -> "Client":
         """Return this hook's client, which offers everything that the cluster can do.
@@ -91,11 +93,11 @@ class CoordHook(BaseHook):
 
         The caller closes it.  `ttl`: in seconds.  None: that of the connection.
         """
-        return coord_core.Client(_with_ttl(self.url, ttl), label=label, detached=detached)
+        return coord_core.Client(_with_ttl(self._url, ttl), label=label, detached=detached)
 
     async def aopen(self, *, ttl: Seconds | None = None, label: str = "", detached: "Detached | None" = None) -> "AsyncClient":
         """`open` for triggers."""
-        return coord_core.AsyncClient(_with_ttl(await self.aurl(), ttl), label=label, detached=detached)
+        return coord_core.AsyncClient(_with_ttl(await self._aurl(), ttl), label=label, detached=detached)
 
     def close(self) -> None:
         """Close the client of `get_conn`."""

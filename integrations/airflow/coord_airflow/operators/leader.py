@@ -30,7 +30,7 @@ class ResignOperator(SectionEnd):
     Raises `LeadershipLost` if the leadership ended earlier: then another candidate may have led while the tasks were running.
     """
 
-    releases = "election"
+    _releases = "election"
     template_fields: Sequence[str] = ("leads",)
 
     def __init__(self, *, leads: Any, quarantine: Seconds = QUARANTINE_S, **kwargs: Any) -> None:
@@ -43,9 +43,9 @@ class ResignOperator(SectionEnd):
                 f"the deployment {self.leads['member']} leads, so only its agent can resign: remove {self.task_id}, or give the"
                 ' LeaderSensor scope="dag_run" or "task"'
             )
-        self.end_section(context, self.leads)
+        self._end_section(context, self.leads)
 
-    def end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: "Client", quarantine: float) -> None:
         election, epoch = self.leads["election"], self.leads["epoch"]
         if client.election(election).enter().epoch == epoch:
             remember_end(client, self.leads)

@@ -55,9 +55,9 @@ class ReleaseLockOperator(ReleaseOperator):
     the lock until `hold` is over.
     """
 
-    kind = releases = "lock"
+    _kind = _releases = "lock"
 
-    def release(self, client: "Client", handle: "DistributedLock", quarantine: float) -> None:
+    def _release(self, client: "Client", handle: "DistributedLock", quarantine: float) -> None:
         handle.release(quarantine=quarantine)
 
 
@@ -78,9 +78,9 @@ class LockKeeperOperator(KeeperOperator):
     so Airflow clears it together with the other tasks, and no task waits for it.
     """
 
-    kind = "lock"
+    _kind = "lock"
 
-    def trigger(self, **arguments: Any) -> "LockKeeperTrigger":
+    def _trigger(self, **arguments: Any) -> "LockKeeperTrigger":
         from coord_airflow.triggers.lock import LockKeeperTrigger
 
         return LockKeeperTrigger(**arguments)

@@ -14,6 +14,7 @@ from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template
+from coord_core.aliases import released_names
 from coord_core.errors import LockLost
 
 if TYPE_CHECKING:
@@ -25,22 +26,23 @@ if TYPE_CHECKING:
 _POLL_INTERVAL_S = 3.0
 
 
+@released_names("kind release")
 class ReleaseOperator(SectionEnd):
-    """Releases a lock or permits.  `held`: the output of the task that took them, which has `kind` as a key."""
+    """Releases a lock or permits.  `held`: the output of the task that took them, which has `_kind` as a key."""
 
     template_fields: Sequence[str] = ("held",)
-    kind: ClassVar[str]
+    _kind: ClassVar[str]
 
     def __init__(self, *, held: Any, quarantine: Seconds = QUARANTINE_S, **kwargs: Any) -> None:
         super().__init__(quarantine=quarantine, **kwargs)
         self.held = template("held", held, self)
 
     @abstractmethod
-    def release(self, client: "Client", handle: Any, quarantine: float) -> None:
+    def _release(self, client: "Client", handle: Any, quarantine: float) -> None:
         """Release the lock or permits, so that they are free in `quarantine` seconds."""
 
     def execute(self, context: "Context") -> None:
-        output(self.held, "held", has=self.kind)
+        output(self.held, "held", has=self._kind)
         states = self._wait_for_tasks_under_lock(context)
         try:
             self._end_with_retries(self.held, states)
@@ -71,17 +73,17 @@ class ReleaseOperator(SectionEnd):
         with CoordHook(self.held["coord_conn_id"]).open() as client:
             return handle_of(client, self.held).is_held(self.held["token"])
 
-    def end(self, client: "Client", quarantine: float) -> None:
+    def _end(self, client: "Client", quarantine: float) -> None:
         token = self.held["token"]
         handle = handle_of(client, self.held)
         grant = handle.acquire(timeout=0)
         if grant is not None and grant.token == token:
             remember_end(client, self.held)
-            self.release(client, handle, quarantine)
+            self._release(client, handle, quarantine)
             self.log.info("released %s%s", name_of(self.held), f": nobody gets it for {quarantine:.0f} s" if quarantine else "")
         elif not is_end_remembered(client, self.held):
             raise LockLost(
-                f"the {self.kind} {self.held[self.kind]} (token {token}) was lost before this task could release it;"
+                f"the {self._kind} {self.held[self._kind]} (token {token}) was lost before this task could release it;"
                 " another task may have run at the same time",
                 token=token,
             )

@@ -41,9 +41,9 @@ class ReleaseSemaphoreOperator(ReleaseOperator):
     `held`, `quarantine` and errors: as for `ReleaseLockOperator`.
     """
 
-    kind = releases = "semaphore"
+    _kind = _releases = "semaphore"
 
-    def release(self, client: "Client", handle: "DistributedSemaphore", quarantine: float) -> None:
+    def _release(self, client: "Client", handle: "DistributedSemaphore", quarantine: float) -> None:
         if quarantine:
             client.hand_off(quarantine)  # the permits stay taken until the session ends
         else:
@@ -58,9 +58,9 @@ class SemaphoreKeeperOperator(KeeperOperator):
     `held`: the output of the task that took the permits.  All else is as for `LockKeeperOperator`.
     """
 
-    kind = "semaphore"
+    _kind = "semaphore"
 
-    def trigger(self, **arguments: Any) -> "SemaphoreKeeperTrigger":
+    def _trigger(self, **arguments: Any) -> "SemaphoreKeeperTrigger":
         from coord_airflow.triggers.semaphore import SemaphoreKeeperTrigger
 
         return SemaphoreKeeperTrigger(**arguments)

@@ -42,7 +42,7 @@ class SectionListener:
             from coord_airflow.runs import shape
 
             if shape.takes(task_instance.task):
-                task_instance.task.is_guarded = True
+                task_instance.task._is_guarded = True
             if sections := shape.sections_of(task_instance.task):
                 pid, supervisor = self._processes
                 if pid == os.getpid():

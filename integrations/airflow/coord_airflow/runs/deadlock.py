@@ -81,7 +81,7 @@ class OtherLocks:
         for name, limit in self._limits.items():
             held = Agreement(client, name).recorded()
             if held is not None and (holder := holder_of(client, held)) is not None and holder.token == held["token"]:
-                yield name, holder.session, Lease(held, limit.hold, limit.ttl, limit.times_out)
+                yield name, holder.session, Lease(held, limit.hold, limit.ttl, limit._times_out)
 
 
 def _kept_s(client: "Client", session: int) -> float:

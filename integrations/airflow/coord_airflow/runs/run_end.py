@@ -81,7 +81,7 @@ def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
         # The TTL is short: if a task of the run releases the lock at this moment, the lock may stay closed for as long.
         client = hook.open(ttl=QUARANTINE_S, label=session.label, detached=session.detached())
         try:
-            client.wait_connected(hook.url.timeout_ms / 1000)
+            client.wait_connected(hook._url.timeout_ms / 1000)
             if waits:
                 return client.close()
             remember_end(observer, held)

@@ -64,8 +64,8 @@ class RunLock:
         if held is None or held["session"] is None:
             return None
         name = f"{ti.id} {ti.try_number} {self._context.get('task_reschedule_count') or 0}"
-        lease = Lease(held, self.limit.hold, self.limit.ttl, self.limit.times_out, name)
-        _ = lease.hook.url
+        lease = Lease(held, self.limit.hold, self.limit.ttl, self.limit._times_out, name)
+        _ = lease.hook._url
         return lease
 
     def is_needed(self) -> bool:
@@ -124,7 +124,7 @@ class RunLock:
         release = section.ends[0]
         release = release.unmap({"held": held}) if release.is_mapped else release.prepare_for_execution()
         release.held = held
-        release.end_section(self._context, held, is_patient=False)
+        release._end_section(self._context, held, is_patient=False)
         return True
 
     @cached_property

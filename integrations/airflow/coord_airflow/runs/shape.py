@@ -78,12 +78,12 @@ def section_from(begin: Any) -> Section | None:
 
 def takes(task: Any) -> str | None:
     """Return "lock", "semaphore" or "election" if the task takes one for the tasks after it."""
-    return getattr(task.operator_class, "takes", None) if issubclass(task.operator_class, HoldLimit) else None
+    return getattr(task.operator_class, "_takes", None) if issubclass(task.operator_class, HoldLimit) else None
 
 
 def releases(task: Any) -> str | None:
     """Return "lock", "semaphore" or "election" if the task releases one."""
-    return getattr(task.operator_class, "releases", None) if hasattr(task.operator_class, "end_section") else None
+    return getattr(task.operator_class, "_releases", None) if hasattr(task.operator_class, "_end_section") else None
 
 
 def can_skip_others(task: Any) -> bool:
@@ -125,7 +125,7 @@ def _relative_ids(tasks: Iterable[Any], *, upstream: bool) -> set[str]:
 
 
 def _wrapped_task_ids(begin: Any) -> frozenset[str]:
-    return getattr(begin, "wraps", frozenset())
+    return getattr(begin, "_wraps", frozenset())
 
 
 def _find_acquiring_tasks(end: Any) -> set[str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 from airflow.sdk import BaseSensorOperator
 
 from coord_airflow.compat import AirflowSensorTimeout, AirflowSkipException
+from coord_core.aliases import released_names
 
 if TYPE_CHECKING:
     from airflow.triggers.base import BaseTrigger
@@ -20,8 +21,9 @@ if TYPE_CHECKING:
 _GRACE_S = 60.0
 
 
+@released_names("interruptible")
 class Interruptible(BaseSensorOperator):
-    """A sensor that cleans up when its task is killed: see `interruptible`."""
+    """A sensor that cleans up when its task is killed: see `_interruptible`."""
 
     _executes = False
 
@@ -35,7 +37,7 @@ class Interruptible(BaseSensorOperator):
             raise SystemExit(128 + signal.SIGTERM)
 
     @contextlib.contextmanager
-    def interruptible(self) -> Iterator[None]:
+    def _interruptible(self) -> Iterator[None]:
         """Let `on_kill` interrupt the body of the `with` statement."""
         self._executes = True
         try:

@@ -1,6 +1,6 @@
 """`HoldingSensor`: base class of the sensors that take a lock or permits, and keep them for the next tasks.
 
-A subclass defines in `handle` what to acquire, and in `trigger` which trigger waits for it.  The ways to wait:
+A subclass defines in `_handle` what to acquire, and in `_trigger` which trigger waits for it.  The ways to wait:
 
     mode="poke"          in the queue; for some seconds in the worker, and then without one for a while (`coord_airflow.runs.slots`)
     mode="reschedule"    a worker tries every `poke_interval`, with no place in the queue
@@ -38,6 +38,7 @@ from coord_airflow.runs.states import blocked_by_past, states_beside
 from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, duration, one_of
 from coord_airflow.templates import template
+from coord_core.aliases import released_names
 from coord_core.errors import CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log, escaped
 
@@ -79,25 +80,26 @@ class _ExceptionCarrier(BaseException):
     """Carries an exception through Airflow's sensor, which would turn it into a skip with `soft_fail` or `never_fail`."""
 
 
+@released_names("busy handle is_guarded next_trigger obtain on_parsed rank take takes trigger wanted will_defer wraps")
 class HoldingSensor(HoldLimit, Interruptible):
-    """Takes the lock or permits that `handle` returns.
+    """Takes the lock or permits that `_handle` returns.
 
     The task's output describes them (`coord_airflow.holding`).  For the arguments, see `LockSensor`.
     """
 
     #: The kind of resource that the sensor takes: "lock" or "semaphore".
-    takes: ClassVar[str]
+    _takes: ClassVar[str]
     #: The rendered value of the argument `order`, which sets the position in the lock's queue.
-    rank: str | None = None
-    #: Whether the task defers to a trigger, which keeps waiting in the same session, if `take` does not get the lock.
-    will_defer = False
+    _rank: str | None = None
+    #: Whether the task defers to a trigger, which keeps waiting in the same session, if `_take` does not get the lock.
+    _will_defer = False
     #: The ids of the tasks in the `with` block of a `locked_section`.
-    wraps: frozenset[str] = frozenset()
+    _wraps: frozenset[str] = frozenset()
     #: Called when Airflow has read the whole file of the DAG.
-    on_parsed: Callable[[], None] | None = None
+    _on_parsed: Callable[[], None] | None = None
     #: Whether Airflow has run the listener in `coord_airflow.plugins.sections` for this task.  Later tasks rely on that listener to
     #: check the lock.
-    is_guarded = False
+    _is_guarded = False
     _section: Section | None = None
     _wait = Wait()
     _has_turn = True
@@ -129,38 +131,38 @@ class HoldingSensor(HoldLimit, Interruptible):
         self.deferrable = deferrable if on_busy == "wait" else False
 
     @abstractmethod
-    def wanted(self) -> dict[str, Any]:
+    def _wanted(self) -> dict[str, Any]:
         """Return the description of the lock or permits to take, as in the task's output."""
 
     @abstractmethod
-    def handle(self, client: "Client") -> "DistributedLock | DistributedSemaphore":
+    def _handle(self, client: "Client") -> "DistributedLock | DistributedSemaphore":
         """Return the client's handle of the lock or semaphore."""
 
     @abstractmethod
-    def busy(self, handle: Any, label: str) -> str | None:
+    def _busy(self, handle: Any, label: str) -> str | None:
         """Return a log text that names the holder; None if the sensor can expect to get the lock, as for `held_by_another`."""
 
     @abstractmethod
-    def trigger(self, **common: Any) -> "SessionTrigger":
+    def _trigger(self, **common: Any) -> "SessionTrigger":
         """Return the trigger that waits for the same lock or permits; `common` are the arguments that all these triggers have."""
 
-    def next_trigger(self, **common: Any) -> "SessionTrigger":
-        """Return the trigger that continues the wait after `take` has returned None."""
-        return self.trigger(**common)
+    def _next_trigger(self, **common: Any) -> "SessionTrigger":
+        """Return the trigger that continues the wait after `_take` has returned None."""
+        return self._trigger(**common)
 
     # --- methods that Airflow calls -----------------------------------------------------------------------------------------------
 
     def prepare_template(self) -> None:
-        if self.on_parsed is not None:
-            self.on_parsed()
+        if self._on_parsed is not None:
+            self._on_parsed()
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
-        self.rank = render_order(self, self.order, context)
+        self._rank = render_order(self, self.order, context)
         self._section = section_from(self)
 
     def execute(self, context: "Context") -> Any:
-        if self._section is not None and not self.is_guarded:
+        if self._section is not None and not self._is_guarded:
             raise AirflowFailException(
                 f"the tasks after {self.task_id} would not check their lock, because Airflow has not called the plugin"
                 " coord_sections: see whether `airflow plugins` lists it, and whether coord supports this release of Airflow"
@@ -199,39 +201,39 @@ class HoldingSensor(HoldLimit, Interruptible):
 
     # --- waiting -----------------------------------------------------------------------------------------------------------------
 
-    def obtain(self, session: TaskSession, deadline: float | None, wait: Wait) -> dict[str, Any] | None:
+    def _obtain(self, session: TaskSession, deadline: float | None, wait: Wait) -> dict[str, Any] | None:
         """Return the task's output, or None at `deadline` (Unix time).  Without one, try once, and keep no place in the queue.
 
         Raises `TaskDeferred` or `AirflowRescheduleException` to keep waiting without a slot, and `Deadlock`.
         """
         self._wait, slot = wait, wait.slot
         # A trigger would block `dag.test()`, and would not detect deadlocks.
-        may_defer = slot.can_leave and self.deferrable is not False and not self.is_dag_test and not wait.others
+        may_defer = slot.can_leave and self.deferrable is not False and not self._is_dag_test and not wait.others
         while True:
             left_s = 0.0 if deadline is None else max(0.0, deadline - time.time())
             if (left_s or deadline is None) and self._is_blocked_by_earlier_run():
                 if deadline is None:
                     return None
                 slot.leave(slot.reschedule_count)
-            self.will_defer = bool(may_defer and left_s and (self.deferrable or has_triggerer()))
+            self._will_defer = bool(may_defer and left_s and (self.deferrable or has_triggerer()))
             self._has_turn, self._kept_turn = True, None
-            held = self._try_acquire_once(session, 0 if self.will_defer else left_s)
+            held = self._try_acquire_once(session, 0 if self._will_defer else left_s)
             if held is not None or deadline is None or time.time() >= deadline:
                 return held
-            if self.will_defer and self._has_turn:
+            if self._will_defer and self._has_turn:
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
                 common |= {"had_turn": wait.had_turn, "agreement_lock": self._kept_turn}
                 self._record_waiting_session(session)
-                defer_until(self, deadline, self.next_trigger(session=session.plain(), deadline=deadline, **common))
+                defer_until(self, deadline, self._next_trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):
                 slot.leave(slot.reschedule_count)
             time.sleep(min(_RETRY_DELAY_S, left_s))
 
-    def take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
+    def _take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
         wait = self._wait
         if self._section is not None:  # This changes nothing, but raises if the nodes are too old to keep the lock.
-            client.detached_lease(name_of(self.wanted()), token=1, session_id=1).end()
+            client.detached_lease(name_of(self._wanted()), token=1, session_id=1).end()
         agreement = Agreement(client, wait.instead_of or session.name)
         # `agreement.turn` is a helper lock that lets only one task of the run acquire the real lock.  This task may still hold the
         # helper lock from before it was rescheduled.
@@ -244,7 +246,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             logger.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
             wait.publish(held)
         elif not self._has_turn:
-            self._report_holder(self.handle(client), session)
+            self._report_holder(self._handle(client), session)
         elif (held := self._acquire_in_session(client, session, timeout)) is not None:
             # If a user has marked this task as finished, a later task of the run may be waiting, too.  Leave the lock to that task.
             if not needs_turn and agreement.turn.acquire(0) is None:
@@ -256,7 +258,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 agreement.turn.release()
                 client.hand_off(max(self._initial_lease_s(), HOLD_S_MIN if wait.instead_of else 0))
             logger.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
-        elif needs_turn and self.will_defer:
+        elif needs_turn and self._will_defer:
             client.hand_off(self.handoff_ttl)
             self._kept_turn = agreement.turn.path
         return held
@@ -266,8 +268,8 @@ class HoldingSensor(HoldLimit, Interruptible):
         others = other_locks([] if self._section is None else locks_beside(self._section, context), self.coord_conn_id)
         slot = Slot(context, is_brief=bool(self.deferrable))
         wait = Wait(context, slot, others, had_turn=had_turn, publish=lambda held: ti.xcom_push(HELD, held))
-        with self.interruptible():
-            return self.obtain(TaskSession.of(context), deadline, wait)
+        with self._interruptible():
+            return self._obtain(TaskSession.of(context), deadline, wait)
 
     def _try_acquire_once(self, session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Try once.  Return None if the lock was not granted, the cluster did not answer, or the session was lost."""
@@ -276,7 +278,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 return held
             # Closing the client releases what was not handed off.
             with CoordHook(self.coord_conn_id).open(ttl=self.ttl, label=session.label, detached=session.detached()) as client:
-                return self.take(client, session, timeout)
+                return self._take(client, session, timeout)
         except (RetryableError, OutcomeUnknown, LostError) as error:
             if isinstance(error, Superseded) and error.details.get("by") != "process":
                 raise  # a later attempt of this task is running
@@ -293,7 +295,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             held = Agreement(observer, wait.instead_of or session.name).recorded()
             if section is None or held is None or held["session"]["name"] != session.name or not is_usable(observer, held):
                 return None
-            self.outlast_cleared_tasks()
+            self._outlast_cleared_tasks()
             ti = wait.context["ti"]
             states = () if wait.instead_of else states_beside(ti, section.members, section.begin, ti.map_index).values()
             if wait.instead_of or any(state in _WORKING_STATES for state in states):
@@ -305,18 +307,18 @@ class HoldingSensor(HoldLimit, Interruptible):
         return None
 
     def _acquire_in_session(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
-        handle = self.handle(client)
+        handle = self._handle(client)
         self._report_holder(handle, session)
         if timeout and self.on_busy == "wait":
             grant = self._wait_in_queue(client, handle, session, timeout)
         elif (grant := handle.acquire(0)) is None and self.reschedule:
-            self._wait.others.check(client, self.wanted())
+            self._wait.others.check(client, self._wanted())
         if grant is None:
             return None
         if self._wait.slot.can_leave:
-            self.require_unpaused_dag()
-        self.outlast_cleared_tasks()
-        return {**self.wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
+            self._require_unpaused_dag()
+        self._outlast_cleared_tasks()
+        return {**self._wanted(), "token": grant.token, "session": session.plain(), "coord_conn_id": self.coord_conn_id}
 
     def _wait_in_queue(self, client: "Client", handle: Any, session: TaskSession, timeout: float) -> "Grant | None":
         """Wait while the task may stay in its slot.  Then hand the session off with its place in the queue, and leave."""
@@ -327,12 +329,12 @@ class HoldingSensor(HoldLimit, Interruptible):
             with contextlib.suppress(RetryableError, OutcomeUnknown):  # `acquire` keeps waiting during an outage
                 if time.monotonic() >= checked_s + _DEADLOCK_CHECK_INTERVAL_S:
                     checked_s = time.monotonic()
-                    self._wait.others.check(client, self.wanted())
+                    self._wait.others.check(client, self._wanted())
                 if slot.is_due(ahead):
                     labels = [*(party.owner.label for party in handle.waiters()), session.label]
-                    ahead = labels.index(session.label) // self.wanted().get("limit", 1)
+                    ahead = labels.index(session.label) // self._wanted().get("limit", 1)
             if slot.is_due(ahead) and not acquiring.done():
-                self.require_unpaused_dag()
+                self._require_unpaused_dag()
                 self._record_waiting_session(session)
                 logger.info("leaving the worker for %g s; the task keeps its place in the queue", slot.reschedule_delay_s(ahead))
                 try:
@@ -352,7 +354,7 @@ class HoldingSensor(HoldLimit, Interruptible):
             return False
         why = blocked_by_past(self._wait.context, self._section, certainly=True)
         if why is not None:
-            logger.info("not asking for %s yet: %s", name_of(self.wanted()), why)
+            logger.info("not asking for %s yet: %s", name_of(self._wanted()), why)
         return why is not None
 
     def _can_later_task_start_first(self) -> bool:
@@ -366,20 +368,20 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Return for how long the run has the lock before one of its tasks renews it.  After that, the task reacquires it."""
         section = self._section
         if section is None or not section.members or any(task.start_from_trigger for task in section.tasks()):
-            return self.hold_s()  # Use the full hold time, because there may be no task process to renew the lock.
-        return min(self.hold_s(), UNUSED_S if section.needs_more_locks() else max(self.ttl, UNUSED_S))
+            return self._hold_s()  # Use the full hold time, because there may be no task process to renew the lock.
+        return min(self._hold_s(), UNUSED_S if section.needs_more_locks() else max(self.ttl, UNUSED_S))
 
     def _find_grant_of_other_task(self, agreement: Agreement, session: TaskSession) -> dict[str, Any] | None:
         """Return the task's output if another task has already taken the same lock or permits for the run."""
         if agreement.held_by_another(session) is None:
             return None
-        self.outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
+        self._outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
         held = agreement.held_by_another(session)
-        return held if held is not None and (self._wait.instead_of or self.wanted().items() <= held.items()) else None
+        return held if held is not None and (self._wait.instead_of or self._wanted().items() <= held.items()) else None
 
     def _report_holder(self, handle: Any, session: TaskSession) -> None:
         """If other tasks hold the lock or permits, log that, or raise `AirflowSkipException`."""
-        busy = self.busy(handle, session.label)
+        busy = self._busy(handle, session.label)
         if busy is not None:
             if self.on_busy == "skip":
                 raise AirflowSkipException(escaped(busy))

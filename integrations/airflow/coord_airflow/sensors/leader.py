@@ -40,6 +40,7 @@ from coord_airflow.sensors.base import Interruptible, defer_until
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
 from coord_airflow.standby import STARTED, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
+from coord_core.aliases import released_names
 from coord_core.errors import CoordError, InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escaped
 
@@ -53,6 +54,7 @@ _CLAIM_TTL_S_MIN = 3600
 _QUARANTINE_POLL_S = 0.5
 
 
+@released_names("takes")
 class LeaderSensor(HoldLimit, Interruptible):
     """Lets a DAG run continue only in the Airflow deployment that leads an election.
 
@@ -91,7 +93,7 @@ class LeaderSensor(HoldLimit, Interruptible):
     template_fields: Sequence[str] = ("election", "member", "claim")
     operator_extra_links = (StatusLink("election"),)
     partial = partial_with_path("election")
-    takes = "election"
+    _takes = "election"
 
     def __init__(
         self,
@@ -168,7 +170,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         context["ti"].xcom_push(STARTED, self._started)
         if self._is_only_run and self.scope == "deployment" and self.unscheduled_timeout:
             self.poke_interval = min(self.poke_interval, self.unscheduled_timeout)
-        with self.interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
+        with self._interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
             if not self.deferrable:
                 show_links(self, context)
                 return super().execute(context)
@@ -179,7 +181,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         ti: Any = context["ti"]
         # The trigger's deadline can be earlier than the sensor's.  Earlier releases of coord did not store the start time.
         self._started = ti.xcom_pull(ti.task_id, key=STARTED, map_indexes=ti.map_index) or event["deadline"] - self.timeout
-        with self.interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
+        with self._interruptible(), self._skipping_next_tasks(context), self._withdrawing_on_error():
             return self._check_leadership_or_defer(context, self._started + self.timeout)
 
     def poke(self, context: "Context") -> PokeReturnValue:
@@ -282,7 +284,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         `keep_s`: seconds for which a waiting candidate keeps its place until the next check.
         """
         hook = CoordHook(self.coord_conn_id)
-        _ = hook.url  # read the connection now: Airflow must not be called from within our event loop
+        _ = hook._url  # read the connection now: Airflow must not be called from within our event loop
         try:
             answer = asyncio.run(self._check_in_cluster(hook, check, session, keep_s))
         except LostError as error:
@@ -300,7 +302,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._candidate = None if session is None or isinstance(answer, MustNotRun) else (hook, session)
         if not isinstance(answer, MustNotRun):
             if answer is not None and session is not None:
-                self.outlast_cleared_tasks()
+                self._outlast_cleared_tasks()
                 self._candidate = None
             return answer
         if session is None and not answer.is_claimed and time.time() < self._standby_deadline():
@@ -324,7 +326,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.render_template_fields(context)
         self._inspect_dag_run(context)
         hook = CoordHook(self.coord_conn_id)
-        _ = hook.url
+        _ = hook._url
 
         async def query_cluster(check: LeaderCheck) -> int | MustNotRun | None:
             async with await hook.aopen(label=check.member) as client:
@@ -412,13 +414,13 @@ class LeaderSensor(HoldLimit, Interruptible):
             if self.scope == "dag_run":
                 # While the session holds this lock, other sensors of the DAG run can see that the run has already passed a sensor.
                 await client.lock(session.name).acquire(0)
-            await client.hand_off(self.hold_s())
+            await client.hand_off(self._hold_s())
 
     async def _withdraw_candidacy(self, client: "AsyncClient", session: TaskSession) -> None:
         """End the candidacy when the client is closed, unless another sensor of the DAG run has already passed."""
         await client.wait_connected(client.url.timeout_ms / 1000)  # closing the client ends its session only after it has connected
         if self.scope == "dag_run" and await client.lock(session.name).holder() is not None:
-            await client.hand_off(self.hold_s())
+            await client.hand_off(self._hold_s())
 
     async def _resign_leadership(self, hook: CoordHook, session: TaskSession) -> None:
         async with await self._resume_session(hook, session) as client:

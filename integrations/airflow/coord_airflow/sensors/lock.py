@@ -40,7 +40,7 @@ class LockSensor(HoldingSensor):
     Raises `AirflowSensorTimeout` after `timeout`; then the task has left the queue.
     """
 
-    takes = "lock"
+    _takes = "lock"
     template_fields: Sequence[str] = ("lock",)
     operator_extra_links = (StatusLink("lock"),)
     partial = partial_with_path("lock")
@@ -53,16 +53,16 @@ class LockSensor(HoldingSensor):
         super().pre_execute(context)
         self.lock = text("lock", self.lock)
 
-    def wanted(self) -> dict[str, Any]:
+    def _wanted(self) -> dict[str, Any]:
         return {"lock": self.lock}
 
-    def handle(self, client: "Client") -> "DistributedLock":
-        return client.lock(self.lock, order=self.rank)
+    def _handle(self, client: "Client") -> "DistributedLock":
+        return client.lock(self.lock, order=self._rank)
 
-    def busy(self, handle: "DistributedLock", label: str) -> str | None:
+    def _busy(self, handle: "DistributedLock", label: str) -> str | None:
         return held_by_another(handle, label)
 
-    def trigger(self, **common: Any) -> "LockTrigger":
+    def _trigger(self, **common: Any) -> "LockTrigger":
         from coord_airflow.triggers.lock import LockTrigger
 
-        return LockTrigger(lock=self.lock, order=self.rank, **common)
+        return LockTrigger(lock=self.lock, order=self._rank, **common)

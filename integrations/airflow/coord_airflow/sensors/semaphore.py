@@ -34,7 +34,7 @@ class SemaphoreSensor(HoldingSensor):
     Raises `AirflowSensorTimeout` after `timeout`; then the task has left the queue.
     """
 
-    takes = "semaphore"
+    _takes = "semaphore"
     template_fields: Sequence[str] = ("semaphore",)
     operator_extra_links = (StatusLink("semaphore"),)
     partial = partial_with_path("semaphore")
@@ -53,14 +53,14 @@ class SemaphoreSensor(HoldingSensor):
         super().pre_execute(context)
         self.semaphore = text("semaphore", self.semaphore)
 
-    def wanted(self) -> dict[str, Any]:
+    def _wanted(self) -> dict[str, Any]:
         return {"semaphore": self.semaphore, "limit": self.limit, "permits": self.permits}
 
-    def handle(self, client: "Client") -> "DistributedSemaphore":
+    def _handle(self, client: "Client") -> "DistributedSemaphore":
         # Without `adjust`, a changed limit in the DAG would have no effect while any task holds a permit.
-        return client.semaphore(self.semaphore, self.limit, permits=self.permits, adjust=True, order=self.rank)
+        return client.semaphore(self.semaphore, self.limit, permits=self.permits, adjust=True, order=self._rank)
 
-    def busy(self, handle: "DistributedSemaphore", label: str) -> str | None:
+    def _busy(self, handle: "DistributedSemaphore", label: str) -> str | None:
         state = handle.state()
         limit = state.limit if state.set and state.limit is not None else self.limit
         if state.taken + self.permits <= limit and not state.waiters_total:
@@ -71,10 +71,10 @@ class SemaphoreSensor(HoldingSensor):
         taken = f"{state.taken} of {limit} permits of {self.semaphore} are taken, and {state.waiters_total} tasks are waiting"
         return f"{taken}; first holder: {who[0].host}:{who[0].pid} {who[0].label}".rstrip() if who else taken
 
-    def trigger(self, **common: Any) -> "SemaphoreTrigger":
+    def _trigger(self, **common: Any) -> "SemaphoreTrigger":
         from coord_airflow.triggers.semaphore import SemaphoreTrigger
 
-        return SemaphoreTrigger(**self.wanted(), order=self.rank, **common)
+        return SemaphoreTrigger(**self._wanted(), order=self._rank, **common)
 
 
 def _require_positive(argument: str, given: object) -> int:

@@ -85,7 +85,7 @@ class KeeperTrigger(SessionTrigger):
         if ti is None:
             return []
         try:
-            # Shielded for the same reason as in `CoordHook.aurl`.
+            # Shielded for the same reason as in `CoordHook._aurl`.
             return await asyncio.shield(sync_to_async(other_states)(ti.dag_id, ti.run_id, [ti.task_id, *self.keepers]))
         except Exception as error:  # noqa: BLE001 -- the other tasks may still be running
             self.log.warning("could not ask Airflow for the other tasks: %s", escaped(str(error)))
@@ -97,7 +97,7 @@ class KeeperTrigger(SessionTrigger):
     async def _extend_once(self, hold: float) -> None:
         lease = self._lease(hold)
         try:
-            await lease.hook.aurl()
+            await lease.hook._aurl()
             await asyncio.to_thread(lease.extend)
         except CoordError as error:
             self.log.warning("could not renew what %s holds: %s", escaped(self.session.get("label", "")), escaped(str(error)))

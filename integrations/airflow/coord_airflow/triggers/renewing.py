@@ -46,7 +46,7 @@ class RenewingTrigger(BaseTrigger):
         assert task is not None
         leases = [Lease(**each, name=each["held"].get("lease", "")) for each in self.leases]
         for lease in leases:
-            await lease.hook.aurl()
+            await lease.hook._aurl()
         renewing = asyncio.create_task(keep_all(leases))
         renewing.add_done_callback(lambda _: renewing.cancelled() or task.cancel())
         try:

@@ -51,8 +51,10 @@ class BeatEntry:
 class ListedEntry:
     """One entry, as `BeatEntries.list` returns it.
 
-    for entry in BeatEntries(app).list():
-        print(entry.name, entry.schedule, entry.next_due)
+        for entry in BeatEntries(app).list():
+            print(entry.name, entry.schedule, entry.next_due)
+
+    To change an entry, use the methods of `BeatEntries`.
     """
 
     name: str

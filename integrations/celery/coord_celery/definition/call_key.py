@@ -60,8 +60,8 @@ class Keyed(Protocol):
     """The type of `GuardedTask` for this module, which that class imports."""
 
     def coord_key(self, args: Any, kwargs: Any) -> str: ...
-    def key_of_run(self, args: Any, kwargs: Any) -> str: ...
-    def coord_parameters(self, *, is_passed_on: bool) -> Parameters: ...
+    def _key_of_run(self, args: Any, kwargs: Any) -> str: ...
+    def _coord_parameters(self, *, is_passed_on: bool) -> Parameters: ...
 
     def __getattr__(self, name: str) -> Any:
         """The attributes of Celery's `Task`, which has no types."""
@@ -71,7 +71,7 @@ class KeyedByTenant(Keyed, Protocol):
     """The type of `SingletonTask` for this module."""
 
     @property
-    def tenant_of(self) -> "TenantOf": ...
+    def _tenant_of(self) -> "TenantOf": ...
 
 
 class _NotFoundError(Exception):
@@ -314,8 +314,8 @@ def key_of_call(task: Keyed, args: Any, kwargs: Any) -> str:
     received = as_received(task, args, kwargs)
     if received[1] is not kwargs:
         with contextlib.suppress(Exception):  # the key function may only work with the caller's objects, before serialization
-            return task.key_of_run(*received)
-    return task.key_of_run(args, kwargs)
+            return task._key_of_run(*received)
+    return task._key_of_run(args, kwargs)
 
 
 def as_received(task: Keyed, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -365,13 +365,13 @@ def arguments_for_key(task: Keyed, args: Any, kwargs: Any, request: Any) -> tupl
     is_unchanged = len(args) == len(sent) and kwargs.keys() == named.keys() and all(map(operator.is_, args, sent))
     if is_unchanged and all(value is named[name] for name, value in kwargs.items()):
         return args, kwargs
-    if getattr(task.coord_options, "reserves", False) or not _has_key_arguments(task, args, kwargs, named.keys() - kwargs.keys()):
+    if getattr(task.coord_options, "_reserves", False) or not _has_key_arguments(task, args, kwargs, named.keys() - kwargs.keys()):
         return sent, named
     return PassedOn(args), kwargs
 
 
 def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, removed: set[str]) -> bool:
-    key, names = task.coord_options.key, task.coord_options.key_names
+    key, names = task.coord_options.key, task.coord_options._key_names
     try:
         if callable(key):
             return removed.isdisjoint(inspect.signature(key).bind(*args, **kwargs).signature.parameters)
@@ -380,7 +380,7 @@ def _has_key_arguments(task: Keyed, args: Any, kwargs: Any, removed: set[str]) -
     except (TypeError, ValueError):
         return False
     needed = template_fields(key) if key is not None else set(names or ())
-    return needed <= {*task.coord_parameters(is_passed_on=True).declared.parameters, *kwargs}
+    return needed <= {*task._coord_parameters(is_passed_on=True).declared.parameters, *kwargs}
 
 
 # --- Tenants ----------------------------------------------------------------------------------------------------------------------
@@ -408,7 +408,7 @@ def _schema_of_connection(headers: Mapping[str, Any]) -> object:
 
 def set_tenant_header(task: KeyedByTenant, headers: MutableMapping[str, Any]) -> None:
     """Put the tenant of a call into its headers."""
-    tenant = task.tenant_of(headers)
+    tenant = task._tenant_of(headers)
     headers.pop(TENANT_HEADER, None)
     if tenant:
         headers[TENANT_HEADER] = str(tenant)

@@ -62,7 +62,7 @@ def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
         if parameters is not None:
             check_names(options, parameters)
             _check_with_app(kind, options)
-        if isinstance(options, SingletonOptions) and options.cooldown and options.is_over_at_start:
+        if isinstance(options, SingletonOptions) and options.cooldown and options._is_over_at_start:
             _warn_of_repeats(kind, options.cooldown)
         if parameters is not None:
             _warn_of_rate_limit(kind, options)
@@ -72,7 +72,7 @@ def complete(kind: type, parameters: Callable[[], Parameters] | None) -> None:
 def check_names(options: GuardOptions, parameters: Callable[[], Parameters]) -> None:
     """Raise `ValueError` if the key names an argument that neither the body nor one of its wrappers has."""
     if names := names_in_key(options):
-        options.check_against(parameters().accepted(names))
+        options._check_against(parameters().accepted(names))
 
 
 def taken_by_base(kind: type, name: str, value: Any) -> bool:
@@ -109,7 +109,7 @@ def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
         return
     if isinstance(options, SingletonOptions):
         remedy = "use @limited_task(rate_limit=...), or a cooldown for each key"
-    elif options.starts_a_second:
+    elif options._starts_a_second:
         return  # no warning is needed: the task also has coord's cluster-wide rate limit
     else:
         remedy = "give it to @limited_task(...) or LimitedOptions(...)"

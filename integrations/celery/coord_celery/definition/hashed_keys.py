@@ -56,7 +56,7 @@ def warn_of_hidden_arguments(task: Any, options: Mapping[str, Any]) -> None:
     """Warn once for each task if a call with these options hides its arguments, and all of them are the key."""
     if options.get("argsrepr") is None and options.get("kwargsrepr") is None:
         return
-    if task.coord_options.key is None and task.coord_options.key_names is None:
+    if task.coord_options.key is None and task.coord_options._key_names is None:
         _warn(task, "argsrepr", "a call hides its arguments with argsrepr or kwargsrepr, but all arguments are its key")
 
 

@@ -23,6 +23,7 @@ from coord_celery.errors import CoordUnavailable
 from coord_celery.paths import NAME_BYTES_MAX, shared_path
 from coord_celery.setting_names import misconfigured
 from coord_core import errors
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.limiters import BURST_MAX, RATE_PER_MS_MAX
@@ -40,6 +41,7 @@ _PAUSE_S_MAX = 365 * 86400
 _limits_by_app: "WeakKeyDictionary[Celery, dict[str, Sequence[Limit]]]" = WeakKeyDictionary()
 
 
+@released_names("root starts_a_second")
 @dataclass(frozen=True)
 class Limit:
     """A lock, a concurrency limit or a rate limit, shared by all tasks that have it in their `limits`.
@@ -83,7 +85,7 @@ class Limit:
     def path(self, key: object = None, app: Celery | None = None) -> str:
         """Return the path of the lock or semaphore, for other programs.  `key`: the value of `key`, if the limit has one.
 
-        Limit("repository", limit=1, key="{repo}").path("shop") == "/repository/shop"
+            Limit("repository", limit=1, key="{repo}").path("shop") == "/repository/shop"
 
         With the setting `coord_hash_keys`, the path has the key's digest.  `app`: whose setting counts; by default the current app.
         """
@@ -115,22 +117,22 @@ class Limit:
 
     def _set_pause(self, seconds: float | None, key: object, app: Celery | None) -> float:
         if app is None:
-            owners = [each for each in list(_limits_by_app) if self.root in limits_of(each)]
+            owners = [each for each in list(_limits_by_app) if self._root in limits_of(each)]
             app = owners[0] if len(owners) == 1 else current_task.app if current_task else current_app
-        path = self.root if key is None else self.path(key, app)
+        path = self._root if key is None else self.path(key, app)
         if not _uses_cluster(app):
             return 0.0
-        fill_s = min(self.burst / self.starts_a_second, _PAUSE_S_MAX) if self.starts_a_second else 0
+        fill_s = min(self.burst / self._starts_a_second, _PAUSE_S_MAX) if self._starts_a_second else 0
         try:
             return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=fill_s)
         except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
             raise CoordUnavailable(path, None, str(error)) from error
 
-    def pause_paths(self, key: str | None) -> tuple[str, ...]:
+    def _pause_paths(self, key: str | None) -> tuple[str, ...]:
         """Return the paths whose pause holds up a call.  `key`: as the cluster gets it."""
-        return (self.root,) if key is None else (self.root, shared_path(self.name, key))
+        return (self._root,) if key is None else (self._root, shared_path(self.name, key))
 
-    def amount(self, cost: Any) -> int:
+    def _amount(self, cost: Any) -> int:
         """Return a call's cost as a number of permits.  Raises `ValueError` if it is invalid, or can never fit."""
         for fault in self._cost_errors(cost):
             raise ValueError(f"Limit({self.name!r}): {fault}")
@@ -149,12 +151,12 @@ class Limit:
             yield f"a cost of {cost} never fits into burst={self.burst}, which is the most that can start at once"
 
     @cached_property
-    def starts_a_second(self) -> float:
+    def _starts_a_second(self) -> float:
         """How many runs may start in a second; 0: any number."""
         return starts_a_second(self.rate_limit)
 
     @property
-    def root(self) -> str:
+    def _root(self) -> str:
         """The name as a path."""
         return shared_path(self.name, None)
 
@@ -164,10 +166,10 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
     if not limits:
         return
     tasks = _limits_by_app.setdefault(app, {})
-    own = {limit.root: limit for limit in limits}
+    own = {limit._root: limit for limit in limits}
     for name, others in tasks.items():
         for other in others if name != task_name else ():
-            if (limit := own.get(other.root)) is not None and _describe_limit(limit) != _describe_limit(other):
+            if (limit := own.get(other._root)) is not None and _describe_limit(limit) != _describe_limit(other):
                 raise ValueError(
                     f"the limit {limit.name!r} is {_describe_limit(limit)} in {task_name}, but {_describe_limit(other)} in {name}:"
                     " make one Limit, and give it to both tasks"
@@ -176,8 +178,8 @@ def register_limits(app: Celery, task_name: str, limits: Sequence[Limit]) -> Non
 
 
 def limits_of(app: Celery) -> dict[str, Limit]:
-    """Return the limits of an app's tasks, by their `root`."""
-    return {limit.root: limit for limits in list(_limits_by_app.get(app, {}).values()) for limit in limits}
+    """Return the limits of an app's tasks, by their `_root`."""
+    return {limit._root: limit for limits in list(_limits_by_app.get(app, {}).values()) for limit in limits}
 
 
 def _uses_cluster(app: Celery) -> bool:

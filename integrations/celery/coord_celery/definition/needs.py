@@ -48,18 +48,18 @@ class Demand:
 
 def demand_of(options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str) -> Demand:
     """`name`, `key`, `limit`: those of the task and its call.  `route`: the broker's queue."""
-    path, rate = options.gate_path(name, key), options.starts_a_second
-    own = Need(PERMITS, path, 1, int(limit)) if limit is not None else Need(LOCK, path) if options.locks else None
+    path, rate = options._gate_path(name, key), options._starts_a_second
+    own = Need(PERMITS, path, 1, int(limit)) if limit is not None else Need(LOCK, path) if options._locks else None
     ranked = [(_OWN_LIMIT, own)] if own else []
-    ranked += [(_KEYED_RATE, rate_need(rate_path(name, key), rate, options.starts_at_once))] if rate else []
+    ranked += [(_KEYED_RATE, rate_need(rate_path(name, key), rate, options._starts_at_once))] if rate else []
     ranked += [each for use in uses for each in _needs_of(use)]
     needs = tuple(need for _, need in sorted(ranked, key=lambda each: (each[0], each[1].path)))
     # The widest limit with a key stands for the tenant.
     keyed = [(use.limit.limit or math.inf, shared_path(use.limit.name, use.key)) for use in uses if use.key is not None]
-    keyed += [(limit or math.inf, path)] if (limit or rate) and (options.key or options.key_names != ()) else []
+    keyed += [(limit or math.inf, path)] if (limit or rate) and (options.key or options._key_names != ()) else []
     group = max(keyed, default=(0, ""))[1]
     if own is not None and own.limit == 1:
-        grace_ms = GRACE_MS_MAX if options.keeps_order and not uses else GRACE_MS_DEFAULT
+        grace_ms = GRACE_MS_MAX if options._keeps_order and not uses else GRACE_MS_DEFAULT
         return Demand(needs, queue_key(path), True, grace_ms, _digest(route) if len(needs) > 1 else "", group)
     has_lock = any(need.kind == LOCK for need in needs)
     digest = _digest(route, "" if has_lock else name, *(need.path for need in needs))
@@ -68,13 +68,13 @@ def demand_of(options: GuardOptions, name: str, key: str, limit: int | None, use
 
 
 def _needs_of(use: Use) -> list[tuple[int, Need]]:
-    limit, pauses, is_keyed = use.limit, use.limit.pause_paths(use.key), use.key is not None
+    limit, pauses, is_keyed = use.limit, use.limit._pause_paths(use.key), use.key is not None
     found = []
     if limit.limit is not None:
         size = int(limit.limit)  # it may be an integer of a library
         need = Need(LOCK if size == 1 else PERMITS, shared_path(limit.name, use.key), use.cost, size, pauses=pauses)
         found.append((_KEYED_LIMIT if is_keyed else _SHARED_LIMIT, need))
-    if rate := limit.starts_a_second:
+    if rate := limit._starts_a_second:
         rank = _KEYED_RATE if is_keyed else _SLOW_SHARED_RATE if rate < _SLOW_RATE else _SHARED_RATE
         found.append((rank, rate_need(shared_rate_path(limit.name, use.key), rate, limit.burst, use.cost, pauses)))
     return found

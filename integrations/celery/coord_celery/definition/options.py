@@ -18,6 +18,7 @@ from coord_celery.definition.limit import Limit, is_number, key_errors, rate_err
 from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
 from coord_celery.paths import lock_path, permits_path
 from coord_core import Client
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.protocol.locks import CLOSED_MS_MAX
 from coord_core.protocol.parking import WAITING_MAX
@@ -46,6 +47,10 @@ UNAVAILABLE_AT_RUN = ("retry", "fail")
 _Duration: TypeAlias = float | Any
 
 
+@released_names(
+    "check_against conflict cooldown_s faults gate gate_path is_over_at_start keeps_order key_names limit_of locks"
+    " merges_waiting parked_s starts_a_second starts_at_once waiting_at_limit_max waiting_max when_limit_is_full"
+)
 @dataclass(frozen=True, kw_only=True)
 class GuardOptions:
     """The options that singleton and limited tasks have in common.  Immutable; raises one `ValueError` that lists all errors."""
@@ -75,90 +80,90 @@ class GuardOptions:
         for name in ("wait_timeout", "cooldown", "queued_ttl", "debounce", "max_wait"):
             if not math.isnan(value := arguments.seconds(getattr(self, name, None))):
                 object.__setattr__(self, name, value)
-        faults = [*_key_option_errors(self.key, self.unique_on), *self.faults()]
+        faults = [*_key_option_errors(self.key, self.unique_on), *self._faults()]
         if faults:
             raise ValueError("; ".join(faults))
 
     @cached_property
-    def key_names(self) -> tuple[str, ...] | None:
+    def _key_names(self) -> tuple[str, ...] | None:
         """The names of the arguments that make the key; None: all arguments."""
         if self.unique_on is None:
             return None
         return (self.unique_on,) if isinstance(self.unique_on, str) else tuple(self.unique_on)
 
     @property
-    def conflict(self) -> str:
+    def _conflict(self) -> str:
         """What a task does at run if its lock or permit is not free: wait, join, skip or fail."""
         raise NotImplementedError
 
     @property
-    def when_limit_is_full(self) -> str:
+    def _when_limit_is_full(self) -> str:
         """What a task does if one of its `limits` is reached: wait, skip or fail."""
-        return self.conflict
+        return self._conflict
 
     @property
-    def waiting_at_limit_max(self) -> int | None:
+    def _waiting_at_limit_max(self) -> int | None:
         """How many tasks may wait for one of its `limits`; None: any number."""
         return self.max_waiting
 
     @property
-    def locks(self) -> bool:
+    def _locks(self) -> bool:
         """Whether a run takes a lock or a permit of its own key."""
         return True
 
     @property
-    def waiting_max(self) -> int | None:
+    def _waiting_max(self) -> int | None:
         """How many tasks may wait for one key; None: any number."""
         return self.max_waiting
 
     @property
-    def merges_waiting(self) -> bool:
+    def _merges_waiting(self) -> bool:
         """Whether one waiting task does the work of later ones, although the options do not say to skip any."""
-        return self.max_waiting is None and self.waiting_max == 1 and self.conflict in ("wait", "join")
+        return self.max_waiting is None and self._waiting_max == 1 and self._conflict in ("wait", "join")
 
     @property
-    def keeps_order(self) -> bool:
+    def _keeps_order(self) -> bool:
         """Whether the tasks of one key run in the order in which they have reached a worker."""
-        return (self.locks or bool(self.limits)) and self.conflict == "wait"
+        return (self._locks or bool(self.limits)) and self._conflict == "wait"
 
-    def limit_of(self, call: Call) -> int | None:
+    def _limit_of(self, call: Call) -> int | None:
         """Return how many runs the key of this call can have at a time; None if it has no permits."""
         return None
 
     @property
-    def parked_s(self) -> float | None:
+    def _parked_s(self) -> float | None:
         """How many seconds a task stays parked if its turn does not come; None: as long as it takes."""
         return self.wait_timeout
 
     @property
-    def is_over_at_start(self) -> bool:
+    def _is_over_at_start(self) -> bool:
         """Whether the lock is released before the body runs."""
         return False
 
     @property
-    def cooldown_s(self) -> float:
+    def _cooldown_s(self) -> float:
         """For how many seconds after a run no other starts."""
         return 0
 
-    def gate_path(self, task_name: str, key: str) -> str:
+    def _gate_path(self, task_name: str, key: str) -> str:
         """Return the path of the lock or semaphore for this key."""
         raise NotImplementedError
 
-    def gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
+    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
         """Return the handle with which one run takes its lock or permit.  `after_parked`: waiting tasks go first."""
         raise NotImplementedError
 
     @property
-    def starts_a_second(self) -> float:
+    def _starts_a_second(self) -> float:
         """How many runs of a key may start in a second; 0: any number."""
         return 0
 
     @property
-    def starts_at_once(self) -> int:
+    def _starts_at_once(self) -> int:
         """How many runs of a key may start at the same time after a pause."""
         return 1
 
-    def check_against(self, parameters: dict[str, inspect.Parameter]) -> None:
+    def _check_against(self, parameters: dict[str, inspect.Parameter]) -> None:
         """Raise `ValueError` if `key` or `unique_on` name an argument that the task does not have."""
         if any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values()):
             return
@@ -166,7 +171,7 @@ class GuardOptions:
         if unknown:
             raise ValueError(f"the task has no argument named {', '.join(unknown)}; its arguments are ({', '.join(parameters)})")
 
-    def faults(self) -> Iterable[str]:
+    def _faults(self) -> Iterable[str]:
         """Yield a message for each invalid value."""
         yield from _choice_errors("on_lost", self.on_lost, ON_LOST)
         yield from _on_unavailable_errors(self.on_unavailable)
@@ -177,6 +182,7 @@ class GuardOptions:
             yield f"max_waiting must be a number from 1 to {WAITING_MAX}, or None, not {self.max_waiting!r}"
 
 
+@released_names("is_free_while_running is_replaceable reserves")
 @dataclass(frozen=True, kw_only=True)
 class SingletonOptions(GuardOptions):
     """The options of a singleton task.
@@ -211,78 +217,78 @@ class SingletonOptions(GuardOptions):
     max_wait: _Duration | None = None
 
     @property
-    def conflict(self) -> str:
+    def _conflict(self) -> str:
         return self.on_conflict
 
     @property
-    def when_limit_is_full(self) -> str:
+    def _when_limit_is_full(self) -> str:
         """Always "wait": the task that holds a shared limit is not a duplicate, so it does not do this task's work."""
         return "wait"
 
     @property
-    def waiting_at_limit_max(self) -> None:
+    def _waiting_at_limit_max(self) -> None:
         return None
 
     @cached_property
-    def reserves(self) -> bool:
+    def _reserves(self) -> bool:
         """Whether the key is reserved at publish."""
         return self.scope != "running"
 
     @property
-    def locks(self) -> bool:
+    def _locks(self) -> bool:
         return self.scope != "queued"
 
     @property
-    def waiting_max(self) -> int | None:
+    def _waiting_max(self) -> int | None:
         """1 if the key is reserved at publish: the waiting task does the work of all that are published meanwhile."""
-        return 1 if self.max_waiting is None and self.reserves and not self._drops_older_calls else self.max_waiting
+        return 1 if self.max_waiting is None and self._reserves and not self._drops_older_calls else self.max_waiting
 
     @property
-    def parked_s(self) -> float | None:
+    def _parked_s(self) -> float | None:
         return REPLACED_POLL_INTERVAL_S if self.wait_timeout is None and self._drops_older_calls else self.wait_timeout
 
     @property
-    def keeps_order(self) -> bool:
-        return self.conflict == "wait" and self.locks and not (self.merges_waiting or self._drops_older_calls)
+    def _keeps_order(self) -> bool:
+        return self._conflict == "wait" and self._locks and not (self._merges_waiting or self._drops_older_calls)
 
     @property
     def _drops_older_calls(self) -> bool:
-        return self.is_replaceable or bool(self.debounce)
+        return self._is_replaceable or bool(self.debounce)
 
     @cached_property
-    def is_replaceable(self) -> bool:
+    def _is_replaceable(self) -> bool:
         """Whether a newer call takes the place of a queued task."""
         return self.on_duplicate == "replace"
 
     @cached_property
-    def is_free_while_running(self) -> bool:
+    def _is_free_while_running(self) -> bool:
         """Whether a task can be queued while another one with its key runs."""
-        return self.scope != "both" or self.rerun_if_dirty or self.is_replaceable
+        return self.scope != "both" or self.rerun_if_dirty or self._is_replaceable
 
     @property
-    def is_over_at_start(self) -> bool:
+    def _is_over_at_start(self) -> bool:
         return self.until == "start"
 
     @property
-    def cooldown_s(self) -> float:
+    def _cooldown_s(self) -> float:
         return self.cooldown
 
-    def gate_path(self, task_name: str, key: str) -> str:
+    def _gate_path(self, task_name: str, key: str) -> str:
         return lock_path(task_name, key)
 
-    def gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
+    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
         return key_lock(client, path, task_id, after_parked=after_parked)
 
-    def faults(self) -> Iterable[str]:
+    def _faults(self) -> Iterable[str]:
         yield from _choice_errors("scope", self.scope, SCOPES)
         yield from _choice_errors("on_duplicate", self.on_duplicate, ON_DUPLICATE)
         yield from _choice_errors("on_conflict", self.on_conflict, ON_CONFLICT)
         yield from _choice_errors("until", self.until, UNTIL)
-        yield from GuardOptions.faults(self)
+        yield from GuardOptions._faults(self)
         yield from _duration_errors("queued_ttl", self.queued_ttl)
         if self.cooldown != 0:
             yield from _duration_errors("cooldown", self.cooldown, maximum=CLOSED_MS_MAX / 1000)
-        if self.is_replaceable and (self.scope == "running" or self.on_conflict != "wait" or self.max_waiting is not None):
+        if self._is_replaceable and (self.scope == "running" or self.on_conflict != "wait" or self.max_waiting is not None):
             yield 'on_duplicate="replace" needs scope="both" or "queued", on_conflict="wait" and no max_waiting'
         if self.rerun_if_dirty and (self.scope, self.on_conflict) != ("both", "wait"):
             yield 'rerun_if_dirty needs scope="both" and on_conflict="wait": the second run is a task that waits'
@@ -325,29 +331,29 @@ class LimitedOptions(GuardOptions):
     burst: int = 1
 
     @property
-    def conflict(self) -> str:
+    def _conflict(self) -> str:
         return self.on_full
 
     @property
-    def locks(self) -> bool:
+    def _locks(self) -> bool:
         """False with `limits`, because the task's own permits are then treated as one of them."""
         return self.limit is not None and not self.limits
 
     @property
-    def starts_a_second(self) -> float:
+    def _starts_a_second(self) -> float:
         return starts_a_second(self.rate_limit)
 
     @property
-    def starts_at_once(self) -> int:
+    def _starts_at_once(self) -> int:
         return self.burst
 
-    def gate_path(self, task_name: str, key: str) -> str:
+    def _gate_path(self, task_name: str, key: str) -> str:
         return permits_path(task_name, key)
 
-    def gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        return key_permit(client, path, task_id, after_parked=after_parked, limit=self.limit_of(call) or PERMITS_MAX)
+    def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
+        return key_permit(client, path, task_id, after_parked=after_parked, limit=self._limit_of(call) or PERMITS_MAX)
 
-    def limit_of(self, call: Call) -> int | None:
+    def _limit_of(self, call: Call) -> int | None:
         if self.limit is None:
             return None
         args, kwargs = call
@@ -356,9 +362,9 @@ class LimitedOptions(GuardOptions):
             raise ValueError(f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}")
         return limit
 
-    def faults(self) -> Iterable[str]:
+    def _faults(self) -> Iterable[str]:
         yield from _choice_errors("on_full", self.on_full, ON_FULL)
-        yield from GuardOptions.faults(self)
+        yield from GuardOptions._faults(self)
         if self.limit is None and self.rate_limit is None and not self.limits:
             yield "give a limit, a rate_limit, or both, or limits that it shares with other tasks"
         elif self.limit is None and self.rate_limit is None and (self.key is not None or self.unique_on):
@@ -370,7 +376,7 @@ class LimitedOptions(GuardOptions):
 
 def names_in_key(options: GuardOptions) -> frozenset[str]:
     """Return the names of the arguments that `key` or `unique_on` use, and the keys of `limits`."""
-    own = template_fields(options.key) if isinstance(options.key, str) else frozenset(options.key_names or ())
+    own = template_fields(options.key) if isinstance(options.key, str) else frozenset(options._key_names or ())
     return own.union(*(template_fields(limit.key) for limit in options.limits if isinstance(limit.key, str)))
 
 
@@ -404,7 +410,7 @@ def _key_option_errors(key: Any, unique_on: Any) -> Iterable[str]:
 def _limits_errors(limits: Any) -> Iterable[str]:
     if not isinstance(limits, tuple) or not all(isinstance(each, Limit) for each in limits):
         yield f'limits must be a list of Limit, such as [Limit("crm", limit=5)], not {limits!r}'
-    elif len({limit.root for limit in limits}) < len(limits):
+    elif len({limit._root for limit in limits}) < len(limits):
         yield "limits has one name twice"
     elif len(limits) > LIMITS_MAX:
         yield f"a task can have at most {LIMITS_MAX} limits, not {len(limits)}"

@@ -15,7 +15,6 @@ import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 from celery import Celery
 
@@ -24,11 +23,8 @@ from coord_celery.events.calling import run_to_end
 from coord_celery.events.handlers import Handler, HandlerGroup, registered
 from coord_celery.events.records import cut, decode
 from coord_celery.events.settings import EventsSettings
-from coord_core import Client, TopicMessage, errors
+from coord_core import Client, Subscription, TopicMessage, errors
 from coord_core.client.for_plugins import From, parse_start
-
-if TYPE_CHECKING:
-    from coord_core.client.for_plugins import Subscription
 
 logger = logging.getLogger("coord.celery")
 
@@ -208,7 +204,7 @@ class _GroupConsumer:
                     subscription.worked_off()
         raise errors.SessionClosed("the subscription to the topic has ended")
 
-    def _subscribe(self) -> "Subscription[TopicMessage]":
+    def _subscribe(self) -> Subscription[TopicMessage]:
         """Return the subscription, once the cluster has stored where the group starts.
 
         The topic stores the position of a group, so there is none before the topic exists, or after it was deleted.  The group must

@@ -237,7 +237,7 @@ def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
         sent=sent if math.isfinite(sent) else 0,
         entry=str(headers.get(ENTRY_HEADER) or ""),
         acks_late=bool(task.acks_late),
-        locks=options is not None and ((options.locks and not options.is_over_at_start) or bool(options.limits)),
+        locks=options is not None and ((options._locks and not options._is_over_at_start) or bool(options.limits)),
         limits=() if options is None else _limits_of(options),
         key="" if resource is None else resource.key,
     )
@@ -245,8 +245,10 @@ def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
 
 def _limits_of(options: Any) -> tuple[LimitInfo, ...]:
     shared = [
-        LimitInfo(each.root, int(each.limit or 0), str(each.rate_limit or ""), each.key is not None) for each in options.limits
+        LimitInfo(each._root, int(each.limit or 0), str(each.rate_limit or ""), each.key is not None) for each in options.limits
     ]
     limit, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
-    own = LimitInfo("", limit if isinstance(limit, int) else 0, str(rate or ""), options.key is not None or options.key_names != ())
+    own = LimitInfo(
+        "", limit if isinstance(limit, int) else 0, str(rate or ""), options.key is not None or options._key_names != ()
+    )
     return (own, *shared) if limit is not None or rate else tuple(shared)

@@ -10,7 +10,7 @@ from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.monitoring.states import RECENT_S, Liveness, tasks_of
 from coord_celery.monitoring.task_info import State, TaskInfo
-from coord_core.client.for_plugins import GroupStatus
+from coord_core import GroupStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from coord_celery.project import Project
 from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
-from coord_core import AsyncClient, ParkingStatus, Versioned, errors
-from coord_core.client.for_plugins import ParkedKeyStatus, fetch_pause_left_s
+from coord_core import AsyncClient, ParkedKeyStatus, ParkingStatus, Versioned, errors
+from coord_core.client.for_plugins import fetch_pause_left_s
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListedLock, LockParty
 from coord_core.protocol.parking import PIECES_NAMED_MAX

@@ -88,7 +88,7 @@ class ArrivalOrder:
 def give_ticket(request: Any) -> None:
     """Main process: number a message that goes straight to the pool.  One that has waited has its place in the cluster."""
     facts, task, order = request.request_dict, request.task, ArrivalOrder.of_worker
-    is_in_order = task.coord_options.keeps_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
+    is_in_order = task.coord_options._keeps_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
     facts[TICKET] = order.new_ticket() if order is not None and is_in_order else None
 
 

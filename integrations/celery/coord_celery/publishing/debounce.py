@@ -96,7 +96,7 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
 
 def find_windows(task: Singleton, key: str) -> tuple[str, int, Windows]:
     """Return the path, the version and the windows of a key.  If another project uses that path, this one has another."""
-    link, path = task.coord_link, windows_path(task.name, key)
+    link, path = task._coord_link, windows_path(task.name, key)
     version, found = windows.read(link, path)
     if link.settings.project.is_other(Project.parse(found.project)):
         path = project_path(path, link.settings.project.name)
@@ -106,7 +106,7 @@ def find_windows(task: Singleton, key: str) -> tuple[str, int, Windows]:
 
 def _join_window(task: Singleton, key: str) -> tuple[str, int, Windows]:
     """Return the path, the call's ticket and the windows.  The call belongs to the last one."""
-    link = task.coord_link
+    link = task._coord_link
     while True:
         path, version, found = find_windows(task, key)
         ticket: int | None = version
@@ -132,7 +132,7 @@ def _accepts_calls(task: Singleton, found: Windows) -> bool:
     # Check the result too: a worker without the `debounce` option, as during a deploy, runs the task without closing its debounce
     # window.
     has_run = window.due <= now and has_ended(task, window.task_id)
-    return not (has_run or is_revoked(task.coord_link.client(), window.task_id))
+    return not (has_run or is_revoked(task._coord_link.client(), window.task_id))
 
 
 def _max_wait_deadline(task: Singleton, window: Window) -> float:
@@ -149,6 +149,6 @@ def _confirm_sent(task: Singleton, path: str, found: Windows, sent: Window) -> b
         until = max(present.until, sent.due + task.singleton.queued_ttl)
         return replace(present.changed(replace(own, ticket=sent.ticket, number=sent.number, due=sent.due)), until=until)
 
-    present = windows.update(task.coord_link, path, change, known=(sent.ticket, found))
+    present = windows.update(task._coord_link, path, change, known=(sent.ticket, found))
     has_started = present.started_id == sent.task_id and (present.started > sent.ticket or present.started_number == sent.number)
     return has_started or present.find(sent.task_id) is not None

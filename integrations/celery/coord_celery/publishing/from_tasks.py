@@ -13,13 +13,13 @@ logger = logging.getLogger("coord.celery")
 
 def headers_from_caller(caller: Task | None, task: Task) -> dict[str, str]:
     """Return the headers for the task.  Logs a warning once if the caller's body publishes it while it holds one of its limits."""
-    run: Run | None = getattr(caller, "own_run", None)
+    run: Run | None = getattr(caller, "_own_run", None)
     if run is None or not (run.held and run.options.limits):
         return {}
     if run.has_returned:
         return {FOLLOWS_HEADER: run.task_id}
-    held = {limit.root for limit in run.options.limits if limit.limit is not None and run.task.name != task.name}
-    for root in held.intersection(limit.root for limit in task.coord_options.limits):
+    held = {limit._root for limit in run.options.limits if limit.limit is not None and run.task.name != task.name}
+    for root in held.intersection(limit._root for limit in task.coord_options.limits):
         _warn_of_possible_deadlock(run.task.name, task.name, root)
     return {}
 

@@ -72,7 +72,7 @@ def _is_wrapped(task: Guarded, base: type) -> bool:
 def _publish_batch(task: Any, calls: list[_Call], results: list[Any], *, shares_commits: bool) -> None:
     prepared: list[PreparedCall] = []
     for args, kwargs, options in calls:
-        if shares_commits and should_reserve(task, task.coord_link, options):
+        if shares_commits and should_reserve(task, task._coord_link, options):
             options = {**options, PREPARE_OPTION: True}
         else:
             _reserve_and_send_all(prepared, results)
@@ -118,9 +118,9 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
     for call in prepared:
         lock, path = singleton_paths(task.name, call.key)
         if call.can_serve:
-            firsts.setdefault(path, (call, None if task.singleton.is_free_while_running else lock))
+            firsts.setdefault(path, (call, None if task.singleton._is_free_while_running else lock))
     try:
-        client = task.coord_link.client()
+        client = task._coord_link.client()
     except errors.CoordError:
         return  # each call then tries to reserve its key separately, and applies `on_unavailable`
     for call, _ in firsts.values():
@@ -147,9 +147,9 @@ def _cancel_reservations(unsent: list[PreparedCall], error: BaseException) -> No
             report_unsent(task, call.wanted.task_id, error)
     name = f"of {len(numbers)} calls of {task.name}"
     if isinstance(error, CoordUnavailable):  # Clean up in the background, so that the caller does not wait for a second timeout.
-        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task.coord_link, numbers))
+        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task._coord_link, numbers))
     else:
-        now_or_later(name, lambda: _delete_reservations(task.coord_link, numbers))
+        now_or_later(name, lambda: _delete_reservations(task._coord_link, numbers))
 
 
 def _delete_reservations(link: AppLink, numbers: dict[str, str]) -> None:

@@ -143,7 +143,7 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
 def publish(task: Singleton, args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
     """Publish a call with `send`.  If it has to reserve its key first, return a `PreparedCall` for `complete` instead."""
     headers = fresh_headers(options.get("task_id"), options)
-    task_id, link = options.get("task_id") or uuid(), task.coord_link
+    task_id, link = options.get("task_id") or uuid(), task._coord_link
     if not options.get("retries"):  # a retry keeps the tenant of the previous attempt
         set_tenant_header(task, headers)
     if not should_reserve(task, link, options) or (task.singleton.debounce and not debounce.is_debounced(task, options)):
@@ -160,7 +160,7 @@ def complete(call: PreparedCall) -> Any:
     task, key, wanted, headers, options, send = call.task, call.key, call.wanted, call.headers, call.options, call.send
     # Duplicates get the id from the cluster as text, and Celery's `get` waits for a result whose id has the same type.  So a new
     # call is sent with text, even if its caller gave a UUID.
-    task_id, link = (wanted.is_retry and options.get("task_id")) or wanted.task_id, task.coord_link
+    task_id, link = (wanted.is_retry and options.get("task_id")) or wanted.task_id, task._coord_link
     found = _reserve_key(task, link.connection(), key, wanted, options, call.shared) if call.can_serve else None
     if isinstance(found, KeyTaken):
         if MONITORED_HEADER in headers:
@@ -200,7 +200,7 @@ def _has_caller_with_own_id(task: Singleton, options: dict[str, Any]) -> bool:
 
 
 def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> bool:
-    if not task.singleton.reserves:
+    if not task.singleton._reserves:
         return False
     if link.must_not_block:
         # A worker's event loop must not block on the cluster.  It publishes tasks for `retry_on_worker_lost`, and in `on_failure`
@@ -220,7 +220,7 @@ def _queued_task(task: Singleton, project: Project, task_id: str, number: str, o
     due_s = max(0.0, options.get("countdown") or (0 if eta is None else _seconds_until(task, eta)))
     expiry = 0 if expires is None else now + _seconds_until(task, expires)
     until = min(now + due_s + singleton.queued_ttl, expiry or math.inf)
-    kind: dict[str, Any] = {"is_replaceable": singleton.is_replaceable, "is_retry": bool(options.get("retries"))}
+    kind: dict[str, Any] = {"is_replaceable": singleton._is_replaceable, "is_retry": bool(options.get("retries"))}
     return QueuedTask(
         task_id, project, now, now + due_s, until, (), number, expires=expiry, options=options_to_store(task, options), **kind
     )
@@ -252,9 +252,9 @@ def _reserve_key(
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         if isinstance(error, errors.SessionExpired) and not is_repeated:
             # The session expired while the process was suspended, so the write was not applied.  Retry with a new session.
-            return _reserve_key(task, task.coord_link.connection(), key, wanted, options, is_repeated=True)
+            return _reserve_key(task, task._coord_link.connection(), key, wanted, options, is_repeated=True)
         if not isinstance(error, errors.RetryableError):
-            withdraw_task_later(task.coord_link, reservation_path(task.name, key), wanted)
+            withdraw_task_later(task._coord_link, reservation_path(task.name, key), wanted)
         if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
             return None
         if not isinstance(error, errors.RetryableError) and not options.get("task_id"):
@@ -269,9 +269,9 @@ def _reserve_key(
         path = reservation_path(task.name, key)
         # Withdraw the reservation now, because the background thread would end with the process.
         if isinstance(error, KeyboardInterrupt | SystemExit):
-            now_or_later(path, lambda: withdraw_task(task.coord_link, path, wanted))
+            now_or_later(path, lambda: withdraw_task(task._coord_link, path, wanted))
         else:
-            withdraw_task_later(task.coord_link, path, wanted)
+            withdraw_task_later(task._coord_link, path, wanted)
         raise
     if isinstance(found, KeyTaken) and wanted.is_retry:
         # A retry is sent even if another task has reserved the key.  A replaceable retry gets the reservation version 0, from which
@@ -289,13 +289,13 @@ def _reserve_or_find(
     call in between.  That call is no duplicate.  It waits a moment for the release, and otherwise its task does.
     """
     lock, path = singleton_paths(task.name, key)
-    running = None if task.singleton.is_free_while_running else lock
+    running = None if task.singleton._is_free_while_running else lock
     needs_reply = replies.are_forwarded(task) and not (options.get("ignore_result") or wanted.is_retry)
     deadline_s, pause_s = time.monotonic() + RELEASE_S, _PAUSE_S
     despite: set[str] = set()
     ended = subscribed = None
     # This call comes from a hook, such as `on_success`, of a run that has the same lock.
-    if (run := task.own_run) is not None and run.has_returned and run.lock_path == lock:
+    if (run := task._own_run) is not None and run.has_returned and run.lock_path == lock:
         ending.mark(run)
         despite.add(run.task_id)
     if shared is not None:
@@ -326,7 +326,7 @@ def _reserve_or_find(
 
 def _is_own_reservation(task: Singleton, found: KeyTaken) -> bool:
     """Whether the reservation is that of the running message: it was written, but its publisher got no response."""
-    return found.queued is not None and (run := task.own_run) is not None and found.queued.number == number_of(run.request)
+    return found.queued is not None and (run := task._own_run) is not None and found.queued.number == number_of(run.request)
 
 
 def _will_not_serve(task: Singleton, found: KeyTaken, reads: read_first.Reads) -> bool:

@@ -115,7 +115,7 @@ def send_again(
     first = queued.number or headers[NUMBER_HEADER]
     again = replace(queued, due=now, number=second_number(first))
     try:
-        client = task.coord_link.client()
+        client = task._coord_link.client()
         if again.number != first:
             client.value(run_record_path(task, first)).compare_and_set(0, SENT_AGAIN, ttl=SENT_AGAIN_S)
         value = client.value(reservation.path)
@@ -131,7 +131,7 @@ def send_again(
         headers |= {} if queued.stands_in_for is None else queued.stands_in_for.headers()
         send(**_original_options(queued, options) | {"task_id": taken.task_id, "headers": headers})
     except BaseException:
-        restore(task.coord_link, KeyReserved(written, replace(again, due=queued.due)))
+        restore(task._coord_link, KeyReserved(written, replace(again, due=queued.due)))
         raise
 
 

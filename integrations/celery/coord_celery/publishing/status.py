@@ -26,8 +26,10 @@ from coord_core.protocol.parking import PIECES_NAMED_MAX
 class TaskStatus:
     """What the task with the key of a call is doing.
 
-    if status := sync_user.coord_status(7):
-        print(status.state, "since", status.since, "as task", status.task_id)
+        if status := sync_user.coord_status(7):
+            print(status.state, "since", status.since, "as task", status.task_id)
+
+    It is a snapshot: call `SingletonTask.coord_status` again for the current state.
     """
 
     #: "queued": the broker or a worker has its message.  "waiting": the cluster keeps it until its lock or a limit is free.
@@ -48,14 +50,14 @@ class StatusQuery:
         self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
         self._lock, self._reservation = singleton_paths(task.name, self._key)
         received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
-        uses = [Use(each, task.coord_limit_key(each, *received)) for each in task.singleton.limits]
+        uses = [Use(each, task._coord_limit_key(each, *received)) for each in task.singleton.limits]
         #: The path with which the keys of the queues start in which the task can wait.
         self._first_need = demand_of(task.singleton, task.name, self._key, None, uses, "").key.rpartition(" ")[0]
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""
         try:
-            client = self._task.coord_link.client()
+            client = self._task._coord_link.client()
             # Read the queued task both before and after the running one, so that a task that starts or is retried in between is not
             # missed.
             queued = self._find_queued(client)
@@ -100,15 +102,15 @@ class StatusQuery:
 
     @property
     def _project(self) -> Project:
-        return self._task.coord_link.settings.project
+        return self._task._coord_link.settings.project
 
 
 def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
     """Whether these arguments are enough to calculate the key, even if the task has more."""
     options = task.singleton
-    if callable(options.key) or (options.key is None and options.key_names is None):
+    if callable(options.key) or (options.key is None and options._key_names is None):
         return False
-    places = task.coord_parameters(is_passed_on=False).places(args, kwargs)
+    places = task._coord_parameters(is_passed_on=False).places(args, kwargs)
     try:
         return all(isinstance(places.find(name), Given) for name in names_in_key(options))
     except KeyError:

@@ -34,14 +34,14 @@ _results: "WeakValueDictionary[tuple[str, str], Any]" = WeakValueDictionary()
 def are_forwarded(task: Task) -> bool:
     """Return whether the duplicates of this task need a result of their own."""
     options = getattr(task, "singleton", None)
-    return options is not None and options.reserves and options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
+    return options is not None and options._reserves and options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
 
 
 def subscribe(task: Task, task_id: str) -> bool:
     """Subscribe the queue of this thread to the result of a task.  Return False if too many threads have done so."""
     with task.app.producer_or_acquire() as producer:
         task.backend.on_task_call(producer, task_id)  # this declares the thread's reply queue
-    value, own = task.coord_link.client().value(replies_path(task_id)), task.backend.oid.encode()
+    value, own = task._coord_link.client().value(replies_path(task_id)), task.backend.oid.encode()
     while True:
         present = value.get()
         queues = [] if present is None else present.value.split()
@@ -71,7 +71,7 @@ def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | N
     if not are_forwarded(task):
         return
     try:
-        value = task.coord_link.client().value(replies_path(task_id))
+        value = task._coord_link.client().value(replies_path(task_id))
         present = value.get()
         if present is None:
             return

@@ -95,7 +95,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
 
 def _check_message(run: Run) -> Outcome | None:
     run.identify()
-    run.connection = run.task.coord_link.connection()
+    run.connection = run.task._coord_link.connection()
     # A worker of release 0.4 ignores the header, and may have parked or retried the task.  Then other calls rely on it.
     if DUPLICATE_HEADER in run.headers and not (run.parked_header or run.request.retries):
         return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
@@ -118,7 +118,7 @@ def _check_turn(run: Run) -> Outcome | None:
 
 def _acquire(run: Run) -> Outcome:
     """Take all needs, or park the message with them, unless the decision is another."""
-    message, turn, backlog = _message_of(run), _use_turn(run), (run.task.coord_link, run.demand.key)
+    message, turn, backlog = _message_of(run), _use_turn(run), (run.task._coord_link, run.demand.key)
     seen_s, answer = _backlogs.get(backlog, (0.0, None))
     waiting, seen, idle = None, None, 0
     if answer is not None and time.monotonic() < seen_s + BACKLOG_S and _always_waits(run, message):
@@ -142,7 +142,7 @@ def _acquire(run: Run) -> Outcome:
         elif waiting.waiting_max is not None:
             known, (idle, ahead) = idle, _count_waiting(run)
             if ahead and (len(ahead) >= waiting.waiting_max or (len(ahead) + idle == _REVOKED_CHECKS_MAX and idle == known)):
-                if run.options.merges_waiting and seen is not None and not seen.is_foreign:
+                if run.options._merges_waiting and seen is not None and not seen.is_foreign:
                     _ask(run, "", parking.spare_wait(run.task, run.demand, ahead[0]))
                 return when_queue_is_full(run.options, run.key, waiting)
     return requeue(run.options, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
@@ -151,14 +151,14 @@ def _acquire(run: Run) -> Outcome:
 def _always_waits(run: Run, message: Message) -> bool:
     """Whether the message waits, whatever is in its way."""
     is_plain = not (run.number or is_redelivered(run.request) or message.is_retry or message.is_stand_in or message.joins)
-    return is_plain and run.options.conflict == "wait" and run.options.waiting_max is None
+    return is_plain and run.options._conflict == "wait" and run.options._waiting_max is None
 
 
 def _overtakes(run: Run) -> bool:
     """Whether the message takes free room although other tasks wait for it."""
     options, headers = run.options, run.headers
     # It has replaced those tasks, or they are no conflict for it.
-    has_no_queue = (CONDITION_HEADER in headers or options.conflict != "wait") and not (options.limits or run.demand.has_rate)
+    has_no_queue = (CONDITION_HEADER in headers or options._conflict != "wait") and not (options.limits or run.demand.has_rate)
     return STAND_IN_HEADER not in headers and (has_no_queue or headers.get(ATTEMPT_HEADER, 0) >= _REQUEUES_BEHIND_MAX)
 
 
@@ -177,7 +177,7 @@ def _use_turn(run: Run) -> str:
 def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `parked`: the id and the message with which to park it."""
     task, demand, reservation, number = run.task, run.demand, run.reservation, run.checked_number
-    own_lock = run.lock_path if run.takes_lock and not run.options.locks else ""
+    own_lock = run.lock_path if run.takes_lock and not run.options._locks else ""
     if not (demand.needs or own_lock or reservation):
         return None
     id, wait = parked or (parking.piece_id(run.request), None)
@@ -194,12 +194,12 @@ def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None
         done="" if number is None or (wait is not None and wait.replace) else run_record_path(task, number),
         queued=None if reservation is None else (reservation.path, reservation.version),
         own_lock=own_lock,
-        checks_label=run.options.locks and (run.number is not None or is_redelivered(run.request)),
+        checks_label=run.options._locks and (run.number is not None or is_redelivered(run.request)),
         wait=wait,
     )
     run.add_fence()
     try:
-        answer = Jobs(task.coord_link.client()).acquire(job, run.task_id, run.held)
+        answer = Jobs(task._coord_link.client()).acquire(job, run.task_id, run.held)
     except errors.CoordError:
         if demand.needs or own_lock:
             raise
@@ -224,7 +224,7 @@ def _prepare_wait(run: Run, waiting: Outcome, idle: int) -> tuple[str, Wait]:
 
 def _count_waiting(run: Run) -> tuple[int, list[str]]:
     """Return how many of the first tasks that wait will not run, and the ids of the others."""
-    client = run.task.coord_link.client()
+    client = run.task._coord_link.client()
     ids = [piece.id for piece in client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)]
     will_run = [each for each in ids if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
     if is_redelivered(run.request):  # if it were skipped for its own retry, its result would replace that of the retry
@@ -256,16 +256,16 @@ def _message_of(run: Run) -> Message:
 
 def _look_at(run: Run, answer: Blocked) -> Seen:
     """Return what is in the way.  Reads more than the answer has only if the decision depends on it."""
-    options, path, project = run.options, answer.path, run.task.coord_link.settings.project
+    options, path, project = run.options, answer.path, run.task._coord_link.settings.project
     need = next((need for need in run.demand.needs if need.path == path), None)
-    is_own = options.locks and path == run.lock_path and need is not None
+    is_own = options._locks and path == run.lock_path and need is not None
     whose = Whose.SHARED if need is None or not is_own else Whose.KEY if need.kind == LOCK else Whose.OWN
     seen = Seen(answer.reason, path, whose, None if answer.holder is None else answer.holder.label)
     if answer.holder is None or seen.holder == run.task_id or need is None:
         return seen
-    owners, matters = [answer.holder], ending.needs_marker(run) if is_own else options.when_limit_is_full != "wait"
+    owners, matters = [answer.holder], ending.needs_marker(run) if is_own else options._when_limit_is_full != "wait"
     if matters and need.limit > 1:
-        owners = [party.owner for party in run.task.coord_link.client().semaphore(path, 1).state(100, 0).holders]
+        owners = [party.owner for party in run.task._coord_link.client().semaphore(path, 1).state(100, 0).holders]
     if is_own and (other := next(filter(project.is_other, map(Project.of_owner, owners)), None)):
         return replace(seen, holder=None, is_foreign=True, shares_queue=other.app == project.app)
     if not matters:
@@ -280,6 +280,6 @@ def _check_under_lock(run: Run) -> Outcome:
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
     outcome = replacing.check_at_start(run) or debouncing.check_at_start(run)
-    if outcome is None and run.parked_header is not None and run.options.merges_waiting:
+    if outcome is None and run.parked_header is not None and run.options._merges_waiting:
         parking.unpark_spare(run.task, run.parked_header.key)
     return outcome or RUN

@@ -27,7 +27,7 @@ from coord_celery.waiting.parking import WAITING
 
 def check(run: Run) -> Outcome | None:
     """Return the outcome if a later call has replaced the message."""
-    header, link = run.window, run.task.coord_link
+    header, link = run.window, run.task._coord_link
     if header is None:
         return None
     run.connection = link.connection()
@@ -62,7 +62,7 @@ def check_at_start(run: Run) -> Outcome | None:
         number = number_of(run.request) or ""
         return replace(found.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
 
-    found = windows.update(run.task.coord_link, header.path, start)
+    found = windows.update(run.task._coord_link, header.path, start)
     if is_replaced:
         return _drop_message(run)
     if found.started > header.ticket:

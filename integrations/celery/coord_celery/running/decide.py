@@ -142,7 +142,7 @@ class Seen:
 
 
 def decide(options: GuardOptions, message: Message, seen: Seen) -> Outcome:
-    how = options.when_limit_is_full if seen.whose is Whose.SHARED else options.conflict
+    how = options._when_limit_is_full if seen.whose is Whose.SHARED else options._conflict
     if seen.reason == "copy" and seen.whose is Whose.OWN:
         return requeue(options, SingletonConflict(message.key, message.task_id, "the broker has delivered it twice"))
     if seen.reason == "copy" or (seen.holder == message.task_id and message.may_be_copy and seen.whose is not Whose.SHARED):
@@ -181,7 +181,7 @@ def _wait(options: GuardOptions, message: Message, seen: Seen, waiting_max: int 
     if (seen.is_ending or seen.is_foreign) and message.has_one_need:
         timeout = None
     elif timeout is None:
-        timeout = None if seen.whose is Whose.SHARED else options.parked_s  # at its timeout, a task loses its place in the queue
+        timeout = None if seen.whose is Whose.SHARED else options._parked_s  # at its timeout, a task loses its place in the queue
     elif message.deadline is None:
         deadline = math.ceil(message.now + timeout)
     elif message.deadline <= message.now:
@@ -201,9 +201,9 @@ def _waiting_max(options: GuardOptions, message: Message, seen: Seen, how: str) 
     if seen.reason in _REASONS or (seen.reason == "parked" and (how != "wait" or is_behind_rate)):
         return None
     if seen.whose is Whose.SHARED:
-        return options.waiting_at_limit_max if how == "wait" else None
+        return options._waiting_at_limit_max if how == "wait" else None
     if how == "wait" or (how == "join" and not seen.is_ending):
-        return options.waiting_max
+        return options._waiting_max
     # One task waits, and does the work of further ones that a conflict would skip.  A step of a chain has its own work.
     return None if seen.is_ending and (message.has_parent or how == "join") else 1
 
@@ -211,6 +211,6 @@ def _waiting_max(options: GuardOptions, message: Message, seen: Seen, how: str) 
 def when_queue_is_full(options: GuardOptions, key: str, waiting: Outcome) -> Outcome:
     """Return the outcome of a message that cannot wait, because `waiting_max` tasks do that will run."""
     why = "a task already waits" if waiting.waiting_max == 1 else f"{waiting.waiting_max} tasks already wait"
-    if options.conflict == "fail":
+    if options._conflict == "fail":
         return fail(SingletonConflict(key, waiting.other, why), waiting.path, waiting.other)
     return skip(why, waiting.path, waiting.other)

@@ -30,7 +30,7 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
     needs = run.demand.needs
     if not needs:
         return RUN
-    client = run.task.coord_link.client()
+    client = run.task._coord_link.client()
     deadline = time.monotonic() + (run.options.wait_timeout or math.inf)
     if (outcome := _wait_for_pauses(run, deadline)) is not None:
         return outcome
@@ -45,7 +45,7 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
-    jobs, paths = Jobs(run.task.coord_link.client()), {path for need in run.demand.needs for path in need.pauses}
+    jobs, paths = Jobs(run.task._coord_link.client()), {path for need in run.demand.needs for path in need.pauses}
     with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
         while left_s := max(map(jobs.paused_s, paths), default=0):
             if time.monotonic() >= deadline:
@@ -55,12 +55,12 @@ def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
 
 
 def _is_own(run: Run, need: Need) -> bool:
-    return run.options.locks and need.path == run.lock_path
+    return run.options._locks and need.path == run.lock_path
 
 
 def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
     for caller in callers:
-        may_borrow = not _is_own(run, need) or run.options.conflict in ("wait", "join") or caller.phase is Phase.ENDING
+        may_borrow = not _is_own(run, need) or run.options._conflict in ("wait", "join") or caller.phase is Phase.ENDING
         if may_borrow and (part := next((part for part in caller.held if part.grant.path == need.path), None)):
             run.borrowed.append(part)
             return True
@@ -69,8 +69,8 @@ def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
 
 def _take(run: Run, need: Need) -> Outcome | None:
     """Take one lock or limit, or return the outcome of a conflict."""
-    options, client, is_own = run.options, run.task.coord_link.client(), _is_own(run, need)
-    how = options.conflict if is_own else options.when_limit_is_full
+    options, client, is_own = run.options, run.task._coord_link.client(), _is_own(run, need)
+    how = options._conflict if is_own else options._when_limit_is_full
     if need.kind == LOCK:
         lock: RunLock = key_lock(client, need.path, run.task_id, after_parked=False)
     else:
@@ -81,7 +81,7 @@ def _take(run: Run, need: Need) -> Outcome | None:
         owners = lock.holders()
         holders = [owner.label for owner in owners]
         if how in ("skip", "fail"):
-            is_foreign = is_own and any(run.task.coord_link.settings.project.is_other(Project.of_owner(each)) for each in owners)
+            is_foreign = is_own and any(run.task._coord_link.settings.project.is_other(Project.of_owner(each)) for each in owners)
             is_ending = ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders)
             is_brief = not holders or run.task_id in holders
             if (is_brief or is_foreign or is_ending) and lock.take(SAME_TASK_WAIT_S if is_brief else options.wait_timeout):

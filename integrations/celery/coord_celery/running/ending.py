@@ -41,7 +41,7 @@ def mark(run: Run) -> None:
     if former is Phase.ENDING or run.is_call or run.grant is None or not needs_marker(run):
         return
     try:
-        run.task.coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
+        run.task._coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
     except errors.CoordError as error:
         logger.warning("the tasks that follow %s[%s] may take it for a running task: %s", run.task.name, run.task_id, error)
 
@@ -50,14 +50,14 @@ def is_any_ending(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
     if not (holders and needs_marker(run)):
         return False
-    marked = run.task.coord_link.client().value(_marker_path(run)).get()
+    marked = run.task._coord_link.client().value(_marker_path(run)).get()
     return (marked is not None and marked.value.decode(errors="replace") in holders) or has_any_ended(run, holders)
 
 
 def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks that block `run` has its result, or is being terminated."""
     return any(
-        stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task.coord_link.client(), task_id)
+        stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task._coord_link.client(), task_id)
         for task_id in (*holders[:1], *holders[1:][-_NEWEST_HOLDERS_MAX:])
     )
 
@@ -65,7 +65,7 @@ def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
 def needs_marker(run: Run) -> bool:
     """Whether other tasks need the marker.  Those that wait without a timeout do not, and a cooldown is a conflict in any case."""
     options = run.options
-    return not options.cooldown_s and (options.conflict != "wait" or options.wait_timeout is not None)
+    return not options._cooldown_s and (options._conflict != "wait" or options.wait_timeout is not None)
 
 
 def _marker_path(run: Run) -> str:

@@ -53,7 +53,7 @@ def carry_out(run: Run, outcome: Outcome) -> None:
         run.has_started = True
         withdraw_reservation(run)
         acknowledge(run)
-        if run.options.is_over_at_start:
+        if run.options._is_over_at_start:
             release_at_start(run)
         results.store_started(run)
         if run.before_start is not None:
@@ -138,7 +138,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
         if is_finished:
             _prevent_copies(run, None if of_release else number)
     finally:
-        release_locks(run, of_release, cooldown=run.options.cooldown_s * has_run, wait=is_reported or of_release is not None)
+        release_locks(run, of_release, cooldown=run.options._cooldown_s * has_run, wait=is_reported or of_release is not None)
         arrival_order.finish(run.request)
     if not is_redelivered:
         acknowledge(run)
@@ -149,25 +149,25 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
 def acknowledge(run: Run) -> None:
     """Acknowledge the task's message, if that was deferred until now."""
     if delivery := run.request.__dict__.pop(DELIVERY, None):
-        run.task.coord_link.connection().acknowledge(delivery)
+        run.task._coord_link.connection().acknowledge(delivery)
 
 
 def withdraw_reservation(run: Run) -> None:
     """Delete the reservation of a run that starts, if its grant has not."""
     reservation, run.reservation = run.reservation, None
     if reservation is not None and run.number is not None and is_second_number(run.number):
-        withdraw_number(run.task.coord_link, reservation.path, run.number)
+        withdraw_number(run.task._coord_link, reservation.path, run.number)
     elif reservation is not None:
-        withdraw(run.task.coord_link, reservation, None if Condition.from_headers(run.headers) is None else number_of(run.request))
+        withdraw(run.task._coord_link, reservation, None if Condition.from_headers(run.headers) is None else number_of(run.request))
 
 
 def abandon_reservation(run: Run) -> None:
     """Give up the reservation, or the window, of a message that does not run."""
     reservation, window, run.reservation, run.window = run.reservation, run.window, None, None
     if window is not None:
-        now_or_later(window.path, partial(windows.close, run.task.coord_link, window, run.task_id, number_of(run.request)))
+        now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, number_of(run.request)))
     if reservation is not None:
-        abandon(run.task.coord_link, reservation, run.number or number_of(run.request))
+        abandon(run.task._coord_link, reservation, run.number or number_of(run.request))
 
 
 def release_at_start(run: Run) -> None:
@@ -176,7 +176,7 @@ def release_at_start(run: Run) -> None:
         return
     # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
     number = None if run.task.acks_late else run.number
-    release_locks(run, number, cooldown=run.options.cooldown_s, only_own=True)
+    release_locks(run, number, cooldown=run.options._cooldown_s, only_own=True)
     if number is not None:
         run.number = run.parked_header = None
 
@@ -207,7 +207,7 @@ def _number_to_record(run: Run) -> str | None:
     if not run.has_started:  # the message was skipped or replaced, or is a copy itself
         return run.number if is_second_number(run.number) or is_delivered_again(run.task) else None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
-    may_come = run.task.acks_late and (run.options.cooldown_s or is_delivered_again(run.task))
+    may_come = run.task.acks_late and (run.options._cooldown_s or is_delivered_again(run.task))
     return run.number or (number_of(run.request) if may_come else None)
 
 
@@ -224,7 +224,7 @@ def _prevent_copies(run: Run, number: str | None) -> None:
         return
     try:
         if number is not None:
-            record_run(run.task, run.task.coord_link.client(), number)
+            record_run(run.task, run.task._coord_link.client(), number)
         if may_wait and not run.is_call:
             # A copy waits for the run's own lock.  Without that, it waits like a new call.
             is_unlocked = run.has_started and run.lock is None and bool(run.demand.needs)
@@ -232,6 +232,6 @@ def _prevent_copies(run: Run, number: str | None) -> None:
             for key in of_copies if parked_header is None else turn_keys(run.headers):
                 parking.unpark(run.task, key)
         if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
-            withdraw_number(run.task.coord_link, reservation_path(run.task.name, run.key), run.task_id)
+            withdraw_number(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)

@@ -1,4 +1,4 @@
-"""`RunState`: a run as `task.own_run` returns it, with the names that earlier releases had.  The plugin uses none of them."""
+"""`RunState`: a run as `task._own_run` returns it, with the names that earlier releases had.  The plugin uses none of them."""
 
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ class RunState(Run):
     __slots__ = ()
 
     caller = property(lambda run: None)
-    cooldown_s = property(lambda run: run.options.cooldown_s)
+    cooldown_s = property(lambda run: run.options._cooldown_s)
     guard = property(lambda run: run.lock)
     is_ending = property(lambda run: run.phase is Phase.ENDING)
     is_finished = property(lambda run: not run.outcome.comes_again)
@@ -47,7 +47,7 @@ class RunState(Run):
 
     @property
     def gates(self) -> list[Gate]:
-        needs = self.demand.needs[self.options.locks :]
+        needs = self.demand.needs[self.options._locks :]
         return sorted(Gate(need.limit, need.kind == LOCK, need.path) for need in needs if need.kind != RATE)
 
     def abandon_reservation(self) -> None:

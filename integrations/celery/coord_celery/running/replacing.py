@@ -33,7 +33,7 @@ def check(run: Run) -> Outcome | None:
     condition, own = Condition.from_headers(run.headers), run.reservation
     if condition is None or own is None:
         return None
-    present = run.task.coord_link.client().value(own.path).get()
+    present = run.task._coord_link.client().value(own.path).get()
     if present is None:
         has_been_sent = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
         return None if has_been_sent or time.time() >= condition.until else _drop_message(run)
@@ -57,11 +57,11 @@ def check_at_start(run: Run) -> Outcome | None:
     if own is None or Condition.from_headers(run.headers) is None:
         return None
     while True:
-        present = run.task.coord_link.client().value(own.path).get()
+        present = run.task._coord_link.client().value(own.path).get()
         queued = None if present is None else QueuedTask.decode(present.value)
         if present is not None and queued is not None and queued.is_of(run.task_id, number_of(run.request)):
             # No grant has deleted the reservation.  Do it here: a call that takes it over now would give it back if it fails.
-            if not run.task.coord_link.client().value(own.path).delete(expected=present.version):
+            if not run.task._coord_link.client().value(own.path).delete(expected=present.version):
                 continue
             run.reservation = None
             return None
@@ -82,16 +82,16 @@ def _runs_despite_newer(run: Run, own: Reservation, newest: QueuedTask) -> bool:
         return True
     may_expire = 0 < newest.expires < max(time.time(), expiry_of(run.request) or math.inf)
     last_sent = newest.instead_of[-1] if newest.instead_of else newest.task_id
-    return may_expire or is_revoked(run.task.coord_link.client(), last_sent)
+    return may_expire or is_revoked(run.task._coord_link.client(), last_sent)
 
 
 def _holder_task_ids(run: Run) -> list[str]:
-    lock = key_lock(run.task.coord_link.client(), run.lock_path, "", after_parked=False)
+    lock = key_lock(run.task._coord_link.client(), run.lock_path, "", after_parked=False)
     return [owner.label for owner in lock.holders()] if run.takes_lock else []
 
 
 def _write_reservation(run: Run, place: Reservation, queued: QueuedTask) -> bool:
-    value = run.task.coord_link.client().value(place.path)
+    value = run.task._coord_link.client().value(place.path)
     return value.compare_and_set(place.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
 
 

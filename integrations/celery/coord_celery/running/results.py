@@ -87,7 +87,7 @@ def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
 
 def is_queued(run: Run, task_id: str) -> bool:
     """Whether the task with this id has reserved the key of the run."""
-    present = run.task.coord_link.client().value(reservation_path(run.task.name, run.key)).get()
+    present = run.task._coord_link.client().value(reservation_path(run.task.name, run.key)).get()
     return present is not None and (queued := QueuedTask.decode(present.value)) is not None and queued.task_id == task_id
 
 

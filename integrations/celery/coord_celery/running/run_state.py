@@ -54,16 +54,16 @@ class Guarded(Keyed, Protocol):
     @property
     def coord_options(self) -> GuardOptions: ...
     @property
-    def coord_link(self) -> AppLink: ...
+    def _coord_link(self) -> AppLink: ...
     @property
-    def coord_class(self) -> ClassTraits: ...
+    def _coord_class(self) -> ClassTraits: ...
     @property
     def tracks_started(self) -> bool: ...
     @property
-    def own_run(self) -> "Run | None": ...
-    def of_run(self, run: "Run | None") -> Self: ...
-    def coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
-    def coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
+    def _own_run(self) -> "Run | None": ...
+    def _of_run(self, run: "Run | None") -> Self: ...
+    def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None: ...
+    def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int: ...
 
 
 class Phase(Enum):
@@ -139,12 +139,12 @@ class Run:
         if self.demand is _UNKNOWN:
             task, options, place = self.task, self.options, self.request.delivery_info or {}
             call = arguments_for_key(task, *self.call, self.request)
-            self.key = key_of_call(task, *call) if self.is_call else task.key_of_run(*call)
+            self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
             uses, route = [self._use_of(each) for each in options.limits], queue_of(task.app, place) or place.get("routing_key")
-            self.demand = demand_of(options, task.name, self.key, options.limit_of(self.call), uses, str(route))
+            self.demand = demand_of(options, task.name, self.key, options._limit_of(self.call), uses, str(route))
 
     def _use_of(self, limit: Limit) -> Use:
-        return Use(limit, self._apply(self.task.coord_limit_key, limit), self._apply(self.task.coord_limit_cost, limit))
+        return Use(limit, self._apply(self.task._coord_limit_key, limit), self._apply(self.task._coord_limit_cost, limit))
 
     def _apply(self, function: Callable[[Limit, Any, Any], _T], limit: Limit) -> _T:
         """Use the arguments of the message, or else those that the `__call__` of a subclass has made of them."""
@@ -173,7 +173,7 @@ class Run:
     def calls_hooks(self) -> bool:
         """Whether Celery's hooks after the body are called.  Arguments that do not fit the signature fail as in a plain task."""
         has_no_key = self.outcome.do is Do.FAIL and self.demand is _UNKNOWN and self.connection is None
-        return self.has_started or (has_no_key and not self.task.coord_class.has_functions)
+        return self.has_started or (has_no_key and not self.task._coord_class.has_functions)
 
     @property
     def has_returned(self) -> bool:
@@ -202,14 +202,14 @@ class Run:
     @property
     def takes_lock(self) -> bool:
         """Whether this run takes a lock or a permit.  If its task has none, a lock of the message keeps copies apart."""
-        return self.options.locks or self.number is not None or bool(self.options.limits and not self.is_call)
+        return self.options._locks or self.number is not None or bool(self.options.limits and not self.is_call)
 
     @property
     def lock_path(self) -> str:
-        if self.options.locks and self.demand.needs:
+        if self.options._locks and self.demand.needs:
             return self.demand.needs[0].path
-        if self.options.locks or not self.takes_lock:
-            return self.options.gate_path(self.task.name, self.key)
+        if self.options._locks or not self.takes_lock:
+            return self.options._gate_path(self.task.name, self.key)
         return message_lock_path(self.task, self.number or number_of(self.request) or parked_id(self.task_id, 0, 0))
 
     @property
@@ -237,7 +237,7 @@ class Run:
     def check_copies(self) -> Outcome | None:
         """Return the outcome if a copy of the message has run.  If the task was sent again, go on with the second number."""
         former = self.checked_number
-        number = None if former is None else number_to_run(self.task, self.task.coord_link.client(), former)
+        number = None if former is None else number_to_run(self.task, self.task._coord_link.client(), former)
         if number != former:
             self.number = number  # if it is None, the copy that ran has already recorded the message as done
         return Outcome(Do.DROP, reason="a copy of its message has run") if former is not None and number is None else None
@@ -251,7 +251,7 @@ class Run:
             for grant in grants:
                 grant.check()
             if stamp := stamp_in(vars(self.request)):
-                WorkflowRun.parse(stamp).check(self.task.coord_link.client())
+                WorkflowRun.parse(stamp).check(self.task._coord_link.client())
         except (LockLost, CoordUnavailable):
             raise
         except errors.RetryableError as error:
@@ -263,7 +263,7 @@ class Run:
         """Have this run stopped when the lease ends, as `on_lost` says, unless it needs only rates.  Call it before the request."""
         if self.fence or all(need.kind == RATE for need in self.demand.needs):
             return
-        connection = self.connection = self.task.coord_link.connection()
+        connection = self.connection = self.task._coord_link.connection()
         session = connection.client().session  # a fence applies to the session that the process is attached to
         fence = self.fence = _FENCES[self.options.on_lost]
         enforce = connection.add_fence(fence, self.key)

@@ -120,7 +120,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     request, run = task.request, current(task)
     if task_id in _traced and _runs.late_ends is None:  # `trace` is in another thread, which would not find the run to end it
         raise _unknown_way(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
-    if request.get(DELIVERY) is not None and task.coord_link.role is Role.PRODUCER:  # no worker would notice its death
+    if request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
         raise _unknown_way(task, "this worker's pool runs tasks in processes that Celery has not started")
     if not _takes_lock(task) or (run is not None and run.task_id == str(request.id)):
         hook()
@@ -128,7 +128,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     run = _new_run(task, request.id)
     run.before_start = hook
     run.call = request.args, request.kwargs
-    if task.coord_class.starts_before_call and not _needs_context(run):
+    if task._coord_class.starts_before_call and not _needs_context(run):
         _start_run(run)
         if run.outcome.do not in (Do.RUN, Do.RETURN):
             run.outcome.get()
@@ -139,7 +139,7 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
 
     If the task does not run, returns or raises what its options say.  Raises Celery's `Ignore` if it runs later.
     """
-    run = task.own_run
+    run = task._own_run
     if is_body and run in _runs_awaiting_body:
         assert run is not None
         return _start_in_context(run, kwargs, inner)
@@ -206,7 +206,7 @@ def _new_run(task: Guarded, task_id: str) -> Run:
     if _runs.late_ends is not None and not _runs.stack:
         _runs.late_ends.callback(_release_if_interrupted, run)
     _runs.push(run)
-    if run.options.on_lost == "raise" and task.coord_link.role is Role.POOL_PROCESS:
+    if run.options.on_lost == "raise" and task._coord_link.role is Role.POOL_PROCESS:
         _install_lost_handler()
     return run
 
@@ -236,7 +236,7 @@ def _needs_context(run: Run) -> bool:
     The `__call__` of the app's class wraps all tasks, so it cannot rely on a lock.  That of another class may: it is entered
     without the lock only if key and limit cannot be calculated otherwise.
     """
-    kind = run.task.coord_class
+    kind = run.task._coord_class
     if not kind.has_inner_call:
         return False
     if kind.has_functions and kind.inner_call_is_of_app:
@@ -251,7 +251,7 @@ def _needs_context(run: Run) -> bool:
 def _enter_context(run: Run, inner: Callable[[Guarded], Any]) -> Any:
     _runs_awaiting_body.add(run)
     try:
-        return inner(run.task.of_run(run))
+        return inner(run.task._of_run(run))
     except _NotStarted:
         pass
     finally:
@@ -266,7 +266,7 @@ def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded]
     if run.outcome.do is not Do.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
-    return body(run.task.of_run(run))
+    return body(run.task._of_run(run))
 
 
 @contextlib.contextmanager
@@ -325,12 +325,12 @@ def _release_if_interrupted(run: Run) -> None:
 def _takes_lock(task: Guarded) -> bool:
     """Whether the request of this thread is one that Celery has made, and that needs the lock."""
     request = task.request
-    return not request.called_directly and (not request.is_eager or task.coord_link.eager)
+    return not request.called_directly and (not request.is_eager or task._coord_link.eager)
 
 
 def _takes_lock_directly(task: Guarded) -> bool:
     """Whether a direct call of `task` in this thread takes the lock.  Logs a call without it in a worker, once for each task."""
-    if task.coord_link.eager:
+    if task._coord_link.eager:
         return True
     caller = task.app.current_worker_task
     if caller is None or caller.request.is_eager or caller.name == task.name:
@@ -346,7 +346,7 @@ def _takes_lock_directly(task: Guarded) -> bool:
 
 def _is_called_by_own_strategy(task: Guarded) -> bool:
     """Whether a worker calls the task, but neither by `before_start` nor from another task.  A Strategy may wrap Celery's."""
-    if task.Strategy == Task.Strategy or task.coord_link.role is Role.PRODUCER or task.request.is_eager:
+    if task.Strategy == Task.Strategy or task._coord_link.role is Role.PRODUCER or task.request.is_eager:
         return False
     caller = task.app.current_worker_task
     return current(task) is None and (caller is None or caller.name == task.name)

@@ -24,7 +24,7 @@ from coord_celery.waiting.parking import WAITING
 
 def silent_holder(run: Run) -> SilentHolder | None:
     """Return the run that this message stands in for.  A retry has the header only if an earlier release has published it."""
-    is_possible = run.options.locks and not (run.is_call or run.request.retries)
+    is_possible = run.options._locks and not (run.is_call or run.request.retries)
     return SilentHolder.parse(run.headers.get(STAND_IN_HEADER)) if is_possible else None
 
 
@@ -35,7 +35,7 @@ def check(run: Run) -> Outcome | None:
         return None
     if (dropped := run.check_copies()) is not None:
         return dropped
-    reads = Reads(run.task.coord_link.client())
+    reads = Reads(run.task._coord_link.client())
     state = reads.lock(run.lock_path)
     if state.holder is not None:
         holder = state.holder.owner.label

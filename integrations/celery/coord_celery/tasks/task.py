@@ -50,6 +50,7 @@ from coord_celery.running import ending, runner
 from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Run
 from coord_celery.tasks import hooks
+from coord_core.aliases import released_names
 from coord_core.protocol.locks import LockParty
 
 _UNKNOWN: Any = object()
@@ -62,11 +63,11 @@ bind_callbacks: list[Callable[[Celery], object]] = []
 class Coord:
     """`self.coord` in a running task: its key, its fencing token and its lock.
 
-    @singleton_task(app, bind=True, unique_on=("user_id",))
-    def sync_user(self, user_id):
-        for row in rows_of(user_id):
-            self.coord.check()
-            write(row, fencing_token=self.coord.token)
+        @singleton_task(app, bind=True, unique_on=("user_id",))
+        def sync_user(self, user_id):
+            for row in rows_of(user_id):
+                self.coord.check()
+                write(row, fencing_token=self.coord.token)
 
     Threads that the body starts can use it, too.  After the end of the run, `token` stays as it was and `check` raises `LockLost`.
     """
@@ -107,9 +108,9 @@ class Coord:
         `.owner.label` is the task id, `.token` the fencing token, `.since_ms` how many milliseconds ago it was granted.
         """
         lock = None if self._run is None else self._run.lock
-        if lock is None or not (lock.is_lock and self._task.coord_options.locks):
+        if lock is None or not (lock.is_lock and self._task.coord_options._locks):
             return None
-        return self._task.coord_link.client().lock(lock.grant.path).holder()
+        return self._task._coord_link.client().lock(lock.grant.path).holder()
 
 
 class Body:
@@ -143,7 +144,7 @@ class Body:
             return body
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            return task.call_body(args, kwargs, lambda task: self._function.__get__(task, kind)(*args, **kwargs))
+            return task._call_body(args, kwargs, lambda task: self._function.__get__(task, kind)(*args, **kwargs))
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
             return await run(*args, **kwargs)
@@ -154,6 +155,10 @@ class Body:
         return functools.wraps(body)(run_async if self._is_async else run)
 
 
+@released_names(
+    "call_body coord_class coord_limit_key coord_link coord_parameters key_of_run of_run own_run publish_unasked",
+    guard="coord_options",
+)
 class GuardedTask(Task):  # type: ignore[misc]
     """Common base class of singleton and limited tasks: both take a lock or a permit before the body runs."""
 
@@ -207,11 +212,6 @@ class GuardedTask(Task):  # type: ignore[misc]
         raise NotImplementedError
 
     @property
-    def guard(self) -> GuardOptions:
-        """Alias of `coord_options`, for compatibility with earlier releases."""
-        return self.coord_options
-
-    @property
     def coord(self) -> Coord:
         """Key, fencing token and lock of the run.
 
@@ -222,12 +222,12 @@ class GuardedTask(Task):  # type: ignore[misc]
         return Coord(self, runner.current_or_fail(self) if run is _UNKNOWN else run)
 
     @property
-    def coord_link(self) -> AppLink:
+    def _coord_link(self) -> AppLink:
         link: AppLink = self.app.coord_link
         return link
 
     @property
-    def coord_class(self) -> hooks.TaskClass:
+    def _coord_class(self) -> hooks.TaskClass:
         return hooks.TaskClass(self, GuardedTask)
 
     @property
@@ -235,31 +235,31 @@ class GuardedTask(Task):  # type: ignore[misc]
         """The option `track_started`.  Celery finds that attribute false, because the plugin stores the state under the lock."""
         return bool(hooks.declared(self, "track_started"))
 
-    def key_of_run(self, args: Any, kwargs: Any) -> str:
+    def _key_of_run(self, args: Any, kwargs: Any) -> str:
         """Return the key of the running call."""
         return stored_key(self, self.coord_key(args, kwargs))
 
     def coord_key(self, args: Any, kwargs: Any) -> str:
-        """Return the key of a call of this task whose message has these arguments, before it is hashed."""
+        """Return the key of a call whose message has these arguments, before it is hashed.  A subclass may override this."""
         options = self.coord_options
-        key_of = functools.partial(call_key, key=options.key, unique_on=options.key_names, task_name=self.name)
-        return self._coord_key(key_of, options.key, args, kwargs)
+        key_of = functools.partial(call_key, key=options.key, unique_on=options._key_names, task_name=self.name)
+        return self._calculate_key(key_of, options.key, args, kwargs)
 
-    def coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None:
+    def _coord_limit_key(self, limit: Limit, args: Any, kwargs: Any) -> str | None:
         """Return the key of one of the task's `limits` for a call whose message has these arguments; None if it has none."""
         if limit.key is None:
             return None
-        return hashed(self.app, self._coord_key(functools.partial(limit_key, key=limit.key), limit.key, args, kwargs))
+        return hashed(self.app, self._calculate_key(functools.partial(limit_key, key=limit.key), limit.key, args, kwargs))
 
-    def coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
+    def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
         """Return how much of one of the task's `limits` such a call uses.  Raises `ValueError` if that is invalid or never fits."""
         if not callable(limit.cost):
-            return limit.amount(limit.cost)
-        parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
-        return limit.amount(self._coord_apply(functools.partial(limit_cost, parameters, cost=limit.cost), args, kwargs))
+            return limit._amount(limit.cost)
+        parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
+        return limit._amount(self._coord_apply(functools.partial(limit_cost, parameters, cost=limit.cost), args, kwargs))
 
-    def _coord_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
-        parameters = functools.partial(self.coord_parameters, is_passed_on=isinstance(args, PassedOn))
+    def _calculate_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
+        parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
 
         def key_of(args: Any, kwargs: Any) -> str:
             key = calculate(parameters, args, kwargs)
@@ -282,12 +282,12 @@ class GuardedTask(Task):  # type: ignore[misc]
                 return function(args, kwargs)
             raise
 
-    def coord_parameters(self, *, is_passed_on: bool) -> Parameters:
+    def _coord_parameters(self, *, is_passed_on: bool) -> Parameters:
         """Return the parameters of a call.  They are kept until Celery's autoretry, or a test, replaces `run`.
 
         `is_passed_on`: the call has already passed the `__call__` of all subclasses.
         """
-        kept, kinds = self.__dict__.setdefault("_coord_parameters", {}), type(self).__mro__
+        kept, kinds = self.__dict__.setdefault("_coord_known_parameters", {}), type(self).__mro__
         function = self.__dict__.get("run", type(self).run)
         known: tuple[Any, Parameters] | None = kept.get(is_passed_on)
         if known is None or known[0] is not function:
@@ -326,7 +326,7 @@ class GuardedTask(Task):  # type: ignore[misc]
         """
         return publish_many(self, calls, GuardedTask)
 
-    def publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
+    def _publish_unasked(self, args: Any, kwargs: Any, **options: Any) -> Any:
         """Publish as Celery does, without checking for duplicates."""
         return super().apply_async(args, kwargs, **{**options, RESERVES_OPTION: False})
 
@@ -344,22 +344,22 @@ class GuardedTask(Task):  # type: ignore[misc]
         """Take the lock or the permit and run the body.  If it is not available, apply the task's options."""
         return runner.call(self, args, kwargs, lambda task: super().__call__(*args, **kwargs), is_body=False)
 
-    def call_body(self, args: Any, kwargs: Any, body: Callable[[Guarded], Any]) -> Any:
+    def _call_body(self, args: Any, kwargs: Any, body: Callable[[Guarded], Any]) -> Any:
         """Call `body(task)` with the `self` of this run.  Take the lock before, if `__call__` has not done that."""
-        return runner.call(self, args, kwargs, lambda task: body(task.of_run(task.own_run)), is_body=True)
+        return runner.call(self, args, kwargs, lambda task: body(task._of_run(task._own_run)), is_body=True)
 
     def replace(self, sig: Any) -> Any:
         """Replace the task as Celery does.  Its successors do not conflict with it."""
-        if (run := self.own_run) is not None:
+        if (run := self._own_run) is not None:
             ending.mark(run)
         return super().replace(sig)
 
     @property
-    def own_run(self) -> RunState | None:
+    def _own_run(self) -> RunState | None:
         """The run of this task in this thread, or the run that this `self` belongs to."""
         return cast(RunState | None, runner.current(self) or getattr(self, "_coord_run", None))
 
-    def of_run(self, run: Run | None) -> Self:
+    def _of_run(self, run: Run | None) -> Self:
         """Return this task for the body of one run: it has the same attributes, also those that the body sets."""
         task = object.__new__(type(self))
         object.__setattr__(task, "__dict__", self.__dict__)
@@ -367,11 +367,14 @@ class GuardedTask(Task):  # type: ignore[misc]
         return task
 
 
+@released_names("tenant_of")
 class SingletonTask(GuardedTask):
     """Base class of singleton tasks, for use without `@singleton_task`.
 
-    @app.task(base=SingletonTask, singleton=SingletonOptions(unique_on=("user_id",)))
-    def sync_user(user_id, full=False): ...
+        @app.task(base=SingletonTask, singleton=SingletonOptions(unique_on=("user_id",)))
+        def sync_user(user_id, full=False): ...
+
+    It also has all methods and options of a Celery task.
     """
 
     abstract = True
@@ -382,10 +385,10 @@ class SingletonTask(GuardedTask):
         return self.singleton
 
     @functools.cached_property
-    def tenant_of(self) -> TenantOf:
+    def _tenant_of(self) -> TenantOf:
         return tenant_function(self.app)
 
-    def key_of_run(self, args: Any, kwargs: Any) -> str:
+    def _key_of_run(self, args: Any, kwargs: Any) -> str:
         return key_of_message(self, args, kwargs, headers_of_run(self))
 
     def coord_status(self, /, *args: Any, **kwargs: Any) -> TaskStatus | None:
@@ -406,8 +409,10 @@ class SingletonTask(GuardedTask):
 class LimitedTask(GuardedTask):
     """Base class of limited tasks, for use without `@limited_task`.
 
-    @app.task(base=LimitedTask, limited=LimitedOptions(limit=3, key="{host}"))
-    def download(host, path): ...
+        @app.task(base=LimitedTask, limited=LimitedOptions(limit=3, key="{host}"))
+        def download(host, path): ...
+
+    It also has all methods and options of a Celery task.
     """
 
     abstract = True

@@ -123,7 +123,7 @@ def park(task: Task, lock: str, *, timeout: float | None, joins: str | None = No
     id, message = _message_of(task)
     key, options = lock if joins is None else f"{lock} {id}", task.coord_options
     message.headers.update({} if joins is None else {JOINED_HEADER: joins})
-    grace_ms = GRACE_MS_MAX if options.keeps_order and not (options.limits or joins) else GRACE_MS_DEFAULT
+    grace_ms = GRACE_MS_MAX if options._keeps_order and not (options.limits or joins) else GRACE_MS_DEFAULT
     stored, timeout = _encode_for_parking(task, message, key, id), _cap_timeout_at_expiry(task, timeout)
     if _parking_lot(task).park(key, id, stored, lock=lock, timeout=timeout, grace=grace_ms / 1000) is None:
         raise errors.LimitExceeded("no more tasks can wait for this lock")
@@ -158,7 +158,7 @@ def piece_id(request: Any, number: str | None = None) -> str:
 
 
 def _parking_lot(task: Task) -> ParkingLot:
-    lot: ParkingLot = task.coord_link.client().parking(parking_path(task.app))
+    lot: ParkingLot = task._coord_link.client().parking(parking_path(task.app))
     return lot
 
 
@@ -187,7 +187,7 @@ def _message_of(task: Task) -> tuple[str, TaskMessage]:
 def _encode_for_parking(task: Task, message: TaskMessage, key: str, id: str) -> bytes:
     """Return a message as the cluster stores it."""
     parked_header = ParkedHeader(message.headers.get(NUMBER_HEADER) or new_number(), key)
-    message.headers.update({PARKED_HEADER: parked_header.header(), PROJECT_HEADER: str(task.coord_link.settings.project)})
+    message.headers.update({PARKED_HEADER: parked_header.header(), PROJECT_HEADER: str(task._coord_link.settings.project)})
     return encode_message(message.compressed(), Keyring.read(task.app), location_of(task.app, key, id))
 
 

@@ -34,7 +34,7 @@ def wait_s(request: dict[str, Any]) -> float:
 
 def wait(holding: Holding, task: Task) -> NoReturn:
     """Park the copy of a step that is running, or else send it back to the broker."""
-    link, request, run = task.coord_link, task.request, holding.run
+    link, request, run = task._coord_link, task.request, holding.run
     arrival_order.finish(request)
     try:
         # If the step's worker is dead, the step's lock is only free when that worker's session has expired.

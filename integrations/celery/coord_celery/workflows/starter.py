@@ -121,7 +121,7 @@ class Starter(SingletonTask):
     #: Do not track child tasks, or the results of all steps would be stored with this task's state.
     trail = False
 
-    def key_of_run(self, args: Any, kwargs: Any) -> str:
+    def _key_of_run(self, args: Any, kwargs: Any) -> str:
         return str(self.request.id)
 
 
@@ -134,7 +134,7 @@ def register(app: Celery) -> None:
 def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **kwargs: Any) -> Any:
     """Run a canvas under its lock.  `coord_workflow`: the arguments of `singleton_workflow`.  The others go to the first tasks."""
     name, on_conflict, hold = (coord_workflow[each] for each in ("name", "on_conflict", "hold"))
-    plain, run = plain_copy(coord_workflow["canvas"]), self.own_run
+    plain, run = plain_copy(coord_workflow["canvas"]), self._own_run
     give_arguments(plain, args, kwargs)
     if run is None or run.is_call:
         return _run_eagerly(self, signature(plain, app=self.app), name, on_conflict)
@@ -196,7 +196,7 @@ def _publish(starter: Starter, run: WorkflowRun, plain: dict[str, Any]) -> Any:
 
 def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list[Holding]) -> None:
     """Take the lock for a new run, and add its first step, the starter, to `taken`.  Raise if the call must wait."""
-    link = run.task.coord_link
+    link = run.task._coord_link
     try:
         is_new, waits = run.parked_header is None, on_conflict == "wait"
         _take_lock(run, path, hold_s, taken, timeout=0 if waits else SKIP_S)
@@ -226,7 +226,7 @@ def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, time
 
     The starter's step is added to `taken` before the hand-off, so that the caller can release the lock after any exception.
     """
-    link, label, id = run.task.coord_link, run.task_id, new_number()
+    link, label, id = run.task._coord_link, run.task_id, new_number()
     client = Client(link.settings.cluster, label=label, detached=Detached(f"{pending.ROOT}/{id}"))
     try:
         grant = client.lock(path, label=label, after_parked=run.parked_header is None).acquire(timeout)
@@ -248,8 +248,8 @@ def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None
 def _run_eagerly(task: Starter, canvas: Signature, path: str, on_conflict: str) -> Any:
     """Run the canvas in this thread.  Like a singleton task, it takes the lock only with the setting `coord_eager`."""
     with contextlib.ExitStack() as stack:
-        if task.coord_link.eager:
-            lock = task.coord_link.client().lock(path, label=str(task.request.id))
+        if task._coord_link.eager:
+            lock = task._coord_link.client().lock(path, label=str(task.request.id))
             if lock.acquire(None if on_conflict == "wait" else 0) is None:
                 return None
             stack.callback(lock.release)

@@ -159,7 +159,7 @@ def _on_replace(task: Task, replace: Callable[[Any], Any], sig: Any) -> Any:
 
 
 def _build_substitute_tracer(task: Task, body: Callable[[Task], NoReturn]) -> Tracer:
-    return substitute_tracer(task, body, coord_link=task.app.coord_link, coord_options=SingletonOptions())
+    return substitute_tracer(task, body, _coord_link=task.app.coord_link, coord_options=SingletonOptions())
 
 
 def _with_details(tracer: Tracer, details: Details) -> Tracer:
