@@ -224,13 +224,15 @@ bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; te
 	$(BIN)/python -m bench.peers
 
 docs: setup ## build the documentation as a site: build/site/index.html
-	@$(BIN)/python -c 'import zensical' 2>/dev/null || $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	@$(BIN)/python -c 'import mkdocstrings_handlers.python, zensical' 2>/dev/null || $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	rm -rf build/pages build/site && mkdir -p build/pages
 	cp --parents *.md tests/released/README.md docs/site.css docs/coord.svg docs/console.png $$(find bench deploy docs examples integrations model -name '*.md') build/pages
 	@# Files that pages link to.
 	cp --parents bench/peers_adapter.py docs/dashboard.json $$(find deploy docs examples integrations -name '*.y*ml' -o -path '*examples/*.py' -o -path 'examples/http/*') build/pages
-	$(BIN)/python -m scripts.reference > build/pages/docs/reference.md
-	$(BIN)/zensical build --strict --clean
+	$(BIN)/python -m scripts.reference build/pages/docs/reference
+	@# The search leaves out what is written for coord's own developers.
+	for folder in bench docs/adr model tests; do echo 'search: {exclude: true}' > build/pages/$$folder/.meta.yml; done
+	$(BIN)/python -m zensical build --strict --clean
 	@echo 'To search, serve the site: python3 -m http.server --directory build/site --bind 127.0.0.1'
 
 build: ## build wheel and sdist into dist/

@@ -12,8 +12,6 @@ from tests.docs.sources import BLOCK, PAGES, ROOT
 LINKS = (r"\]\(<?([^)\s>]+)[^)]*\)", r"^ *\[[^\]]+\]: *<?([^\s>]+)", r"\b(?:href|src)=[\"']([^\"']+)")
 #: Folders whose docstrings and messages may name a page.
 SOURCES = ("bench", "coord_core", "examples", "integrations", "migrations")
-#: Pages that `make docs` generates.
-GENERATED = {"docs/reference.md", "build/pages/docs/reference.md"}
 
 
 def text_of(page: Path) -> str:
@@ -54,8 +52,7 @@ def test_doc_links_in_source_files_are_not_dead():
     files = [ROOT / "Makefile", *ROOT.glob("*.toml"), *(file for folder in SOURCES for file in (ROOT / folder).rglob("*.py"))]
     lines = "\n".join(line for file in files for line in file.read_text().splitlines() if ".md" in line)
     named = {*re.findall(r"(?<![\w/<.])(?:\w+/)+[\w.-]+\.md(?:#[\w-]+)?", lines)}
-    # Links to generated pages may be dead until `make docs` has run.
-    assert {link for link in named if is_dead(link, ROOT / "README.md")} <= GENERATED
+    assert {link for link in named if is_dead(link, ROOT / "README.md")} == set()
 
 
 def test_dead_links_of_every_form_are_found(tmp_path: Path):
