@@ -3,6 +3,7 @@
 import html
 import inspect
 import re
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -13,6 +14,8 @@ from coord_core.cli.main import coord
 
 #: An option in running text.
 _OPTION = re.compile(r"(?<![\w-])(--[a-z][\w-]*)")
+#: A paragraph that keeps its lines, with its title if it has one.
+_VERBATIM = re.compile(r"(Example: |[^\n]*:\n)?(.*)", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -65,15 +68,11 @@ def _describe(context: click.Context, heading: str) -> Iterator[str]:
 def _paragraphs(text: str | None) -> Iterator[str]:
     """Yield a help text as Markdown.  `\\b` is click's mark for a paragraph that keeps its lines."""
     for paragraph in filter(None, inspect.cleandoc(text or "").split("\n\n")):
-        if not paragraph.startswith("\b"):
+        if paragraph.startswith(("\b", "Example: ")):
+            title, lines = _VERBATIM.fullmatch(paragraph.removeprefix("\b\n")).groups("")
+            yield f"{_prose(title)}\n\n```text\n{textwrap.dedent(lines)}\n```"
+        else:
             yield _prose(paragraph)
-            continue
-        lines = paragraph.removeprefix("\b\n")
-        title, _, rest = lines.partition("\n")
-        if title.endswith(":"):
-            yield _prose(title)
-            lines = rest
-        yield f"```text\n{inspect.cleandoc(chr(10) + lines)}\n```"
 
 
 def _prose(text: str) -> str:

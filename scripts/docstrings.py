@@ -36,7 +36,7 @@ class Docstrings(griffe.Extension):
 def _show_defaults(function: Any) -> None:
     """Replace the defaults that are named constants with their values."""
     for parameter in function.parameters:
-        with contextlib.suppress(KeyError, AttributeError, ValueError):
+        with contextlib.suppress(AttributeError, KeyError, ValueError, griffe.AliasResolutionError):  # the default is no constant
             value = str(find(parameter.default.canonical_path).value)
             ast.literal_eval(value)
             parameter.default = value
@@ -115,13 +115,16 @@ def _link(name: str, owner: Any, path: str) -> str:
 
 
 def _target(name: str, owner: Any, path: str) -> str | None:
-    """Return the entry of the reference that a name in the docstring of `path` means: `Grant`, `Client.lock`, `connect_async`."""
+    """Return the entry of the reference that a name in the docstring of `path` means: `Grant`, `Client.lock` or `release`."""
     first, _, member = name.partition(".")
-    is_argument = first in getattr(owner, "parameters", ())
-    if is_argument or not re.search(r"[A-Z_]", first):  # a plain word such as `locked` has many meanings
+    if first in getattr(owner, "parameters", ()):
         return None
+    kind = path if path in _listed() else path.rpartition(".")[0]
+    if name in methods(kind, _listed()[kind]):
+        return None if f"{kind}.{name}" == path else f"{kind}.{name}"
     for package in (path.partition(".")[0], "coord_core"):
         for other, members in _listed().items():
-            if other.startswith(f"{package}.") and other.endswith(f".{first}") and (other != path or member):
+            is_fixture = other.startswith("coord_core.testing.") and first.islower()  # `coord` usually means the command
+            if other.startswith(f"{package}.") and other.endswith(f".{first}") and (other != path or member) and not is_fixture:
                 return f"{other}.{member}" if member in methods(other, members) else other
     return None
