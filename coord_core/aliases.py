@@ -25,6 +25,27 @@ class _Alias:
         delattr(instance, self._target)
 
 
+class _AliasOfPart:
+    """Descriptor: reads an attribute of one of the instance's parts."""
+
+    def __init__(self, part: str, kind: type, name: str) -> None:
+        self._part, self._kind, self._name = part, kind, name
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return getattr(self._kind, self._name, self) if instance is None else getattr(getattr(instance, self._part), self._name)
+
+
+def released_names_of(part: str, part_kind: type, names: str) -> Callable[[_Class], _Class]:
+    """Class decorator: make each of the space-separated `names` an alias of the same name in the attribute `part`."""
+
+    def add_aliases(kind: _Class) -> _Class:
+        for name in names.split():
+            setattr(kind, name, _AliasOfPart(part, part_kind, name))
+        return kind
+
+    return add_aliases
+
+
 def released_names(names: str, **renamed: str) -> Callable[[_Class], _Class]:
     """Class decorator: make each of the space-separated `names` an alias of `_name`, and each keyword an alias of its value."""
 

@@ -10,6 +10,7 @@
     +-- OutcomeUnknown          it may or may not have been applied: check before you try again
     |   +-- Unconfirmed         the request is safe to repeat, so this is also an `Unavailable`
     +-- Skipped                 the body of a `with` statement does not run: its work is done, or its lock is held
+    +-- TimedOut                the call's own timeout has passed, or its wait was ended; also a `TimeoutError`
     +-- RemoteError             a function called in another process raised an exception
     +-- LostError               what the caller held is gone: stop work that needs it
     |   +-- SessionExpired      the cluster has not heard from the session for its TTL
@@ -86,6 +87,7 @@ __all__ = [
     "StaleToken",
     "SubscriptionLost",
     "Superseded",
+    "TimedOut",
     "Unavailable",
     "UnsupportedVersion",
     "UsedAfterFork",
@@ -182,6 +184,13 @@ class Skipped(CoordError):
     """The body of `with lock.if_free()` or `with lock.once_per(...)` does not run. `details["reason"]` is "held" or "done"."""
 
 
+class TimedOut(CoordError, TimeoutError):
+    """The timeout that the caller has given has passed, or `cancel` or `resign` has ended the wait.
+
+    A lock or a leadership is not held. A function that was called in another process may have run. It is also a `TimeoutError`.
+    """
+
+
 class RemoteError(CoordError):
     """A function that was called in another process raised an exception.
 
@@ -196,7 +205,8 @@ class LostError(CoordError):
 class SessionExpired(LostError):
     """The cluster did not hear from the session for its TTL, and has freed everything that it held.
 
-    Stop work that needs a lock. The next call opens a new session, which holds nothing.
+    Stop work that needs a lock. The next call opens a new session, which holds nothing. A wait for a lock, permits or a leadership
+    raises this only if the session held something else, or was shared or detached.
     """
 
 
@@ -325,7 +335,10 @@ class ProtocolError(RequestError):
 
 
 class UsedAfterFork(RequestError):
-    """A client was used in a process that was forked after the client was made. Connect again in the child process."""
+    """A forked child has used what its parent held or waited for, or a client that is closed or has a shared or detached session.
+
+    Make a new handle or client in the child.
+    """
 
 
 #: Advice for a node that must not run again on its data.  It follows a sentence that says to move the directory away.

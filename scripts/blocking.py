@@ -29,7 +29,6 @@ HANDWRITTEN_CLASSES = {
     "AsyncWatch": ("Watch", "watch"),
     "Consumer": ("Subscription", "subscription"),
     "AsyncLeadership": ("Leadership", "leadership"),
-    "Core": ("Bridge", "bridge"),
 }
 
 
@@ -65,16 +64,13 @@ REPLACEMENTS = {
     "handler: Function or coroutine function.": "handler: Runs on a thread of its own.",
     "None: 64 for a coroutine function; 1 for a plain function, which runs on a thread of its own.": "None: 1.",
 }
-#: Methods of async classes that only other parts of the client call, and those that `Bridge` has.
-LEFT_OUT = {
-    "AsyncDistributedTopic": {"consumer_group", "driver", "fetch", "full_path", "locate"},
-    "AsyncParkingLot": {"driver", "fetch", "full_path", "stand_by"},
-    "AsyncClient": {"abandon", "close", "hand_off"},
-}
+#: The methods that `BaseClient` has.
+LEFT_OUT = {"AsyncClient": {"abandon", "close", "hand_off", "session", "wait_connected"}}
 #: The modules of the names that only the blocking forms use.
 EXTRA_IMPORTS = {
     "Blocking": f"{PACKAGE}.blocking.bridge",
     "BlockingContext": f"{PACKAGE}.blocking.bridge",
+    "BaseClient": f"{PACKAGE}.blocking.base_client",
     "by_hand": f"{PACKAGE}.blocking",
 }
 
@@ -94,7 +90,7 @@ def written_by_hand() -> dict[tuple[str, str], ast.FunctionDef]:
     found = {}
     for node in ast.parse((CLIENT / "blocking/by_hand.py").read_text()).body:
         if isinstance(node, ast.FunctionDef):
-            owner = re.search(r": (?:Blocking\[(\w+)\]|Bridge)", ast.unparse(node.args))
+            owner = re.search(r": (?:Blocking\[(\w+)\]|BaseClient)", ast.unparse(node.args))
             assert owner, f"the first parameter of by_hand.{node.name} names no blocking class"
             found[owner[1] or "AsyncResourceFactory", node.name] = node
     return found
@@ -141,12 +137,13 @@ class Form:
         self._node = node
         self._name = BLOCKING_CLASSES[node.name][0]
         self._is_client = node.name in ("AsyncClient", "AsyncResourceFactory")
-        self._client = "self" if self._is_client else "self._client"
 
     def text(self) -> str:
         bases = [ast.unparse(base) for base in self._node.bases if ast.unparse(base) in BLOCKING_CLASSES]
         is_context = any(isinstance(each, Method) and each.name == "__aenter__" for each in self._node.body)
         base = BLOCKING_CLASSES[bases[0]][0] if bases else "BlockingContext" if is_context else "Blocking"
+        if self._is_client and not bases:
+            base = "BaseClient"
         head = f"class {self._name}({base}):" if self._is_client else f"class {self._name}({base}[{self._node.name}]):"
         return "\n\n".join([head + "\n" + _indent(_docstring(self._node)), *map(_indent, self._members())])
 
@@ -190,8 +187,8 @@ class Form:
         result_class = re.match(r"'?\"?(\w+)", result)
         form = BLOCKING_CLASSES[result_class[1]][0] if result_class and result_class[1] in BLOCKING_CLASSES else ""
         if result_class and form and undo:
-            wrap = f"lambda inner: {form}({self._client}, inner)"
-            return f"return {self._client}.acquire(lambda: {call}, {result_class[1]}.{undo}, {wrap})"
+            wrap = f"lambda inner: {form}(self._client, inner)"
+            return f"return self._client.acquire(lambda: {call}, {result_class[1]}.{undo}, {wrap})"
         if isinstance(node, ast.AsyncFunctionDef):
             if result == "AsyncGrant | None":
                 return f"return self._client.acquire(lambda: {call}, self._inner._release_grant, self._to_blocking_grant)"
@@ -202,8 +199,8 @@ class Form:
             if undo:
                 option = f", lambda _: self._inner.{undo}({self._shared_arguments(node, undo)})"
             run = "end" if "ends" in decorators else "run"
-            call = f"{self._client}.{run}({f'lambda: {call}' if given else method}{option})"
-        return f"return {form}({self._client}, {call})" if form else f"return {call}"
+            call = f"self._client.{run}({f'lambda: {call}' if given else method}{option})"
+        return f"return {form}(self._client, {call})" if form else f"return {call}"
 
     def _shared_arguments(self, node: Method, other: str) -> str:
         """Return the arguments of a call of another method of the class: those that both have."""

@@ -145,7 +145,7 @@ def print_resources(
 ) -> None:
     """Print all resources of these kinds.  `row_of` gets a resource and its name without the namespace."""
     client = client_of(settings)
-    namespace = client.full_path("/x").removesuffix("/x")
+    namespace = client.namespace
     printer = RowPrinter(settings, key, columns)
 
     def fetch(rows: int, after: "ListCursor | None") -> Any:

@@ -72,7 +72,7 @@ def _fetch_completions(settings: Settings, kinds: tuple[str, ...], prefix: str) 
             if kinds == ("topic",):
                 return [topic.path for topic in await client.topics(prefix, COMPLETIONS_MAX)]
             listing = await client.list_locks(prefix, limit=COMPLETIONS_MAX, kinds=kinds)
-            namespace = client.full_path("/x").removesuffix("/x")
+            namespace = client.namespace
             return [row.path.removeprefix(namespace) for row in listing.rows]
 
     return asyncio.run(ask())

@@ -9,7 +9,8 @@
 - `url`: parses the URL.  `token`: reads the access token, and reloads it if its file has changed.
 - `detached`: names sessions that outlive their process.  `view`: the public view of a session.
 - `for_plugins`: the internal names that the plugins and the console may use.  `jobs`: takes several locks and rates at once.
-- `arguments`: validates arguments.  `forms`: decorators that configure the blocking form of a method.
+- `arguments`: validates arguments.  `path_templates`: fills them into the path of a decorator.
+- `forms`: decorators that configure the blocking form of a method.
 - `tricks`: all code that depends on the interpreter's internals, with the reasons.
 """
 

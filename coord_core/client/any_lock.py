@@ -17,7 +17,7 @@ async def fetch_any_lock_state(client: "AsyncClient", path: str, named: int) -> 
     """
     state: AnyLockState
     try:
-        state = await client.lock_state(path, named)
+        state = await client._core.lock_state(path, named)
         holder: AnyParty | None = state.holder
     except WrongType as error:
         match error.details.get("type"):
@@ -36,6 +36,6 @@ async def fetch_any_lock_state(client: "AsyncClient", path: str, named: int) -> 
 async def fetch_pause_left_s(client: "AsyncClient", path: str) -> float:
     """Return for how many seconds the jobs that need a path are still paused; 0 if they are not."""
     try:
-        return int((await client.driver().ask(PauseInfo(client.full_path(path)))).left_ms) / 1000
+        return int((await client._core.driver().ask(PauseInfo(client._core.full_path(path)))).left_ms) / 1000
     except UnsupportedVersion:  # such a cluster has no pauses
         return 0.0

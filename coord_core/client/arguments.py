@@ -273,7 +273,8 @@ def full_path(namespace: str, path: ResourcePath, field: str = "path") -> str:
         example = repr(f"/{path}") if path.strip("/") else "/jobs/nightly"
         raise InvalidRequest(f"{what} must start with '/' and have a name, such as {example}, not {path!r}", field=field)
     if path.endswith("/") or "//" in path:
-        raise InvalidRequest(f"{what} must not end with '/' or have an empty part: {path!r}", field=field)
+        advice = 'for a URL or a file name, use urllib.parse.quote(name, safe="")'
+        raise InvalidRequest(f"{what} must not end with '/' or have an empty part: {path!r}; {advice}", field=field)
     full = namespace + path
     if not is_text(full, PATH_BYTES_MAX):
         raise InvalidRequest(

@@ -6,10 +6,12 @@ one. All calls share one connection. Use a client on one event loop only.
 
 import logging
 import math
-from collections.abc import Coroutine, Generator, Sequence
+import weakref
+from collections.abc import Generator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Self
 
+from coord_core.aliases import released_names, released_names_of
 from coord_core.client import arguments
 from coord_core.client.arguments import (
     IntLike,
@@ -22,15 +24,18 @@ from coord_core.client.arguments import (
     texts,
     timeout_seconds,
 )
-from coord_core.client.core import CLOSE_TIMEOUT_S, close_times
+from coord_core.client.core import CLOSE_TIMEOUT_S, Core, close_times
+from coord_core.client.detached import Detached
 from coord_core.client.operators.listing import LockListing, SessionListing, end_session, list_locks, list_sessions
 from coord_core.client.operators.oneshot import administer
 from coord_core.client.operators.status import ask_cluster
 from coord_core.client.resource_factory import AsyncResourceFactory
-from coord_core.client.runtime.driver import asyncio_loop
+from coord_core.client.runtime.driver import Lease, asyncio_loop
 from coord_core.client.runtime.url_check import two_clusters
-from coord_core.client.tricks.coroutines import mark_for_asyncio
-from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
+from coord_core.client.token import refuse_pickling
+from coord_core.client.url import ClientUrl, hides_url
+from coord_core.client.view import SessionView
+from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
 from coord_core.health.report import ClusterReport
 from coord_core.protocol.administration import Administration, TransferLeadership
 from coord_core.protocol.commands import CloseAttachment, HandOff
@@ -47,9 +52,16 @@ SAMPLES_S_MAX = 6 * 3600
 
 logger = logging.getLogger("coord.client")
 
-_Self = TypeVar("_Self", bound="AsyncClient")
+#: The members of `Core` that earlier releases had on the client itself.
+_RELEASED_NAMES = """
+    believes_held check_caller_works check_loop check_timeout_ms driver end_work full_path holds_anything is_detached is_over
+    lease_deadline_ms lease_left_ms leave_work lock_state own_host revocation running_loop start_work url why_lost work_returned
+    callbacks claimed consumers dropped on_closed reads_writes sharing
+"""
 
 
+@released_names("send throw")  # `asyncio.create_task(connect_async(url))` needs a coroutine
+@released_names_of("_core", Core, _RELEASED_NAMES)
 class AsyncClient(AsyncResourceFactory):
     """A client of one cluster, for asyncio: returns handles of locks, elections, topics etc.
 
@@ -62,23 +74,71 @@ class AsyncClient(AsyncResourceFactory):
     session and is freed when the client is closed, or when the cluster has not heard from
     it for the session's TTL. Use the client on one event loop only.
 
+    A client can be made when a module is imported. In a forked child, it and its handles
+    open a session of their own. They can be pickled if the URL has no access token in it.
+
     Args:
         url: Where the cluster is; see `connect_async`.
         label: Shown to people who ask who holds a lock. Default: the name of the program.
         session_id, lease: Use a session that another process keeps alive; see `attach`.
         detached: Use a session that outlives this process; see `Detached`.
 
-    Attributes:
-        session: The current session: its number, state and lease, and `on_state_change`.
-
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
-        InvalidRequest: The program does not run on asyncio, but on trio, for example.
         InvalidRequest: Another argument is not valid.
-        UsedAfterFork: Raised by every call in a process forked after the client was made.
-            Connect again there.
+        UsedAfterFork: Raised in a forked child by what the parent held or waited for, and by
+            every call if the session is shared or detached.
         SessionClosed: Raised by every call after `close`.
     """
+
+    @hides_url
+    def __init__(
+        self,
+        url: str | ClientUrl,
+        *,
+        label: str = "",
+        session_id: int | None = None,
+        lease: Lease | None = None,
+        detached: Detached | None = None,
+    ) -> None:
+        self._first_core = Core(url, label=label, session_id=session_id, lease=lease, detached=detached)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._core!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        core = self._core
+        if core.url.token:
+            refuse_pickling("a client with an access token in its URL, and its handles,", "name a file with ?token_file=FILE")
+        if not core.has_own_session:
+            refuse_pickling("a client with a shared or detached session, and its handles,", "connect in the other process")
+        return _unpickle, (core.url, core._owner.label)
+
+    @property
+    def session(self) -> SessionView:
+        """The current session: its number, state and lease, and `on_state_change`."""
+        return self._core.session
+
+    @property
+    def namespace(self) -> str:
+        """The prefix that the URL adds to every path, such as "/app"; empty if there is none."""
+        return self._first_core.url.namespace
+
+    async def wait_connected(self, timeout: Seconds | None = None) -> None:
+        """Connect and open the session now, instead of with the first call that needs one.
+
+        Args:
+            timeout: Seconds to wait; None waits without limit.
+
+        Raises:
+            Unavailable: No leader was reached in time; the message has the last reason. The
+                client keeps trying.
+            AuthenticationFailed: The nodes refuse the token.
+            WrongCluster: The nodes belong to another cluster.
+            LostError: The client uses a session of another process, or a detached one, that is
+                lost.
+        """
+        await self._core.wait_connected(timeout)
 
     async def status(self, timeout: Seconds = STATUS_TIMEOUT_S, *, samples: Seconds = 0) -> ClusterReport:
         """Ask every known node for its status; works without a leader and without a session.
@@ -89,14 +149,14 @@ class AsyncClient(AsyncResourceFactory):
             samples: Also return what each node has measured in the last so many seconds, at
                 most six hours: `samples` of its status.
         """
-        forks.check(self._fork_generation)
+        forks.check(self._core.fork_generation)
         asyncio_loop()
         left = timeout_seconds(timeout)
-        known = [] if self._driver is None else [member.client_address for member in self._driver.session.members]
-        resolver = self._get_resolver()
-        addresses = await resolver.addresses([*self._url.addresses, *known])
+        known = [] if self._core._driver is None else [member.client_address for member in self._core._driver.session.members]
+        resolver = self._core._get_resolver()
+        addresses = await resolver.addresses([*self._core.url.addresses, *known])
         samples_ms = round(1000 * min(timeout_seconds(samples, "samples") or 0, SAMPLES_S_MAX))
-        return await ask_cluster(addresses, resolver.tokens(), self._get_tls(), left, samples_ms)
+        return await ask_cluster(addresses, resolver.tokens(), self._core._get_tls(), left, samples_ms)
 
     async def members(self) -> tuple[Member, ...]:
         """Return the nodes of the cluster.
@@ -148,7 +208,9 @@ class AsyncClient(AsyncResourceFactory):
             request = TransferLeadership(max(others, key=lambda node: leader.matched.get(node, 0), default=NodeId(0)))
         foreign = {node.address for node in report.foreign}
         addresses = [member.client_address for member in report.members if member.client_address not in foreign]
-        await administer(addresses, self._get_resolver().tokens(), self._get_tls(), request, math.inf if left is None else left)
+        await administer(
+            addresses, self._core._get_resolver().tokens(), self._core._get_tls(), request, math.inf if left is None else left
+        )
 
     async def list_locks(
         self,
@@ -176,9 +238,9 @@ class AsyncClient(AsyncResourceFactory):
             InvalidRequest: The cluster does not know one of `kinds`.
             Unavailable: The cluster did not answer; try again.
         """
-        start, most = self._url.namespace + path_prefix(prefix), check_limit("limit", limit)
+        start, most = self._core.url.namespace + path_prefix(prefix), check_limit("limit", limit)
         return await list_locks(
-            self.driver(), start, most, after, texts("kinds", kinds), contended=check_bool("contended", contended)
+            self._core.driver(), start, most, after, texts("kinds", kinds), contended=check_bool("contended", contended)
         )
 
     async def list_sessions(self, *, limit: IntLike = 1_000, after: IntLike = 0) -> SessionListing:
@@ -191,7 +253,7 @@ class AsyncClient(AsyncResourceFactory):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return await list_sessions(self.driver(), check_limit("limit", limit), check_int("after", after))
+        return await list_sessions(self._core.driver(), check_limit("limit", limit), check_int("after", after))
 
     async def session_lease_left_ms(self, session_id: int) -> int | None:
         """Return how many milliseconds are left of a session's lease, by the leader's clock.
@@ -205,7 +267,7 @@ class AsyncClient(AsyncResourceFactory):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        state: SessionInfoState = await self.driver().ask(SessionInfo(SessionId(check_int("session_id", session_id))))
+        state: SessionInfoState = await self._core.driver().ask(SessionInfo(SessionId(check_int("session_id", session_id))))
         return state.lease_left_ms
 
     async def end_session(self, session_id: int, *, force: bool = False) -> bool:
@@ -226,7 +288,9 @@ class AsyncClient(AsyncResourceFactory):
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time; do it again.
         """
-        return await end_session(self.driver(), SessionId(check_int("session_id", session_id)), force=check_bool("force", force))
+        return await end_session(
+            self._core.driver(), SessionId(check_int("session_id", session_id)), force=check_bool("force", force)
+        )
 
     async def close_attachment(self, attachment_id: int) -> None:
         """Close another process's part of this session, which frees everything that it acquired.
@@ -243,7 +307,7 @@ class AsyncClient(AsyncResourceFactory):
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time; do it again.
         """
-        attachment, driver = AttachmentId(check_int("attachment_id", attachment_id)), self.driver()
+        attachment, driver = AttachmentId(check_int("attachment_id", attachment_id)), self._core.driver()
         session = driver.session.session_id
         if session is None:
             raise SessionClosed("this client has no session yet, so there is no attachment to close")
@@ -267,9 +331,9 @@ class AsyncClient(AsyncResourceFactory):
                 off again, or close it.
         """
         hold_for_ms, left = arguments.hold_ms(hold), timeout_seconds(timeout)
-        driver = self.driver()
+        driver = self._core.driver()
         session, attachment = driver.session.session_id, driver.session.attachment_id
-        if self._detached is None:
+        if self._core._detached is None:
             raise InvalidRequest(
                 "this client's session is not detached and cannot be handed off: make the client with detached=Detached(...)",
                 field="detached",
@@ -277,7 +341,7 @@ class AsyncClient(AsyncResourceFactory):
         if session is None or attachment is None:
             driver.session.check_usable()
             raise SessionClosed("this client has no session yet: call wait_connected() before hand_off()")
-        await self._close_consumers(left)
+        await self._core._close_consumers(left)
         command = HandOff(session, attachment, hold_for_ms)
         driver.is_handing_off = True
         try:
@@ -292,18 +356,19 @@ class AsyncClient(AsyncResourceFactory):
         except Superseded:
             # Closing detaches only this process from the session. The process that has taken over has another attachment id, so it
             # is not affected.
-            await self._close(left)
+            await self._core._close(left)
             raise
         finally:
             driver.is_handing_off = False
-        await self._close(left, remotely=False)
+        await self._core._close(left, remotely=False)
 
     async def close(self, timeout: Seconds = CLOSE_TIMEOUT_S, *, grace: Seconds | None = None) -> None:
         """Stop the work that needs the session, then end it, which frees everything that it holds.
 
         Subscriptions end and commit what was processed. Calls under way are answered first; only
         those that wait for other clients, such as `acquire`, end with `SessionClosed`. Does
-        nothing if the client is closed already, or in a forked child.
+        nothing if the client is closed already. In a forked child, it ends only the child's
+        session.
 
         Work is a leader's listener and `on_lost`, and the body of `lead()` or `with lock` in
         another task or thread. A leader's coroutine is cancelled; for other work,
@@ -317,8 +382,8 @@ class AsyncClient(AsyncResourceFactory):
                 the work ends, for at most one TTL more.
         """
         left, grace_s = close_times(timeout, grace)
-        if self._fork_generation == forks.generation():
-            await self._close_after_work(left, grace_s)
+        if self._core.fork_generation == forks.generation():
+            await self._core._close_after_work(left, grace_s)
 
     async def abandon(self) -> None:
         """Close the client without telling the cluster.
@@ -326,80 +391,56 @@ class AsyncClient(AsyncResourceFactory):
         What it holds is kept until its lease ends, or until another process uses the session.
         For a detached session that could not be handed off but must outlive this process.
         """
-        await self._close(0, remotely=False)
+        await self._core._close(0, remotely=False)
 
-    async def __aenter__(self: _Self) -> _Self:
+    def __await__(self) -> Generator[Any, None, Self]:
+        asyncio_loop()
+        yield from ()
+        return self
+
+    def _send(self, value: object) -> NoReturn:
+        asyncio_loop()
+        raise StopIteration(self)
+
+    def _throw(self, error: BaseException, *_: object) -> NoReturn:
+        raise error
+
+    async def __aenter__(self) -> Self:
+        asyncio_loop()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         await self.close()
 
 
-class Connecting(Coroutine[Any, Any, AsyncClient]):
-    """A coroutine that returns a client. As a context manager, it also closes the client."""
-
-    def __init__(self, making: Coroutine[Any, Any, AsyncClient]) -> None:
-        self._making = making
-        self._client: AsyncClient | None = None
-
-    if not TYPE_CHECKING:  # type checkers report a missing `await` by themselves
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(f"this is no client yet, so it has no {name!r}: write `client = await connect_async(url)`")
-
-    def __await__(self) -> Generator[Any, Any, AsyncClient]:
-        return self._making.__await__()
-
-    def send(self, value: Any) -> Any:
-        return self._making.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._making.throw(*error)
-
-    def close(self) -> None:
-        self._making.close()
-
-    async def __aenter__(self) -> AsyncClient:
-        self._client = await self._making
-        return self._client
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if self._client is not None:
-            await self._client.close()
+def _unpickle(url: ClientUrl, label: str) -> AsyncClient:
+    """Return a new client.  A program that has unpickled only a handle cannot close it, so it closes itself."""
+    client = AsyncClient(url, label=label)
+    weakref.finalize(client, client._core.close_when_idle).atexit = False
+    return client
 
 
-def connect_async(url: str, *, label: str = "") -> Connecting:
+@hides_url
+def connect_async(url: str, *, label: str = "") -> AsyncClient:
     """Return a client of the cluster at `url`.
 
         async with coord_core.connect_async("coord://h1,h2,h3/app") as client:
             print([member.name for member in await client.members()])
 
-    Without `async with`, write `client = await connect_async(url)`, and close the client
-    yourself. Nothing is sent before the first call; `wait_connected` connects now.
+    Nothing is sent before the first call; `wait_connected` connects now. So no event loop
+    has to run yet, and a module can make its client when it is imported. Without `async with`,
+    close the client yourself. `await connect_async(url)` returns the same client.
 
     Args:
         url: `coord://[TOKEN@]HOST:PORT,HOST:PORT/NAMESPACE?OPTIONS`; `coords://` uses TLS.
             Name several nodes, so that one may be down. `coord+embedded:///DIRECTORY` runs
             a node inside the processes of one machine. Options are `ttl` (how long the
             session outlives its process, 15s), `timeout` (of a call without its own, 10s),
-            `token_file`, and with TLS `ca`, `cert` and `key`.
+            `token_file`, and with TLS `trust` (as `coord init` prints it) or `ca`, and `cert`
+            and `key`.
         label: Shown to people who ask who holds a lock. Default: the name of the program.
 
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
     """
-
-    async def make() -> AsyncClient:
-        nonlocal url
-        try:
-            asyncio_loop()
-            return AsyncClient(url, label=label)
-        except CoordError:
-            url = ""  # keep the access token out of the traceback: see `hides_url`
-            raise
-
-    return Connecting(make())
-
-
-# Frameworks such as FastAPI inspect a function before the call, to decide whether they must await its result.
-mark_for_asyncio(connect_async)
+    return AsyncClient(url, label=label)

@@ -2,6 +2,9 @@
 
 Resources get a `Core`, and only `resource_factory` imports resources.  Making one only parses the URL.  The first call connects, on
 the event loop that runs then, and opens a session if it needs one.  All calls share one connection.
+
+A `Core` works only in the process that has made it.  In a forked child, the client and its handles go on with its successor.  What
+the parent held still refers to the parent's `Core`, and so raises `UsedAfterFork` (ADR 96).
 """
 
 import asyncio
@@ -15,7 +18,7 @@ import time
 import weakref
 from _thread import get_ident
 from collections.abc import Callable, Hashable
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol, Self
 
 from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, check_int, function, short_repr, timeout_seconds
@@ -41,6 +44,8 @@ from coord_core.types import FencingToken, SessionId, TopicNumber
 
 #: How long `close` waits for the cluster to confirm; a session that could not be closed expires by itself.
 CLOSE_TIMEOUT_S = 2.0
+#: The first and the longest interval at which a garbage-collected client checks whether its session is still in use.
+UNUSED_POLL_S_MIN, UNUSED_POLL_S_MAX = 0.01, 2.0
 
 logger = logging.getLogger("coord.client")
 
@@ -55,11 +60,16 @@ class OwnClaim(NamedTuple):
     is_repeated: bool
 
 
+class Role(Protocol):
+    def _is_held(self) -> bool:
+        """Return whether this process leads, or is a member."""
+
+
 class Closing(Protocol):
     async def aclose(self) -> None: ...
 
 
-class Core:
+class Core(forks.PerProcess):
     """The part of a client that its resources use.  See `AsyncClient` for the arguments."""
 
     @hides_url
@@ -72,6 +82,7 @@ class Core:
         lease: Lease | None = None,
         detached: Detached | None = None,
     ) -> None:
+        super().__init__()
         self._url = url if isinstance(url, ClientUrl) else parse_url(url)
         load(self._url)
         self._owner = Owner(self._url.machine or socket.gethostname(), os.getpid(), arguments.label(label or _program_name()))
@@ -81,8 +92,7 @@ class Core:
             raise InvalidRequest("pass session_id or detached, not both: a client has one session", field="detached")
         if detached is not None and not isinstance(detached, Detached):
             raise InvalidRequest(f"detached must be a Detached, not {short_repr(detached)}", field="detached")
-        self._detached = None if detached is None else detached.config(self._url.namespace)
-        self._fork_generation = forks.generation()
+        self._detached = None if detached is None else detached._config(self._url.namespace)
         self._resolver: AddressResolver | None = None
         self._node_tls: NodeTls | None = None
         self._driver: Driver | None = None
@@ -108,28 +118,25 @@ class Core:
         self.dropped: set[tuple[str, str]] = set()
         #: This client's consumers of topics and of parked messages. They commit before the client closes.
         self.consumers: weakref.WeakSet[Closing] = weakref.WeakSet()
+        #: This client's candidacies and memberships.
+        self.roles: weakref.WeakSet[Role] = weakref.WeakSet()
         self.session = SessionView(self._url.ttl_ms)
+
+    def _make_successor(self) -> Self | None:
+        if self._closing is not None or self._background_close is not None or not self.has_own_session:
+            return None
+        successor = type(self)(self._url, label=self._owner.label)
+        successor.session._share_listeners(self.session)
+        return successor
 
     def __reduce__(self) -> NoReturn:
         refuse_pickling()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {','.join(self._url.addresses)}{self._url.namespace} {self.session!r}>"
+        return f"{','.join(self._url.addresses)}{self._url.namespace} {self.session!r}"
 
     async def wait_connected(self, timeout: Seconds | None = None) -> None:
-        """Connect and open the session now, instead of with the first call that needs one.
-
-        Args:
-            timeout: Seconds to wait; None waits without limit.
-
-        Raises:
-            Unavailable: No leader was reached in time; the message has the last reason. The
-                client keeps trying.
-            AuthenticationFailed: The nodes refuse the token.
-            WrongCluster: The nodes belong to another cluster.
-            LostError: The client uses a session of another process, or a detached one, that is
-                lost.
-        """
+        """See `AsyncClient.wait_connected`."""
         left, driver = timeout_seconds(timeout), self.driver()
         driver.open()
         session = driver.session
@@ -221,7 +228,7 @@ class Core:
             await asyncio.sleep(0)  # Let the task start: once started, it closes the session even if the event loop ends.
 
     async def _close(self, timeout: float | None, *, remotely: bool = True) -> None:
-        if self._fork_generation != forks.generation():
+        if self.fork_generation != forks.generation():
             return
         if self._closing is not None:
             if not self._closing.done():  # Another task is closing the client.
@@ -248,6 +255,23 @@ class Core:
         session = None if self._driver is None else self._driver.session
         return session is not None and session.session_id is not None and bool(session.holders() or self.claimed or self._detached)
 
+    def _holds_more_than_grants(self) -> bool:
+        return bool(self.claimed) or any(role._is_held() for role in self.roles)
+
+    def close_when_idle(self) -> None:
+        """Close in the background, as soon as the session is not in use.  The garbage collector calls this, on any thread."""
+
+        def close(pause_s: float) -> None:
+            if (driver := self._driver) is None:
+                return
+            if driver.is_idle and not self.holds_anything():
+                self._background_close = asyncio.ensure_future(self._close(CLOSE_TIMEOUT_S))
+            else:
+                driver.loop.call_later(pause_s, close, min(2 * pause_s, UNUSED_POLL_S_MAX))
+
+        if self._driver is not None:
+            self._driver.run_soon(lambda: close(UNUSED_POLL_S_MIN))
+
     def check_caller_works(self) -> None:
         """While `close` waits for work to end, only this work may acquire more.  Raises `SessionClosed` for other callers."""
         if not self._may_be_awaited_by_work(self.driver()):
@@ -273,13 +297,18 @@ class Core:
     def is_detached(self) -> bool:
         return self._detached is not None
 
+    @property
+    def has_own_session(self) -> bool:
+        """Whether the session is neither shared nor detached, so that another one can replace it."""
+        return self._detached is None and self._session_id is None
+
     def is_over(self) -> bool:
         """Return whether this client takes no more calls: it is closed, or its session is lost and it cannot open another one."""
         return self._closing is not None or (self._driver is not None and self._driver.session.over is not None)
 
     def driver(self) -> Driver:
         """Return the driver, made with the first use.  Raises `UsedAfterFork`, `SessionClosed`."""
-        forks.check(self._fork_generation)
+        forks.check(self.fork_generation)
         if self._driver is None:
             self._driver = self._create_driver()
         return self._driver
@@ -287,8 +316,9 @@ class Core:
     def check_loop(self) -> None:
         """Raise `InvalidRequest` on another event loop than the client's.
 
-        Every call does so. This is for methods that change something here before they call.
+        Every call does so. This is for methods that change something here before they call.  Raises `UsedAfterFork`, too.
         """
+        forks.check(self.fork_generation)
         if self._driver is not None:
             self._driver.check_loop()
 
@@ -315,7 +345,7 @@ class Core:
 
     def lease_deadline_ms(self) -> int | None:
         """Return until when, on `clock_ms`, the session's lease is valid; None: there is no lease."""
-        forks.check(self._fork_generation)
+        forks.check(self.fork_generation)
         if self._driver is None:
             return None
         self._driver.refresh_lease()
@@ -326,7 +356,7 @@ class Core:
 
         `while_closing`: also after `close` has asked the work to stop.
         """
-        forks.check(self._fork_generation)
+        forks.check(self.fork_generation)
         driver = self._driver
         if driver is None:
             return False
@@ -375,7 +405,7 @@ class Core:
 
     def _check_handle_path(self, path: arguments.ResourcePath) -> str:
         """Return the path of a new handle, which only adds the namespace. Raises `UsedAfterFork`, `InvalidRequest`."""
-        forks.check(self._fork_generation)
+        forks.check(self.fork_generation)
         return arguments.full_path(self._url.namespace, path).removeprefix(self._url.namespace)
 
     def _owner_with_label(self, label: str | None) -> Owner:
@@ -412,8 +442,9 @@ class Core:
         )
         driver = Driver(config, self._get_tls(), self._lease, resolver)
         driver.on_state = self._notify_state_change
+        driver.session.holds_more = self._holds_more_than_grants
         driver.on_revocation.append(self._notify_revocation)
-        self.session.bind(driver.session)
+        self.session._bind(driver.session)
         return driver
 
     def _notify_state_change(self, change: StateChange) -> None:
@@ -421,13 +452,13 @@ class Core:
             self.reads_writes.clear()
             if self._driver is not None:
                 self._driver.work.discard_lost()
-        for listener in self.session.listeners():
+        for listener in self.session._state_listeners():
             self.callbacks.submit(functools.partial(listener, change.state))
 
     def _notify_revocation(self, revocation: Revocation) -> None:
         if revocation.broken is not None:
             logger.warning("%s; stop the work that needs it", revocation.broken.describe())
-            for listener in self.session.break_listeners():
+            for listener in self.session._lock_listeners():
                 self.callbacks.submit(functools.partial(listener, revocation.broken))
 
 

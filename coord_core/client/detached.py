@@ -8,6 +8,7 @@ same work, the later one takes over.
 import os
 from dataclasses import dataclass
 
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import check_int, text
 from coord_core.client.session.settings import DetachedConfig
@@ -15,6 +16,7 @@ from coord_core.errors import InvalidRequest
 from coord_core.protocol.commands import ACTOR_BYTES_MAX, INSTANCE_BYTES_MAX, Attempt
 
 
+@released_names("config")
 @dataclass(frozen=True, slots=True)
 class Detached:
     """Names a session that outlives its process, for work that another process continues.
@@ -44,7 +46,7 @@ class Detached:
     attempt: int = 1
     instance: str = ""
 
-    def config(self, namespace: str) -> DetachedConfig:
+    def _config(self, namespace: str) -> DetachedConfig:
         """Return the configuration for one client, with a new random id for that client.  Raises `InvalidRequest`."""
         attempt = Attempt(check_int("attempt", self.attempt), text("instance", self.instance))
         if not arguments.is_text(attempt.instance, INSTANCE_BYTES_MAX):

@@ -7,6 +7,9 @@ This module does not load the blocking client.  It does load the async one, so A
 
 # ruff: noqa: I001 -- sorted by reason
 
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
 # The console's HTTP API sends commands for the detached sessions of its callers, and cancels a call when its caller disconnects.
 from coord_core.client.runtime.driver import Driver as Driver
 from coord_core.client.session.session import CallId as CallId
@@ -32,3 +35,23 @@ from coord_core.client.resources.topic_data import TopicListed as TopicListed
 from coord_core.client.resources.parking import ParkedKeyStatus as ParkedKeyStatus
 from coord_core.client.resources.parking import WaitingPiece as WaitingPiece
 from coord_core.client.operators.listing import LockListing as LockListing
+
+if TYPE_CHECKING:
+    from coord_core.client.blocking.client import Client
+    from coord_core.client.core import Core
+    from coord_core.protocol.topics import TopicFetched
+
+
+def core_of(client: AsyncClient) -> "Core":
+    """Return the inside of a client, for queries and commands that have no public method."""
+    return client._core
+
+
+def gather(client: "Client", calls: Callable[[AsyncClient], Iterable[Awaitable[Any]]]) -> list[Any]:
+    """Send several calls of a blocking client in one batch: see `Bridge.gather`."""
+    return client._client.gather(calls)
+
+
+async def fetch_records(topic: AsyncDistributedTopic, start: int, records_max: int) -> "TopicFetched":
+    """Fetch one batch of a topic's records, with its first and next offset."""
+    return await topic._fetch(start, None, records_max)

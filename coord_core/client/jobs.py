@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coord_core.client import arguments
+from coord_core.client.blocking.base_client import BaseClient
 from coord_core.client.blocking.bridge import Bridge
 from coord_core.client.blocking.lock_handle import Grant
 from coord_core.client.resources.limiter import parse_rate
@@ -70,9 +71,9 @@ class Taken:
 class Jobs:
     """The jobs of one client."""
 
-    def __init__(self, client: Bridge) -> None:
-        self._client = client
-        self._core = client._inner
+    def __init__(self, client: BaseClient | Bridge) -> None:
+        self._client = client if isinstance(client, Bridge) else client._client
+        self._core = self._client.core
 
     @classmethod
     def of(cls, part: Part) -> "Jobs":
@@ -116,12 +117,12 @@ class Jobs:
         return Taken(parts, answer.delay_ms / 1000)
 
     def _part(self, path: str, token: FencingToken, *, is_lock: bool) -> Part:
-        core, session = self._core, self._core.driver().session
+        client, core, session = self._client._inner, self._core, self._core.driver().session
         if session.session_id is None or session.attachment_id is None:
             raise LockLost(f"{path} was granted, but the session ended at the same moment")
 
         async def query_holder(token: FencingToken) -> Any:
-            return await (core.lock(path) if is_lock else core.semaphore(path, 1))._query_holder(token)
+            return await (client.lock(path) if is_lock else client.semaphore(path, 1))._query_holder(token)
 
         grant = AsyncGrant(path, token, session.session_id, session.attachment_id, core, query_holder)
         return Part(Grant(grant, self._client), is_lock)

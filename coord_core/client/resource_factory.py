@@ -12,6 +12,7 @@ from coord_core.client.resources.counter import AsyncAtomicCounter
 from coord_core.client.resources.detached_lease import AsyncDetachedLease
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.group import AsyncDistributedMembershipGroup
+from coord_core.client.resources.handle import makes_handle
 from coord_core.client.resources.latch import AsyncCountDownLatch
 from coord_core.client.resources.limiter import AsyncRateLimiter
 from coord_core.client.resources.lock import AsyncDistributedLock
@@ -26,9 +27,16 @@ from coord_core.protocol.topics import TOPICS_LISTED_MAX, TopicList, TopicListin
 R = TypeVar("R")
 
 
-class AsyncResourceFactory(Core):
+class AsyncResourceFactory:
     """Makes the handles of all resources. To make one sends nothing."""
 
+    _first_core: Core
+
+    @property
+    def _core(self) -> Core:
+        return self._first_core.here()
+
+    @makes_handle
     def lock(
         self,
         path: ResourcePath,
@@ -70,9 +78,9 @@ class AsyncResourceFactory(Core):
             InvalidRequest: An argument is not valid; the message names it.
         """
         return AsyncDistributedLock(
-            self,
-            self._check_handle_path(path),
-            self._owner_with_label(label),
+            self._core,
+            self._core._check_handle_path(path),
+            self._core._owner_with_label(label),
             reentrant=reentrant,
             lock_delay=lock_delay,
             fences=fences(takeover),
@@ -81,6 +89,7 @@ class AsyncResourceFactory(Core):
             order=order,
         )
 
+    @makes_handle
     def semaphore(
         self,
         path: ResourcePath,
@@ -116,17 +125,18 @@ class AsyncResourceFactory(Core):
             InvalidRequest: An argument is not valid; the message names it.
         """
         return AsyncDistributedSemaphore(
-            self,
-            self._check_handle_path(path),
+            self._core,
+            self._core._check_handle_path(path),
             limit,
             permits,
-            self._owner_with_label(label),
+            self._core._owner_with_label(label),
             after_parked=after_parked,
             adjust=adjust,
             timeout=timeout,
             order=order,
         )
 
+    @makes_handle
     def read_write_lock(self, path: ResourcePath, *, label: str | None = None) -> AsyncReadWriteLock:
         """Return the read-write lock at `path`.
 
@@ -142,8 +152,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncReadWriteLock(self, self._check_handle_path(path), self._owner_with_label(label))
+        return AsyncReadWriteLock(self._core, self._core._check_handle_path(path), self._core._owner_with_label(label))
 
+    @makes_handle
     def rate_limiter(self, path: ResourcePath, rate: SupportsFloat, burst: IntLike | None = None) -> AsyncRateLimiter:
         """Return a handle of the rate limiter at `path`.
 
@@ -161,8 +172,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncRateLimiter(self, self._check_handle_path(path), rate, burst)
+        return AsyncRateLimiter(self._core, self._core._check_handle_path(path), rate, burst)
 
+    @makes_handle
     def value(self, path: ResourcePath) -> AsyncDistributedValue:
         """Return a handle of the value at `path`.
 
@@ -176,8 +188,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: The path is not valid.
         """
-        return AsyncDistributedValue(self, self._check_handle_path(path))
+        return AsyncDistributedValue(self._core, self._core._check_handle_path(path))
 
+    @makes_handle
     def counter(self, path: ResourcePath) -> AsyncAtomicCounter:
         """Return a handle of the counter at `path`.
 
@@ -191,8 +204,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: The path is not valid.
         """
-        return AsyncAtomicCounter(self, self._check_handle_path(path))
+        return AsyncAtomicCounter(self._core, self._core._check_handle_path(path))
 
+    @makes_handle
     def latch(self, path: ResourcePath, count: IntLike) -> AsyncCountDownLatch:
         """Return a handle of the latch at `path`, which opens after `count` counts.
 
@@ -205,8 +219,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncCountDownLatch(self, self._check_handle_path(path), count)
+        return AsyncCountDownLatch(self._core, self._core._check_handle_path(path), count)
 
+    @makes_handle
     def barrier(self, path: ResourcePath, parties: IntLike, *, label: str | None = None) -> AsyncBarrier:
         """Return a handle of the barrier at `path`, where `parties` callers wait for each other.
 
@@ -221,8 +236,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncBarrier(self, self._check_handle_path(path), parties, self._owner_with_label(label))
+        return AsyncBarrier(self._core, self._core._check_handle_path(path), parties, self._core._owner_with_label(label))
 
+    @makes_handle
     def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> AsyncDistributedLeaderElection:
         """Return a handle of the leader election at `path`.
 
@@ -241,9 +257,10 @@ class AsyncResourceFactory(Core):
             InvalidRequest: An argument is not valid; the message names it.
         """
         return AsyncDistributedLeaderElection(
-            self, self._check_handle_path(path), self._owner_with_label(label), fences=fences(takeover)
+            self._core, self._core._check_handle_path(path), self._core._owner_with_label(label), fences=fences(takeover)
         )
 
+    @makes_handle
     def group(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedMembershipGroup:
         """Return a handle of the membership group at `path`.
 
@@ -258,8 +275,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncDistributedMembershipGroup(self, self._check_handle_path(path), self._owner_with_label(label))
+        return AsyncDistributedMembershipGroup(self._core, self._core._check_handle_path(path), self._core._owner_with_label(label))
 
+    @makes_handle
     def bus(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedMessageBus:
         """Return a handle of the message bus at `path`.
 
@@ -275,8 +293,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncDistributedMessageBus(self, self._check_handle_path(path), self.group(path, label=label))
+        return AsyncDistributedMessageBus(self._core, self._core._check_handle_path(path), self.group(path, label=label))
 
+    @makes_handle
     def topic(self, path: ResourcePath, *, label: str | None = None) -> AsyncDistributedTopic:
         """Return a handle of the topic at `path`.
 
@@ -291,8 +310,9 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncDistributedTopic(self, self._check_handle_path(path), self._owner_with_label(label))
+        return AsyncDistributedTopic(self._core, self._core._check_handle_path(path), self._core._owner_with_label(label))
 
+    @makes_handle
     def parking(self, path: ResourcePath, *, label: str | None = None) -> AsyncParkingLot:
         """Return a handle of the parking lot at `path`.
 
@@ -308,7 +328,7 @@ class AsyncResourceFactory(Core):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return AsyncParkingLot(self, self._check_handle_path(path), self._owner_with_label(label))
+        return AsyncParkingLot(self._core, self._core._check_handle_path(path), self._core._owner_with_label(label))
 
     async def topics(self, prefix: str = "/", limit: IntLike = 1_000) -> list[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
@@ -320,13 +340,13 @@ class AsyncResourceFactory(Core):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        namespace, found = self._url.namespace, list[TopicListed]()
+        namespace, found = self._core.url.namespace, list[TopicListed]()
         start, most = namespace + path_prefix(prefix), check_limit("limit", limit)
         after, more = "", True
         while more and len(found) < most:
             query = TopicList(start, after, min(most - len(found), TOPICS_LISTED_MAX))
-            listing: TopicListing = await self.driver().ask(query)
-            found += [TopicListed.of(each, namespace) for each in listing.topics]
+            listing: TopicListing = await self._core.driver().ask(query)
+            found += [TopicListed._of(each, namespace) for each in listing.topics]
             more = listing.more
             after = listing.topics[-1].path if listing.topics else after
         return found
@@ -341,7 +361,7 @@ class AsyncResourceFactory(Core):
             name: For work that moves from process to process: leases with the same name are
                 one, and `end` in any of them ends it. Never use a name again after that.
         """
-        return AsyncDetachedLease(self, self._check_handle_path(path), token, session_id, name)
+        return AsyncDetachedLease(self._core, self._core._check_handle_path(path), token, session_id, name)
 
     async def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.
@@ -362,7 +382,7 @@ class AsyncResourceFactory(Core):
             Unavailable: The cluster did not answer; try again.
         """
         handle: R = getattr(self, catalog.factory_of(kind))(path, **options)
-        await catalog.check(self, path, kind, must_exist=False)
+        await catalog.check(self._core, path, kind, must_exist=False)
         if isinstance(handle, AsyncDistributedTopic):
             await handle.create()
         return handle
@@ -388,5 +408,5 @@ class AsyncResourceFactory(Core):
             Unavailable: The cluster did not answer; try again.
         """
         handle: R = getattr(self, catalog.factory_of(kind))(path, **options)
-        await catalog.check(self, path, kind, must_exist=True)
+        await catalog.check(self._core, path, kind, must_exist=True)
         return handle

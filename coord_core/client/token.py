@@ -19,9 +19,9 @@ _UNKNOWN_TOKEN_MESSAGES = ("the token was refused", "the token was removed from 
 _COPY_ADVICE = ", or copy the access file that has it to all nodes"
 
 
-def refuse_pickling() -> NoReturn:
-    """Raise `TypeError` for an object of a client: a pickle, or a copy, would contain the access token."""
-    raise TypeError("a client of coord, and what it has made, cannot be pickled or copied: connect in the other process")
+def refuse_pickling(what: str = "what a client holds or uses", advice: str = "pass a client or a handle") -> NoReturn:
+    """Raise `TypeError`: a pickle, or a copy, would contain the access token, or seem to hold what it does not."""
+    raise TypeError(f"coord: {what} cannot be pickled or copied: {advice}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import NoReturn, TypeVar
 
+from coord_core.aliases import released_names
 from coord_core.client.arguments import function
 from coord_core.client.runtime.shared_lease import shared_deadline_s
 from coord_core.client.session.session import ClientSession, SessionState
@@ -15,6 +16,7 @@ from coord_core.types import AttachmentId, SessionId
 T = TypeVar("T")
 
 
+@released_names("bind", listeners="_state_listeners", break_listeners="_lock_listeners")
 class SessionView:
     """The session of a client, as `client.session`.
 
@@ -111,16 +113,19 @@ class SessionView:
         """
         return _add_listener(self._break_listeners, function("callback", callback))
 
-    def bind(self, session: ClientSession) -> None:
-        """Show this session from now on (for the client itself)."""
+    def _bind(self, session: ClientSession) -> None:
+        """Show this session from now on."""
         self._session = session
 
-    def listeners(self) -> tuple[Callable[[SessionState], object], ...]:
+    def _state_listeners(self) -> tuple[Callable[[SessionState], object], ...]:
         return tuple(self._listeners.values())
 
-    def break_listeners(self) -> tuple[Callable[[LockBroken], object], ...]:
-        """Return the callbacks of `on_lock_broken` (for the client itself)."""
+    def _lock_listeners(self) -> tuple[Callable[[LockBroken], object], ...]:
         return tuple(self._break_listeners.values())
+
+    def _share_listeners(self, other: "SessionView") -> None:
+        """Call the listeners of another view, too."""
+        self._listeners, self._break_listeners = other._listeners, other._break_listeners
 
 
 def _add_listener(listeners: dict[object, T], callback: T) -> Callable[[], None]:

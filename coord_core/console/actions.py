@@ -20,7 +20,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from coord_core.access import Role
-from coord_core.client.for_plugins import AsyncDistributedLock
+from coord_core.client.for_plugins import AsyncDistributedLock, core_of
 from coord_core.console.audit import Recorder, topic_for
 from coord_core.console.login import form_of
 from coord_core.console.pages.sessions import find_session, number
@@ -83,7 +83,7 @@ class Proposal:
 
 async def break_lock(visit: Visit) -> Proposal:
     name, token = visit.given("name"), number(visit.given("token"), "token")
-    state = await visit.client.lock_state(name, 1)
+    state = await core_of(visit.client).lock_state(name, 1)
     back = visit.link("/locks/show", name=name)
     last = state.holder or state.closed
     if last is None or last.token != token:
@@ -107,7 +107,7 @@ async def break_lock(visit: Visit) -> Proposal:
         )
 
     async def act(choices: Mapping[str, str], reason: str) -> None:
-        lock = AsyncDistributedLock(visit.client, name, await _visitor_as_owner(visit))
+        lock = AsyncDistributedLock(core_of(visit.client), name, await _visitor_as_owner(visit))
         await lock.break_(token, reason, wait=choices.get("when") == "wait")
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
@@ -128,7 +128,7 @@ async def _visitor_as_owner(visit: Visit) -> Owner:
 
 def _target_path(visit: Visit) -> str:
     """Return the path of the action's target, including the console's namespace."""
-    return visit.client.url.namespace + visit.given("name")
+    return visit.client.namespace + visit.given("name")
 
 
 async def end_session(visit: Visit) -> Proposal:

@@ -72,13 +72,13 @@ class Airflow(Plugin):
         queues = await asyncio.gather(*(_read_queue(client, row, set(own)) for row in longest[:_QUEUES_MAX]))
         return AirflowState(
             [row for row in elections.rows if _ELECTION_PATH.fullmatch(row.path) and row.holder is not None],
-            [row for row in own.values() if row.holdings and row.detached and row.detached.name.startswith(client.url.namespace)],
+            [row for row in own.values() if row.holdings and row.detached and row.detached.name.startswith(client.namespace)],
             [queue for queue in queues if queue.tasks],
         )
 
 
 async def _read_queue(client: AsyncClient, row: ListedLock, sessions: set[int]) -> Queue:
-    path = row.path.removeprefix(client.url.namespace)
+    path = row.path.removeprefix(client.namespace)
     try:
         state, _ = await fetch_any_lock_state(client, path, _WAITERS_MAX)
     except WrongType:  # the path has just become another kind of resource

@@ -10,7 +10,7 @@ import math
 import time
 from dataclasses import replace
 
-from coord_core.client.for_plugins import AsyncClient
+from coord_core.client.for_plugins import AsyncClient, core_of
 from coord_core.client.url import ClientUrl, parse_url
 from coord_core.errors import AuthenticationFailed, Busy, SessionClosed
 from coord_core.health.report import ClusterReport
@@ -84,13 +84,13 @@ class Clients:
             if entry.opening.done() and self._entries.get(token) is entry:
                 del self._entries[token]
             raise
-        if client.is_over() and not self._is_closed:
+        if core_of(client).is_over() and not self._is_closed:
             self._entries.pop(token, None)
             return await self.of(token)
         # Check whether the access token was revoked, and close the client if so.  Otherwise the client would keep retrying, and
         # pages would show its cached responses.
         if (
-            client.driver().session.last_error.by_token
+            core_of(client).driver().session.last_error.by_token
             and (refusal := refusal_in(await client.status(CHECK_TIMEOUT_S))) is not None
         ):
             if self._entries.get(token) is entry:

@@ -46,7 +46,7 @@ async def parked_keys(client: AsyncClient, lots: Sequence[ListedLock] | None = N
         state = await client.parking(path).info(_KEYS_MAX)
         return [] if state is None else [_as_parked_key(path, each, state.consumer) for each in state.keys if each.waiting]
 
-    paths = [row.path.removeprefix(client.url.namespace) for row in (await lots_of(client) if lots is None else lots)[:_LOTS_MAX]]
+    paths = [row.path.removeprefix(client.namespace) for row in (await lots_of(client) if lots is None else lots)[:_LOTS_MAX]]
     found = [each for part in await asyncio.gather(*map(read_keys, paths)) for each in part]
     return sorted(found, key=lambda each: -each.waiting)
 
@@ -55,7 +55,7 @@ async def parked_for(
     client: AsyncClient, plugins: Plugins, lock: str, max_pieces: int
 ) -> tuple[Sequence[ParkedKey], Sequence[tuple[str, WaitingPiece]]]:
     """Return the keys whose work waits for a lock, and the first pieces with their labels."""
-    lots, path = await lots_of(client), client.url.namespace + lock
+    lots, path = await lots_of(client), client.namespace + lock
     keys = [each for each in await parked_keys(client, lots) if each.lock == path]
     if not keys:
         keys = [found for row in lots if (found := await _find_parked_queue_for_lock(client, plugins, row.path, path)) is not None]
@@ -72,7 +72,7 @@ async def _find_parked_queue_for_lock(client: AsyncClient, plugins: Plugins, lot
     plugin = plugins.of_lot(lot)
     if plugin is None or (key := plugin.key_in(lot, lock)) is None:
         return None
-    path = lot.removeprefix(client.url.namespace)
+    path = lot.removeprefix(client.namespace)
     for after in (key[:-1], key):  # a queue of jobs has the key, a space and a digest
         state = await client.parking(path).info(1, after)
         if state is not None and state.keys and (first := state.keys[0]).waiting and f"{first.key} ".startswith(f"{key} "):

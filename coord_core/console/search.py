@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from coord_core.client.for_plugins import AsyncClient
+from coord_core.client.for_plugins import AsyncClient, core_of
 from coord_core.console.parked import ParkedKey, parked_keys, with_parked
 from coord_core.console.plugins import Plugins
 from coord_core.errors import Busy, CoordError, WrongType
@@ -101,7 +101,7 @@ async def longest_queues(client: AsyncClient, plugins: Plugins, max_rows: int = 
     others = list(dict.fromkeys(each.lock for each in parked if each.lock not in rows))[:max_rows]
     # Add a placeholder row for each of these locks, because listings omit locks that are free.
     rows |= {path: ListedLock(path, "lock", 1, 0, None, 0) for path in others}
-    namespace = client.url.namespace
+    namespace = client.namespace
     for found in await asyncio.gather(*(client.list_locks(path.removeprefix(namespace), limit=1) for path in others)):
         rows |= {row.path: row for row in found.rows if row.path in others}
     longest = sorted(with_parked(rows.values(), parked), key=lambda row: -row.waiters_total)
@@ -190,7 +190,7 @@ async def _scan_locks(client: AsyncClient, wanted: _SearchFilter) -> SearchResul
 
 async def _row_with_matching_holder(client: AsyncClient, wanted: _SearchFilter, row: ListedLock) -> list[ListedLock]:
     """Return the row with a holder that matches, if there is one.  A listing has only the first holder."""
-    state = await _read_state(client, row.path.removeprefix(client.url.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
+    state = await _read_state(client, row.path.removeprefix(client.namespace), row.kind, SEARCHED_HOLDERS_MAX, 0)
     for each in getattr(state, "holders", ()):
         if wanted.matches(each):
             holder = LockParty(each.session, each.attachment, each.owner, each.since_ms, each.token)
@@ -202,7 +202,7 @@ async def _find_waiters(client: AsyncClient, wanted: _SearchFilter) -> tuple[lis
     """Return the waiters in the longest queues, and whether some waiters were not read."""
 
     async def read_row(row: ListedLock) -> list[WaiterMatch]:
-        path = row.path.removeprefix(client.url.namespace)
+        path = row.path.removeprefix(client.namespace)
         waiters: Sequence[AnyParty] = (await _read_state(client, path, row.kind, 0, SEARCHED_WAITERS_MAX)).waiters
         return [WaiterMatch(path, party, number) for number, party in enumerate(waiters) if wanted.matches(party)]
 
@@ -231,14 +231,14 @@ async def _read_state(client: AsyncClient, path: str, kind: str, holders: int, w
         return await client.semaphore(path, 1).state(holders, waiters)
     if kind == "read-write lock":
         return await client.read_write_lock(path).state(holders, waiters)
-    return await client.lock_state(path, waiters)
+    return await core_of(client).lock_state(path, waiters)
 
 
 async def _find_parked_messages(client: AsyncClient, wanted: _SearchFilter, keys: Sequence[ParkedKey]) -> list[ParkedMatch]:
     """Return the pieces whose id matches, and the first one for each lock whose name does: listings omit free locks."""
 
     async def read_row(key: ParkedKey) -> list[ParkedMatch]:
-        path = key.lock.removeprefix(client.url.namespace)
+        path = key.lock.removeprefix(client.namespace)
         pieces = await client.parking(key.lot).waiting(key.key, SEARCHED_WAITERS_MAX)
         found = [ParkedMatch(path, piece.id, piece.since) for piece in pieces]
         return [

@@ -248,7 +248,7 @@ async def _render_response(visit: Visit, found: Page) -> Response:
         "refresh_s": found.refresh_s,
         "path": visit.request.url.path.removeprefix(visit.request.scope.get("root_path", "")),
         "here": visit.request.url.path + (f"?{visit.request.url.query}" if visit.request.url.query else ""),
-        "namespace": visit.client.url.namespace,
+        "namespace": visit.client.namespace,
         "logged_in": visit.is_logged_in,
     }
     return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)

@@ -9,45 +9,11 @@ CLASS_PAIRS = [
     *[(getattr(coord_core, name), getattr(coord_core, name[5:])) for name in coord_core.__all__ if name.startswith("Async")],
     (Consumer, Subscription),
 ]
-#: Internal members without an underscore, which only the client's own modules and its tests use.
+#: By class: the names of earlier releases that still work, but that editors and the reference don't show.
 INTERNAL_MEMBERS = {
-    "AsyncClient": {
-        "believes_held",
-        "callbacks",
-        "check_caller_works",
-        "check_loop",
-        "end_work",
-        "leave_work",
-        "holds_anything",
-        "on_closed",
-        "start_work",
-        "why_lost",
-        "work_returned",
-        "claimed",
-        "reads_writes",
-        "revocation",
-        "consumers",
-        "dropped",
-        "driver",
-        "full_path",
-        "is_detached",
-        "is_over",
-        "lease_deadline_ms",
-        "check_timeout_ms",
-        "lease_left_ms",
-        "lock_state",
-        "sharing",
-        "own_host",
-        "running_loop",
-        "url",
-    },
-    "AsyncDistributedTopic": {"consumer_group", "driver", "fetch", "full_path", "locate"},
-    "AsyncWatch": {"end"},
-    "AsyncParkingLot": {"driver", "fetch", "full_path", "stand_by"},
-    "Client": {"acquire", "end", "gather", "run", "send"},
-    "Detached": {"config"},
-    "SessionView": {"bind", "listeners"},
-    "Consumer": {"end", "has_plain_listener", "listening", "take", "take_back"},
+    kind.__name__: {name for base in kind.__mro__ for name, it in vars(base).items() if type(it).__module__ == "coord_core.aliases"}
+    for pair in CLASS_PAIRS
+    for kind in pair
 }
 
 

@@ -51,7 +51,7 @@ def long_timeouts(session_settings: dict[str, int]) -> Iterator[None]:
         patch.setattr(url, "_timeout_ms", lambda options: timeout_ms({"timeout": f"{HOUR_S}s", **options}))
         patch.setattr(core, "SessionConfig", lambda **fields: SessionConfig(**fields, **session_settings))
         patch.setattr("coord_core.testing.pytest_plugin.TTL", f"{TTL_S}s")
-        for module in ("client", "blocking.bridge"):
+        for module in ("client", "blocking.base_client"):
             patch.setattr(f"coord_core.client.{module}.close_times", long_close_times)
         for name in LONG_CONSTANTS:
             patch.setattr(f"coord_core.client.{name}", HOUR_S)

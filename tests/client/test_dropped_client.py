@@ -50,7 +50,7 @@ HOLDING_NOTHING: dict[str, Callable[[Any], Any]] = {
 
 @pytest.fixture(autouse=True)
 def _shorten_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bridge, "_UNUSED_POLL_S_MAX", 0.01)
+    monkeypatch.setattr(bridge, "UNUSED_POLL_S_MAX", 0.01)
 
 
 async def drop_after(
@@ -60,7 +60,7 @@ async def drop_after(
     client = shell.make(f"coord://{node[0]}/{name.replace(' ', '-')}", **options)
     await shell.go(client.topic("/t").publish, b"1")
     await shell.go(call_of(client))
-    runner = client._runner
+    runner = client._client._runner
     return client.session, lambda: runner.close(1.0, 0.0)
 
 
@@ -90,7 +90,7 @@ async def test_dropped_async_clients_keep_their_locks(node: list[str]) -> None:
                 client = coord_core.AsyncClient(f"coord://{node[0]}/{number}")
                 await client.topic("/t").publish(b"1")
                 await call_of(client)()
-                clients.append(weakref.ref(client))
+                clients.append(weakref.ref(client._core))
             del client
             await other.status(TIMEOUT_S)
             tasks = len(asyncio.all_tasks())
@@ -99,7 +99,7 @@ async def test_dropped_async_clients_keep_their_locks(node: list[str]) -> None:
             assert len(asyncio.all_tasks()) == tasks
             assert len((await other.list_sessions()).rows) == len(HOLDING) + 1
             for client in clients:
-                await client().close()
+                await client()._close_after_work(TIMEOUT_S, TIMEOUT_S)
 
     await asyncio.to_thread(asyncio.run, program())
 

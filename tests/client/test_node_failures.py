@@ -381,7 +381,7 @@ async def test_release_unconfirmed_within_the_lease_raises_outcome_unknown(
         await node.kill()
     released.append(shell.start(locks[1].release))
     # Wait until the client has taken the second release, within the lease.
-    driver = getattr(client, "_inner", client)._driver
+    driver = getattr(client, "_inner", client)._core._driver
     await until_async(lambda: len(driver._futures) == 2 and driver._turn is None)
     pause()
     for release in released:

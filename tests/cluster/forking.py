@@ -14,14 +14,14 @@ import coord_core
 CHILDREN = 8
 
 
-def child(client: coord_core.Client, held: coord_core.DistributedLock, url: str, events: Any) -> None:
+def child(client: coord_core.Client, held: coord_core.DistributedLock, events: Any) -> None:
     refused = []
-    for use in (lambda: client.session, held.check, held.is_held_locally, lambda: client.lock("/other").acquire(60)):
+    for use in (held.acquire, held.check, held.is_held_locally, held.release):
         try:
             use()
         except coord_core.UsedAfterFork as error:
             refused.append(error.code)
-    with coord_core.connect(url) as own:
+    with client as own:
         mine = own.lock(f"/own/{os.getpid()}").acquire(60)
         parents = own.lock("/l").acquire(0)
         events.put((refused, None if mine is None else mine.token, parents is None))
@@ -33,7 +33,7 @@ def main(url: str) -> None:
     with coord_core.connect(url) as client:
         held = client.lock("/l")
         grant = held.acquire()
-        children = [context.Process(target=child, args=(client, held, url, events)) for _ in range(CHILDREN)]
+        children = [context.Process(target=child, args=(client, held, events)) for _ in range(CHILDREN)]
         for one in children:
             one.start()
         answers = [events.get() for _ in children]

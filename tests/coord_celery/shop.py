@@ -326,7 +326,7 @@ def declare_tasks(app):
             time.sleep(600)  # noqa: ASYNC251 - it is to hang
 
         work(self, None)
-        self.app.coord_link.client()._runner.thread().run_in_background(hang)
+        self.app.coord_link.client()._client._runner.thread().run_in_background(hang)
 
     @singleton_task(app, shared=False, bind=True, unique_on=("name",), on_lost="ignore")
     def guarded_regardless(self, name, gate=None):

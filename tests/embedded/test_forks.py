@@ -18,7 +18,7 @@ def test_child_may_not_use_its_parents_client(url: str):
         user = User(url)
         found.append(user)
         user.do("lock = client.lock('/a'); lock.acquire()")
-        assert user.do("in_child(lambda: client.lock('/b'))") == "'UsedAfterFork'"
+        assert user.do("in_child(lambda: client.lock('/b').locked())") == "False"
         assert user.do("in_child(lambda: lock.release())") == "'UsedAfterFork'"
         assert user.do("lock.check()") == "None"
 

@@ -24,7 +24,7 @@ from coord_core.cli.supervisor.guard import CommandGuard
 from coord_core.cli.supervisor.hooks import HOOK, Hooks
 from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after, kill_after_option
 from coord_core.cli.supervisor.leased_command import CommandLease, Signals, command_and_guard, run_under_lease
-from coord_core.errors import CoordError, LostError
+from coord_core.errors import CoordError, TimedOut
 from coord_core.health.explain import owner_in_sentence, owner_text
 
 if TYPE_CHECKING:
@@ -78,6 +78,8 @@ def elect(
 
     If the lease cannot be renewed, or the leadership is transferred, the group gets SIGTERM and then SIGKILL, before another
     process can be elected.  Let the systems that COMMAND writes to check the epoch, too: each later leader has a larger one.
+
+    A process that does not lead yet goes on waiting through an outage of the cluster, however long that is.
 
     Without COMMAND, this process runs --on-elected and --on-lost.  When it is stopped by a signal, it waits until --on-lost has
     ended before it resigns.  If it loses the lease, another process may be elected while --on-lost runs.
@@ -134,8 +136,7 @@ async def _run_command_as_leader(options: ElectOptions, child: Child, guard: Com
         signals = Signals()
         with signals.ending_this_task():
             await client.wait_connected(options.settings.timeout)
-            candidacy = await _wait_until_elected(options, client)
-        epoch = candidacy.epoch
+            candidacy, epoch = await _wait_until_elected(options, client)
         environment = {"COORD_ELECTION_NAME": options.path, "COORD_EPOCH": str(epoch), **target.environment()}
 
         def leads() -> bool:
@@ -151,23 +152,19 @@ async def _run_command_as_leader(options: ElectOptions, child: Child, guard: Com
     return code
 
 
-async def _wait_until_elected(options: ElectOptions, client: "AsyncClient") -> "AsyncCandidacy":
-    """Raises `CommandFailed`: 75 if this process was not elected in time, 3 if the connection was lost."""
+async def _wait_until_elected(options: ElectOptions, client: "AsyncClient") -> tuple["AsyncCandidacy", int]:
+    """Raises `CommandFailed` with 75 if this process was not elected in time."""
+    from coord_core.client.resources.leadership import wait_until_elected
+
     election = client.election(options.path, label=options.label)
+
+    async def show_leader() -> None:
+        options.settings.note(f"coord: {options.path} is led by {_leader_name(await election.leader())}; waiting")
+
     try:
-        # With `reports_end`, a leadership transfer makes the next leader wait until this process has resigned or its lease has
-        # ended.
-        candidacy = await election.enter(reports_end=True)
-        if candidacy.epoch is None:
-            options.settings.note(f"coord: {options.path} is led by {_leader_name(await election.leader())}; waiting")
-        epoch = await candidacy.wait_elected(options.wait)
-    except LostError as error:
-        raise CommandFailed(
-            Exit.UNAVAILABLE, f"lost the connection to the cluster while waiting for {options.path}: {error.message}"
-        ) from error
-    if epoch is None:
-        raise CommandFailed(Exit.NOT_ACQUIRED, f"{options.path} is led by {_leader_name(await election.leader())}")
-    return candidacy
+        return await wait_until_elected(election, options.wait, show_leader)
+    except TimedOut:
+        raise CommandFailed(Exit.NOT_ACQUIRED, f"{options.path} is led by {_leader_name(await election.leader())}") from None
 
 
 async def _resign(options: ElectOptions, candidacy: "AsyncCandidacy") -> None:

@@ -28,7 +28,7 @@ from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import CommandGuard
 from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after, kill_after_option
 from coord_core.cli.supervisor.leased_command import CommandLease, Signals, command_and_guard, run_under_lease
-from coord_core.errors import CoordError, LockLost, LostError, Skipped, Unavailable
+from coord_core.errors import CoordError, LockLost, Skipped, Unavailable
 from coord_core.health.explain import owner_in_sentence
 from coord_core.text import command_line
 
@@ -288,24 +288,15 @@ async def _connect_and_acquire(options: LockOptions, client: "AsyncClient", hand
     """Raises `CommandFailed`: 75 if another process holds the lock; 3 if no node leads or the connection was lost."""
     clock = asyncio.get_running_loop().time
     began = clock()
-    while True:
-        await _find_leader(options, client)
-        wait = None if options.wait is None else max(0.0, options.wait - (clock() - began))
-        try:
-            return await _acquire(options, client, handle, wait)
-        except LostError as error:
-            lost = f"lost the connection to the cluster while waiting for {options.path}: {error.message}"
-            if options.wait is not None:
-                raise CommandFailed(Exit.UNAVAILABLE, lost) from error
-            options.settings.note(f"coord: {lost}; trying again")
-
-
-async def _acquire(options: LockOptions, client: "AsyncClient", handle: "Handle", wait: float | None) -> "AsyncGrant":
+    await _find_leader(options, client)
+    wait = None if options.wait is None else max(0.0, options.wait - (clock() - began))
     explaining = asyncio.create_task(_show_holder(options, client))
     try:
         grant = await handle.acquire(timeout=wait)
     finally:
         explaining.cancel()
+    if grant is None and client.session.session_id is None:
+        raise CommandFailed(Exit.UNAVAILABLE, f"lost the connection to the cluster while waiting for {options.path}")
     if grant is None:
         why = f"{options.path} is {await _describe_holder(options, client)}"
         if options.skip_exit_code is None:
@@ -375,7 +366,7 @@ async def _describe_holder(options: LockOptions, client: "AsyncClient") -> str:
     try:
         if options.permits is not None:
             return await _describe_permit_holders(options, client, options.permits)
-        state = await client.lock_state(options.path, 100)
+        state = await client._core.lock_state(options.path, 100)
     except CoordError:
         return "held by another process"
     if state.closed is not None:

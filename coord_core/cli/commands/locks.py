@@ -57,7 +57,7 @@ def ls(settings: Settings, prefix: str, contended: bool, limit: int | None, curs
     Only names that begin with PREFIX are listed.
     """
     client = client_of(settings)
-    namespace = client.full_path("/x").removesuffix("/x")
+    namespace = client.namespace
     columns = {
         "name": lambda row: row["name"],
         "kind": lambda row: row["kind"],
@@ -214,7 +214,7 @@ def break_lock(settings: Settings, name: str, token: int, reason: str, wait: boo
 
 def _namespace_hint(client: "AsyncClient", path: str) -> str:
     """Return a hint on namespaces: a lock that seems free may be held in another one."""
-    full = client.full_path(path)
+    full = client._core.full_path(path)
     if full == path:
         return "This is outside of any namespace; use -n NAMESPACE to look in one."
     return f"Its full path is {full}; use -n NAMESPACE to look in another namespace."
@@ -246,7 +246,7 @@ async def _break_lock(client: "AsyncClient", path: str, token: int, reason: str,
     try:
         return await lock.break_(token, reason, wait=wait)
     except NotHolder:
-        state = await client.lock_state(path, 0)
+        state = await client._core.lock_state(path, 0)
         last = state.holder or state.closed
         if last is None:
             raise CommandFailed(Exit.NOT_FOUND, f"{path} is free: nobody holds it.  {_namespace_hint(client, path)}") from None

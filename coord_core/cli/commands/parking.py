@@ -110,7 +110,7 @@ async def _fetch_pauses(client: "AsyncClient", keys: "list[ParkedKeyStatus]") ->
     from coord_core.client.any_lock import fetch_pause_left_s
 
     paths = {each.lock for each in keys if each.reason == "paused"}
-    return {path: await fetch_pause_left_s(client, path.removeprefix(client.url.namespace)) for path in paths}
+    return {path: await fetch_pause_left_s(client, path.removeprefix(client.namespace)) for path in paths}
 
 
 async def _for_key(
@@ -129,7 +129,7 @@ async def _for_key(
         return [result]
     found = await _fetch_keys(parking, None) if key.startswith("/") else None
     jobs = [each for each in (found[1] if found else ()) if each.reason]
-    keys = [each.key for each in jobs if each.key.rpartition(" ")[0] == key or each.lock == client.url.namespace + key]
+    keys = [each.key for each in jobs if each.key.rpartition(" ")[0] == key or each.lock == client.namespace + key]
     return list(filter(is_found, [await act(parking, each) for each in keys]))
 
 

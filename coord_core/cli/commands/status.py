@@ -85,7 +85,7 @@ def _clear_lost_writes(settings: Settings) -> None:
 
     async def clear() -> None:
         async with client_of(settings) as client:
-            await client.driver().command(ClearLostWrites())
+            await client._core.driver().command(ClearLostWrites())
 
     asyncio.run(clear())
 

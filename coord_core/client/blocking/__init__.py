@@ -4,6 +4,7 @@
 with a public class.  Written by hand:
 
 - `bridge`: `Bridge`, which runs the async client on a thread of its own (`threads`), and the base classes of the resources.
+- `base_client`: making and closing a `Client`.
 - `by_hand`: the bodies of the few generated methods that do more than run their async method.
 - `connecting`: `connect` and `attach`.  `lock_handle`: the base class of locks and semaphores, `Grant` and `Attempt`.
 - `watch`, `subscription`, `leadership`: iterators and context managers.

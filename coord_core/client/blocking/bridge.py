@@ -9,148 +9,45 @@ import contextlib
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar
+from typing import Any, Generic, Protocol, Self, TypeVar
 
-from coord_core.client.arguments import Seconds
 from coord_core.client.blocking import threads
 from coord_core.client.blocking.threads import LoopThread, Undo
 from coord_core.client.client import AsyncClient
-from coord_core.client.core import CLOSE_TIMEOUT_S, close_times
-from coord_core.client.detached import Detached
+from coord_core.client.core import UNUSED_POLL_S_MAX, UNUSED_POLL_S_MIN
+from coord_core.client.resources.handle import Handle
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
-from coord_core.client.url import ClientUrl, hides_url
-from coord_core.client.view import SessionView
 from coord_core.errors import SessionClosed
 from coord_core.system import forks
 
 #: Total time to close all clients at interpreter exit. Sessions that could not be closed expire by themselves.
 _EXIT_TIMEOUT_S = 1.0
-#: The first and the longest interval at which a garbage-collected client checks whether its session is still in use.
-_UNUSED_POLL_S_MIN, _UNUSED_POLL_S_MAX = 0.01, 2.0
 
 _T = TypeVar("_T")
 
 
-class Bridge:
-    """The part of a blocking client that its resources use."""
+class Bridge(forks.PerProcess):
+    """The part of a blocking client that its resources use.  Like `Core`, it works only in the process that has made it."""
 
-    @hides_url
-    def __init__(
-        self,
-        url: str | ClientUrl,
-        *,
-        label: str = "",
-        session_id: int | None = None,
-        lease: Callable[[], float | None] | None = None,
-        detached: Detached | None = None,
-    ) -> None:
-        self._inner = AsyncClient(url, label=label, session_id=session_id, lease=lease, detached=detached)
-        self._fork_generation = forks.generation()
-        self._runner = _ClientRunner(self._inner)
+    def __init__(self, inner: AsyncClient) -> None:
+        super().__init__()
+        self._inner = inner
+        self.core = inner._core
+        self._runner = _ClientRunner(inner)
         _runners.add(weakref.ref(self._runner, _runners.discard))
         weakref.finalize(self, self._runner.run_in_background, self._runner.close_when_unused).atexit = False
 
-    def __reduce__(self) -> NoReturn:
-        self._inner.__reduce__()
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Bridge, (self._inner,)
 
-    def __repr__(self) -> str:
-        return repr(self._inner).replace("Async", "", 1)
-
-    @property
-    def session(self) -> SessionView:
-        """The current session: its number, state and lease, and `on_state_change`."""
-        forks.check(self._fork_generation)
-        return self._inner.session
-
-    def wait_connected(self, timeout: Seconds | None = None) -> None:
-        """Connect and open the session now, instead of with the first call that needs one.
-
-        Args:
-            timeout: Seconds to wait; None waits without limit.
-
-        Raises:
-            Unavailable: No leader was reached in time; the message has the last reason. The
-                client keeps trying.
-            AuthenticationFailed: The nodes refuse the token.
-            WrongCluster: The nodes belong to another cluster.
-            LostError: The client uses a session of another process, or a detached one, that is
-                lost.
-        """
-        self.run(lambda: self._inner.wait_connected(timeout))
-
-    def hand_off(self, hold: Seconds = 600.0, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
-        """Close this client, but keep its detached session for the next process that uses it.
-
-        Stop all work under the session first. Locks, permits, candidacies and places in queues
-        are kept. Subscriptions, memberships and consumers end now.
-
-        Args:
-            hold: Seconds for which the session is kept. If no client uses it by then, it ends.
-            timeout: Seconds to wait for the connection to close after the hand-off.
-
-        Raises:
-            InvalidRequest: The client's session is not detached (see `Detached`).
-            Superseded: Another process, or a later attempt, uses the session already.
-            SessionExpired: The session has ended.
-            Unavailable, DiskFull, OutcomeUnknown: Not confirmed. The client is still open: hand
-                off again, or close it.
-        """
-        try:
-            self.run(lambda: self._inner.hand_off(hold, timeout))
-        finally:
-            if self._inner.is_over():
-                self.close(timeout)
-
-    def abandon(self) -> None:
-        """Close the client without telling the cluster.
-
-        What it holds is kept until its lease ends, or until another process uses the session.
-        For a detached session that could not be handed off but must outlive this process.
-        """
-        if not self._inner.is_over():
-            self.run(self._inner.abandon)
-        self.close()
-
-    def close(self, timeout: Seconds = CLOSE_TIMEOUT_S, *, grace: Seconds | None = None) -> None:
-        """Stop the work that needs the session, then end it, which frees everything that it holds.
-
-        Subscriptions end and commit what was processed. Calls under way are answered first; only
-        those that wait for other clients, such as `acquire`, end with `SessionClosed`. Does
-        nothing if the client is closed already, or in a forked child.
-
-        Work is a leader's listener and `on_lost`, and the body of `lead()` or `with lock` in
-        another task or thread. A leader's coroutine is cancelled; for other work,
-        `is_held_locally` and `is_leader_locally` turn false.
-
-        Args:
-            timeout: Seconds to wait for the cluster's answers. Without its confirmation the
-                session ends after its TTL.
-            grace: Seconds to wait for the work. None: 10, or five times `timeout` if that is
-                less. Then this logs a warning and returns. The client keeps its session until
-                the work ends, for at most one TTL more.
-        """
-        left, grace_s = close_times(timeout, grace)
-        if self._fork_generation == forks.generation():
-            self._runner.close(left, grace_s)
-
-    def __enter__(self) -> Self:
-        forks.check(self._fork_generation)
-        runner = self._runner
-        entering(self).start(lambda _: runner.run_in_background(runner.close_when_unused), self._inner.close)
-        return self
-
-    @always_released
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, hold: Hold
-    ) -> None:
-        self.close()
-        hold.forget()
+    def _make_successor(self) -> Self | None:
+        return None if self._runner._closed or self.core.here() is self.core else type(self)(self._inner)
 
     def run(
         self, call: Callable[[], Coroutine[Any, Any, _T]], undo: Undo | None = None, *, finish: bool = False, wait: bool = True
     ) -> _T:
-        """Run what `call` returns on the client's loop and wait for it (for the resources); see `LoopThread.call`."""
-        forks.check(self._fork_generation)
+        """Run what `call` returns on the client's loop and wait for it; see `LoopThread.call`."""
+        forks.check(self.fork_generation)
         result: _T = self._runner.thread().call(call, undo, finish=finish, wait=wait)
         return result
 
@@ -166,18 +63,18 @@ class Bridge:
         return self.run(together)
 
     def end(self, call: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Run `call`, which closes or releases something (for the resources). Does nothing if the client is closed already."""
+        """Run `call`, which closes or releases something. Does nothing if the client is closed already."""
         with contextlib.suppress(SessionClosed):
             self.run(call, finish=True)
 
     def acquire(self, call: Callable[[], Coroutine[Any, Any, Any]], undo: Undo, form: Callable[[Any], _T]) -> _T:
         """Return `form` of the result of `call`. If the caller is interrupted first, `undo` releases the result."""
-        forks.check(self._fork_generation)
+        forks.check(self.fork_generation)
         return self._runner.thread().call(call, undo, form, acquires=True)  # type: ignore[no-any-return] # a variable would be a moment more
 
     def send(self, call: Callable[[], Coroutine[Any, Any, object]]) -> None:
         """Run `call` on the client's loop and do not wait for it. Does nothing if the client is closed, or in a forked child."""
-        if self._fork_generation == forks.generation():
+        if self.fork_generation == forks.generation():
             with contextlib.suppress(SessionClosed):
                 self._runner.thread().run_in_background(call)
 
@@ -193,11 +90,19 @@ class Blocking(Generic[Inner]):
     """A blocking resource: it has no logic of its own, and each method runs the async method of the same name."""
 
     def __init__(self, client: Bridge, inner: Inner) -> None:
-        self._client = client
+        self._bridge = client
         self._inner = inner
 
     def __repr__(self) -> str:
         return repr(self._inner).replace("Async", "", 1)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client, self._inner)
+
+    @property
+    def _client(self) -> Bridge:
+        """A handle goes on in a forked child.  Anything else, such as a candidacy, is the parent's."""
+        return self._bridge.here() if isinstance(self._inner, Handle) else self._bridge
 
     @property
     def path(self) -> str:
@@ -236,6 +141,7 @@ class _ClientRunner:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
+        self._core = client._core
         self.born = forks.generation()
         # This dict holds the loop thread from the first call until the session is closed. It is empty before that, and holds None
         # afterwards. If several threads make the first call at once, the atomic `setdefault` chooses one loop thread. A lock is not
@@ -244,7 +150,7 @@ class _ClientRunner:
         # Whether new calls are refused. Until this is set, work that is shutting down can still make calls.
         self._closed = False
         self._is_waiting_until_unused = False
-        client.on_closed = self._stop_loop_thread
+        self._core.on_closed = self._stop_loop_thread
 
     def thread(self) -> LoopThread:
         thread = self._threads.get("loop")
@@ -264,7 +170,7 @@ class _ClientRunner:
             thread = self._thread_if_started()
             if thread is not None:
                 with contextlib.suppress(SessionClosed):  # another thread has closed the client
-                    thread.call(lambda: self._client._close_after_work(timeout, grace_s, at_exit=at_exit), finish=True)
+                    thread.call(lambda: self._core._close_after_work(timeout, grace_s, at_exit=at_exit), finish=True)
                 if self._closed and not thread.must_not_wait():
                     thread.join(1.0)
         except BaseException:
@@ -282,12 +188,12 @@ class _ClientRunner:
         """Close a client that the program has dropped, as soon as the program no longer uses its session."""
         if self._is_waiting_until_unused:  # another task is in this method already, and the two would wait for each other
             return
-        self._is_waiting_until_unused, pause_s = True, _UNUSED_POLL_S_MIN
+        self._is_waiting_until_unused, pause_s = True, UNUSED_POLL_S_MIN
         # Only this client uses the event loop. So any other task either ends soon, or shows that an election candidate, a group
         # member or a listener still uses the session.
-        while self._client.holds_anything() or len(asyncio.all_tasks()) > 1:
+        while self._core.holds_anything() or len(asyncio.all_tasks()) > 1:
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _UNUSED_POLL_S_MAX)
+            pause_s = min(2 * pause_s, UNUSED_POLL_S_MAX)
         await self._client.close()
 
     def _thread_if_started(self) -> LoopThread | None:

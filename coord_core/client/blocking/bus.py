@@ -50,7 +50,7 @@ class BusProducer(Blocking[AsyncBusProducer]):
                 handled; try again.
             Busy: All consumers are overloaded. The message was not handled; try again later.
             RemoteError: The handler raised an exception; `details["type"]` names its class.
-            TimeoutError: No reply in time. The message may have been handled.
+            TimedOut: No reply in time. The message may have been handled.
             OutcomeUnknown: The connection broke. The message may have been handled.
             InvalidRequest: The message cannot be sent: it is too large, or of another type. Or
                 all handlers of the address wait for this call, so none could take it.
@@ -111,6 +111,8 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
 
     Made by `Client.bus`.
     """
+
+    _KEPT_AFTER_FORK = ("_closed",)
 
     def open(
         self, listen: str = "", *, advertise: str = "", insecure: bool = False, timeout: Seconds = ANNOUNCE_TIMEOUT_S

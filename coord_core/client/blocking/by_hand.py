@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
 from coord_core.client.arguments import ResourcePath, Seconds, check_not_deferred, plain_function, timeout_seconds
-from coord_core.client.blocking.bridge import Blocking, Bridge
+from coord_core.client.blocking.base_client import BaseClient
+from coord_core.client.blocking.bridge import Blocking
 from coord_core.client.blocking.leadership import Leadership
 from coord_core.client.blocking.remote_calls import RemoteMember
 from coord_core.client.resources import catalog
@@ -35,14 +36,15 @@ def lead(election: Blocking[AsyncDistributedLeaderElection], timeout: Seconds | 
                 print("step", step, "in epoch", leadership.epoch)
 
     A thread cannot be interrupted when leadership is lost: check `is_leader_locally`
-    between the steps of the body.
+    between the steps of the body. If an outage ends a session that holds nothing, the wait
+    goes on in the next one.
 
     Args:
         timeout: Seconds to wait for the election; None waits without limit.
 
     Raises:
-        TimeoutError: On entering: not elected in time. This process is not a candidate any
-            more.
+        TimedOut: On entering: not elected in time, or `resign` has ended the wait. This
+            process is not a candidate any more.
         CoordError: On entering: as `enter` does.
         LeadershipLost: On leaving: this process stopped leading while the body ran. Not
             raised if the body raised an exception itself.
@@ -117,15 +119,15 @@ def on_message(
     )
 
 
-def create(client: Bridge, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
+def create(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
-    client.run(lambda: catalog.check(client._inner, path, kind, must_exist=False))
+    client._client.run(lambda: catalog.check(client._inner._core, path, kind, must_exist=False))
     if isinstance(handle, Blocking) and isinstance(handle._inner, AsyncDistributedTopic):
-        client.run(handle._inner.create)
+        client._client.run(handle._inner.create)
     return handle
 
 
-def get(client: Bridge, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
+def get(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
-    client.run(lambda: catalog.check(client._inner, path, kind, must_exist=True))
+    client._client.run(lambda: catalog.check(client._inner._core, path, kind, must_exist=True))
     return handle

@@ -27,23 +27,27 @@ class Client(ResourceFactory):
     and is freed when the client is closed, or when the cluster has not heard from it for
     the session's TTL. Any number of threads may use the client.
 
+    A client can be made when a module is imported. In a forked child, it and its handles
+    open a session of their own. They can be pickled if the URL has no access token in it.
+
     Args:
         url: Where the cluster is; see `connect`.
         label: Shown to people who ask who holds a lock. Default: the name of the program.
         session_id, lease: Use a session that another process keeps alive; see `attach`.
         detached: Use a session that outlives this process; see `Detached`.
 
-    Attributes:
-        session: The current session: its number, state and lease, and `on_state_change`.
-
     Raises:
         InvalidUrl: The URL is not valid; the message names the part.
-        InvalidRequest: The program does not run on asyncio, but on trio, for example.
         InvalidRequest: Another argument is not valid.
-        UsedAfterFork: Raised by every call in a process forked after the client was made.
-            Connect again there.
+        UsedAfterFork: Raised in a forked child by what the parent held or waited for, and by
+            every call if the session is shared or detached.
         SessionClosed: Raised by every call after `close`.
     """
+
+    @property
+    def namespace(self) -> str:
+        """The prefix that the URL adds to every path, such as "/app"; empty if there is none."""
+        return self._inner.namespace
 
     def status(self, timeout: Seconds = STATUS_TIMEOUT_S, *, samples: Seconds = 0) -> ClusterReport:
         """Ask every known node for its status; works without a leader and without a session.
@@ -54,7 +58,7 @@ class Client(ResourceFactory):
             samples: Also return what each node has measured in the last so many seconds, at
                 most six hours: `samples` of its status.
         """
-        return self.run(lambda: self._inner.status(timeout, samples=samples))
+        return self._client.run(lambda: self._inner.status(timeout, samples=samples))
 
     def members(self) -> tuple[Member, ...]:
         """Return the nodes of the cluster.
@@ -63,7 +67,7 @@ class Client(ResourceFactory):
             Unavailable: No node answered; try again.
             WrongCluster: The URL has nodes of two clusters.
         """
-        return self.run(self._inner.members)
+        return self._client.run(self._inner.members)
 
     def administer(self, request: Administration, timeout: Seconds = 10.0) -> None:
         """Change the cluster itself, such as its members; works without a session.
@@ -82,7 +86,7 @@ class Client(ResourceFactory):
                 request. This error is also an `Unavailable`, so catch it first.
             Unavailable: Nothing was changed; try again.
         """
-        self.run(lambda: self._inner.administer(request, timeout))
+        self._client.run(lambda: self._inner.administer(request, timeout))
 
     def list_locks(
         self,
@@ -110,7 +114,7 @@ class Client(ResourceFactory):
             InvalidRequest: The cluster does not know one of `kinds`.
             Unavailable: The cluster did not answer; try again.
         """
-        return self.run(lambda: self._inner.list_locks(prefix, limit=limit, after=after, kinds=kinds, contended=contended))
+        return self._client.run(lambda: self._inner.list_locks(prefix, limit=limit, after=after, kinds=kinds, contended=contended))
 
     def list_sessions(self, *, limit: IntLike = 1000, after: IntLike = 0) -> SessionListing:
         """Return the sessions of the cluster, of all namespaces, sorted by number.
@@ -122,7 +126,7 @@ class Client(ResourceFactory):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return self.run(lambda: self._inner.list_sessions(limit=limit, after=after))
+        return self._client.run(lambda: self._inner.list_sessions(limit=limit, after=after))
 
     def session_lease_left_ms(self, session_id: int) -> int | None:
         """Return how many milliseconds are left of a session's lease, by the leader's clock.
@@ -136,7 +140,7 @@ class Client(ResourceFactory):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return self.run(lambda: self._inner.session_lease_left_ms(session_id))
+        return self._client.run(lambda: self._inner.session_lease_left_ms(session_id))
 
     def end_session(self, session_id: int, *, force: bool = False) -> bool:
         """End the session of another client, for operators.
@@ -156,7 +160,7 @@ class Client(ResourceFactory):
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time; do it again.
         """
-        return self.run(lambda: self._inner.end_session(session_id, force=force))
+        return self._client.run(lambda: self._inner.end_session(session_id, force=force))
 
     def close_attachment(self, attachment_id: int) -> None:
         """Close another process's part of this session, which frees everything that it acquired.
@@ -173,4 +177,4 @@ class Client(ResourceFactory):
             Unavailable: Nothing was changed; try again.
             OutcomeUnknown: Not confirmed in time; do it again.
         """
-        self.run(lambda: self._inner.close_attachment(attachment_id))
+        self._client.run(lambda: self._inner.close_attachment(attachment_id))

@@ -22,7 +22,8 @@ def connect(url: str, *, label: str = "") -> Client:
             Name several nodes, so that one may be down. `coord+embedded:///DIRECTORY` runs
             a node inside the processes of one machine. Options are `ttl` (how long the
             session outlives its process, 15s), `timeout` (of a call without its own, 10s),
-            `token_file`, and with TLS `ca`, `cert` and `key`.
+            `token_file`, and with TLS `trust` (as `coord init` prints it) or `ca`, and `cert`
+            and `key`.
         label: Shown to people who ask who holds a lock. Default: the name of the program.
 
     Raises:

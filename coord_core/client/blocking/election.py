@@ -67,14 +67,15 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
                     print("step", step, "in epoch", leadership.epoch)
 
         A thread cannot be interrupted when leadership is lost: check `is_leader_locally`
-        between the steps of the body.
+        between the steps of the body. If an outage ends a session that holds nothing, the wait
+        goes on in the next one.
 
         Args:
             timeout: Seconds to wait for the election; None waits without limit.
 
         Raises:
-            TimeoutError: On entering: not elected in time. This process is not a candidate any
-                more.
+            TimedOut: On entering: not elected in time, or `resign` has ended the wait. This
+                process is not a candidate any more.
             CoordError: On entering: as `enter` does.
             LeadershipLost: On leaving: this process stopped leading while the body ran. Not
                 raised if the body raised an exception itself.
@@ -133,14 +134,15 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
         by_hand.on_election(self, listener, on_lost, wait=wait)
 
     def resign(self, *, grace: Seconds = GRACE_S) -> None:
-        """End the candidacy of `on_election`; the next candidate leads when the listener has ended.
+        """End all candidacies of this handle; the next candidate leads when their work has ended.
 
-        `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+        Work is a listener of `on_election`, or the body of `lead` or `run` in another task or
+        thread: for it, the leadership is lost. Calls of `lead` and `run` that still wait raise
+        `TimedOut`. `on_lost` is not called. If `on_election` has not returned yet, it returns first.
 
         Args:
-            grace: Seconds to wait for a running listener. Then this logs a warning and returns.
-                This process keeps the leadership until the listener ends, for at most one TTL
-                more.
+            grace: Seconds to wait for the work. Then this logs a warning and returns. This
+                process keeps the leadership until the work ends, for at most one TTL more.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat

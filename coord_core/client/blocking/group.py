@@ -92,6 +92,8 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
     Made by `Client.group`.
     """
 
+    _KEPT_AFTER_FORK = ("_callbacks",)
+
     def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> "JoinedMember":
         """Join the group; return when all that listen to it know of this member.
 

@@ -2,7 +2,7 @@
 
 from types import TracebackType
 
-from coord_core.client.blocking.bridge import Blocking
+from coord_core.client.blocking.bridge import Blocking, Bridge
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.election import AsyncDistributedLeaderElection
 from coord_core.client.resources.leadership import OneUse, lost_error
@@ -24,10 +24,13 @@ class Leadership:
     def __init__(self, election: Blocking[AsyncDistributedLeaderElection], timeout: float | None) -> None:
         self._election = election
         self._timeout = timeout
-        self._client = election._client
         self._candidacy: AsyncCandidacy | None = None
         self._use = OneUse()
         self._epoch = Epoch(0)
+
+    @property
+    def _client(self) -> Bridge:
+        return self._election._client
 
     @property
     def path(self) -> str:
@@ -48,7 +51,7 @@ class Leadership:
         """Wait to be elected.
 
         Raises:
-            TimeoutError: Not elected in time. This process is not a candidate any more.
+            TimedOut: Not elected in time. This process is not a candidate any more.
             CoordError: As `DistributedLeaderElection.enter` does.
         """
         hold = entering(self)
@@ -66,7 +69,7 @@ class Leadership:
         """
         candidacy = self._candidacy
         assert candidacy is not None
-        lost = None if self.is_leader_locally() else lost_error(candidacy, self._epoch)
+        lost = None if self.is_leader_locally() or candidacy._was_given_up else lost_error(candidacy, self._epoch)
         hold.leave(self._client, lambda: self._resign(error), error)
         if lost is not None and error is None:
             raise lost

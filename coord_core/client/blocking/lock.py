@@ -46,6 +46,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         5 seconds later. A wait that times out or is interrupted leaves the queue, and a grant
         that was already on its way is given back.
 
+        If an outage ends a session that holds nothing, the wait goes on in the next one.
+
         Args:
             timeout: Seconds to wait; 0 does not wait, None waits without limit.
             blocking: False does not wait, as `timeout=0`.
@@ -61,8 +63,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
         Raises:
             Unavailable: No leader was reached in time. The lock is not held; try again.
-            SessionExpired: The session was lost while waiting. The lock is not held; acquire it
-                again.
+            SessionExpired: The session was lost while waiting, with something else that it held.
+                The lock is not held.
             Busy, DiskFull: The cluster does not accept the request at the moment. The lock is
                 not held; try again later.
             OutcomeUnknown: The disks are full, and an earlier copy of the request may have been
@@ -98,7 +100,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
                 with client.lock("/jobs/cleanup").if_free() as grant:
                     print("cleaning up with token", grant.token)
 
-        It never waits. A decorated function returns None if it is skipped.
+        It never waits. A decorated function returns None if it is skipped. As with `guards`, the
+        path can name its arguments.
 
         Raises:
             Skipped: On entering: the lock is not free.
@@ -118,7 +121,8 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
 
         Work that ends without an exception is recorded as done. While another process runs it,
         a call waits, and runs the work if that process fails. It waits until the end of the
-        period, or for the handle's `timeout`.
+        period, or for the handle's `timeout`. As with `guards`, the path can name arguments of a
+        decorated function.
 
         For a rerun by hand, take the lock without `once_per`. Otherwise the rerun starts a new
         period, and the next scheduled run may be skipped. The logger `coord.once_per` warns of
@@ -131,7 +135,7 @@ class DistributedLock(LockHandle[AsyncDistributedLock]):
         Raises:
             Skipped: On entering: the work is done, or still runs when the wait ends. A decorated
                 function returns None instead.
-            TimeoutError: On entering: when the wait ends, the lock is closed, or still held from
+            TimedOut: On entering: when the wait ends, the lock is closed, or still held from
                 an earlier period.
             LockLost: On leaving: the lock was lost. The work may run again.
             OutcomeUnknown: On leaving: the work may not be recorded as done, and may run again.

@@ -5,11 +5,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from types import TracebackType
-from typing import NoReturn, ParamSpec, TypeVar
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from coord_core.client.arguments import IntLike, check_not_deferred, no_generator_function, plain_function
 from coord_core.client.blocking.bridge import Blocking, Bridge
+from coord_core.client.path_templates import PathTemplate
 from coord_core.client.resources.attempt import AsyncAttempt
+from coord_core.client.resources.lock import AsyncDistributedLock
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle
 from coord_core.client.runtime import callers
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
@@ -146,8 +148,8 @@ class LockHandle(Blocking[H]):
     def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever thread.
 
-        They return None, and a `with` statement that waits raises `TimeoutError`. What this
-        handle holds stays held.
+        They return None. A `with` statement or a decorated function that waits raises `TimedOut`.
+        What this handle holds stays held.
         """
         self._client.run(self._inner.cancel)
 
@@ -162,15 +164,20 @@ class LockHandle(Blocking[H]):
 
         Calls raise what `with` raises with this handle.
 
+        The path can name arguments of the function: with "/reports/{day}" or "/orders/{order.id}",
+        each value has a lock of its own. Values are percent-encoded.
+
         Raises:
-            InvalidRequest: `function` is a coroutine function, or a generator function.
+            InvalidRequest: `function` is a coroutine function, or a generator function. Or the path
+                names a parameter that it lacks.
         """
         no_generator_function("function", function)
         plain_function("function", function)
+        template = PathTemplate.of(self.path, function)
 
         @wraps(function)
         def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
-            with self:
+            with self if template is None else type(self)(self._client, self._inner._for_call(template.path_of(args, kwargs))):
                 return check_not_deferred(function, function(*args, **kwargs))
 
         return guarded
@@ -192,7 +199,7 @@ class LockHandle(Blocking[H]):
         """Acquire.
 
         Raises:
-            TimeoutError: The handle was made with a `timeout`, which has passed. Nothing is held.
+            TimedOut: The handle was made with a `timeout`, which has passed. Nothing is held.
         """
         hold = entering(self)
         # Keep this a single statement: otherwise an exception from a signal handler could come between acquiring and returning.
@@ -239,19 +246,29 @@ class Attempt:
         # The context managers that were entered by a direct call of `__enter__`, without a `with` statement.
         self._entered: list[AbstractContextManager[Grant]] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._client.here(), self._inner)
+
     def __bool__(self) -> NoReturn:
         self._inner.__bool__()
+
+    @property
+    def path(self) -> str:
+        """The path of the lock."""
+        return self._inner.path
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]:
         """Decorate a function.  A call that is skipped returns None."""
         no_generator_function("function", function)
         plain_function("function", function)
+        template = PathTemplate.of(self._inner.path, function)
 
         @wraps(function)
         def attempted(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            lock = self._inner._lock_for_call(template, args, kwargs)
             with ExitStack() as stack:
                 try:
-                    stack.enter_context(self._run_under_lock())
+                    stack.enter_context(self._run_under_lock(lock))
                 except Skipped:
                     return None
                 return check_not_deferred(function, function(*args, **kwargs))
@@ -259,7 +276,7 @@ class Attempt:
         return attempted
 
     def __enter__(self) -> Grant:
-        hold, running = entering(self), self._run_under_lock()
+        hold, running = entering(self), self._run_under_lock(self._inner._lock)
         grant = running.__enter__()
         if hold.exit is None:
             self._entered.append(running)
@@ -273,10 +290,10 @@ class Attempt:
         (hold.result or self._entered.pop()).__exit__(kind, error, trace)
 
     @contextmanager
-    def _run_under_lock(self) -> Iterator[Grant]:
+    def _run_under_lock(self, lock: AsyncDistributedLock) -> Iterator[Grant]:
         """If a signal handler keeps `__exit__` from running, this generator is dropped, which releases the lock."""
-        run, client = self._inner._new_run(), self._client
-        with client.acquire(run.take, self._inner._lock._release_grant, lambda inner: Grant(inner, client)) as grant:
+        run, client = self._inner._new_run(lock), self._client.here()
+        with client.acquire(run.take, lock._release_grant, lambda inner: Grant(inner, client)) as grant:
             with run.working():
                 yield grant
             client.run(lambda: run.succeed(grant._inner))

@@ -45,7 +45,7 @@ class RemoteMember(Blocking[AsyncRemoteMember]):
 
         Raises:
             RemoteError: The function raised an exception; `details["type"]` names its class.
-            TimeoutError: No result in time.
+            TimedOut: No result in time.
             NotFound: There is no such member, or it left before the call started. The function
                 was not called.
             OutcomeUnknown: The member ended after the call started, or this client lost its
@@ -107,7 +107,7 @@ class ScheduledWork(Blocking[AsyncScheduledWork]):
             timeout: Seconds to wait; None waits without limit.
 
         Raises:
-            TimeoutError: No result yet; call `result` again.
+            TimedOut: No result yet; call `result` again.
             NotFound: The call was cancelled, its result was read already, or the member left
                 before the call started.
             CoordError: As `RemoteMember.execute` does.

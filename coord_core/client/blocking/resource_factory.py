@@ -8,7 +8,7 @@ from typing import Any, SupportsFloat
 from coord_core.client.arguments import IntLike, Order, ResourcePath, Seconds
 from coord_core.client.blocking import by_hand
 from coord_core.client.blocking.barrier import Barrier
-from coord_core.client.blocking.bridge import Bridge
+from coord_core.client.blocking.base_client import BaseClient
 from coord_core.client.blocking.bus import DistributedMessageBus
 from coord_core.client.blocking.counter import AtomicCounter
 from coord_core.client.blocking.detached_lease import DetachedLease
@@ -26,7 +26,7 @@ from coord_core.client.resource_factory import R
 from coord_core.client.resources.topic_data import TopicListed
 
 
-class ResourceFactory(Bridge):
+class ResourceFactory(BaseClient):
     """Makes the handles of all resources. To make one sends nothing."""
 
     def lock(
@@ -70,7 +70,7 @@ class ResourceFactory(Bridge):
             InvalidRequest: An argument is not valid; the message names it.
         """
         return DistributedLock(
-            self,
+            self._client,
             self._inner.lock(
                 path,
                 label=label,
@@ -118,7 +118,7 @@ class ResourceFactory(Bridge):
             InvalidRequest: An argument is not valid; the message names it.
         """
         return DistributedSemaphore(
-            self,
+            self._client,
             self._inner.semaphore(
                 path, limit, permits=permits, label=label, after_parked=after_parked, adjust=adjust, timeout=timeout, order=order
             ),
@@ -139,7 +139,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return ReadWriteLock(self, self._inner.read_write_lock(path, label=label))
+        return ReadWriteLock(self._client, self._inner.read_write_lock(path, label=label))
 
     def rate_limiter(self, path: ResourcePath, rate: SupportsFloat, burst: IntLike | None = None) -> RateLimiter:
         """Return a handle of the rate limiter at `path`.
@@ -158,7 +158,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return RateLimiter(self, self._inner.rate_limiter(path, rate, burst))
+        return RateLimiter(self._client, self._inner.rate_limiter(path, rate, burst))
 
     def value(self, path: ResourcePath) -> DistributedValue:
         """Return a handle of the value at `path`.
@@ -173,7 +173,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: The path is not valid.
         """
-        return DistributedValue(self, self._inner.value(path))
+        return DistributedValue(self._client, self._inner.value(path))
 
     def counter(self, path: ResourcePath) -> AtomicCounter:
         """Return a handle of the counter at `path`.
@@ -188,7 +188,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: The path is not valid.
         """
-        return AtomicCounter(self, self._inner.counter(path))
+        return AtomicCounter(self._client, self._inner.counter(path))
 
     def latch(self, path: ResourcePath, count: IntLike) -> CountDownLatch:
         """Return a handle of the latch at `path`, which opens after `count` counts.
@@ -202,7 +202,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return CountDownLatch(self, self._inner.latch(path, count))
+        return CountDownLatch(self._client, self._inner.latch(path, count))
 
     def barrier(self, path: ResourcePath, parties: IntLike, *, label: str | None = None) -> Barrier:
         """Return a handle of the barrier at `path`, where `parties` callers wait for each other.
@@ -218,7 +218,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return Barrier(self, self._inner.barrier(path, parties, label=label))
+        return Barrier(self._client, self._inner.barrier(path, parties, label=label))
 
     def election(self, path: ResourcePath, *, label: str | None = None, takeover: str = "fence") -> DistributedLeaderElection:
         """Return a handle of the leader election at `path`.
@@ -237,7 +237,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return DistributedLeaderElection(self, self._inner.election(path, label=label, takeover=takeover))
+        return DistributedLeaderElection(self._client, self._inner.election(path, label=label, takeover=takeover))
 
     def group(self, path: ResourcePath, *, label: str | None = None) -> DistributedMembershipGroup:
         """Return a handle of the membership group at `path`.
@@ -253,7 +253,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return DistributedMembershipGroup(self, self._inner.group(path, label=label))
+        return DistributedMembershipGroup(self._client, self._inner.group(path, label=label))
 
     def bus(self, path: ResourcePath, *, label: str | None = None) -> DistributedMessageBus:
         """Return a handle of the message bus at `path`.
@@ -270,7 +270,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return DistributedMessageBus(self, self._inner.bus(path, label=label))
+        return DistributedMessageBus(self._client, self._inner.bus(path, label=label))
 
     def topic(self, path: ResourcePath, *, label: str | None = None) -> DistributedTopic:
         """Return a handle of the topic at `path`.
@@ -286,7 +286,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return DistributedTopic(self, self._inner.topic(path, label=label))
+        return DistributedTopic(self._client, self._inner.topic(path, label=label))
 
     def parking(self, path: ResourcePath, *, label: str | None = None) -> ParkingLot:
         """Return a handle of the parking lot at `path`.
@@ -303,7 +303,7 @@ class ResourceFactory(Bridge):
         Raises:
             InvalidRequest: An argument is not valid; the message names it.
         """
-        return ParkingLot(self, self._inner.parking(path, label=label))
+        return ParkingLot(self._client, self._inner.parking(path, label=label))
 
     def topics(self, prefix: str = "/", limit: IntLike = 1000) -> list[TopicListed]:
         """Return the topics whose path starts with `prefix`, sorted by path.
@@ -315,7 +315,7 @@ class ResourceFactory(Bridge):
         Raises:
             Unavailable: The cluster did not answer; try again.
         """
-        return self.run(lambda: self._inner.topics(prefix, limit))
+        return self._client.run(lambda: self._inner.topics(prefix, limit))
 
     def detached_lease(self, path: ResourcePath, token: IntLike, session_id: IntLike, *, name: str = "") -> DetachedLease:
         """Return a lease with which this process can work under a grant of a detached session.
@@ -327,7 +327,7 @@ class ResourceFactory(Bridge):
             name: For work that moves from process to process: leases with the same name are
                 one, and `end` in any of them ends it. Never use a name again after that.
         """
-        return DetachedLease(self, self._inner.detached_lease(path, token, session_id, name=name))
+        return DetachedLease(self._client, self._inner.detached_lease(path, token, session_id, name=name))
 
     def create(self, path: ResourcePath, kind: type[R], **options: Any) -> R:
         """Return a handle of a resource, given its class, if the path is free or of that type.

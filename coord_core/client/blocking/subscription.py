@@ -107,4 +107,4 @@ class Subscription(Iterator[M], Generic[M]):
         self._client.end(lambda: hold.end(lambda: self._inner.__aexit__(kind, error, trace)))
 
     async def _requeue_message(self, message: M) -> None:
-        self._inner.take_back(message)
+        self._inner._take_back(message)

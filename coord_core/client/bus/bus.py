@@ -19,10 +19,11 @@ from coord_core.client.bus.registry import BusRegistry
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S, AsyncDistributedMembershipGroup
+from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.runtime.nested_calls import Blocked, Wait, waiting_handlers
 from coord_core.client.runtime.running import encode_arguments, result_of
 from coord_core.client.tricks.with_statement import INTERRUPTIONS
-from coord_core.errors import Busy, CoordError, InvalidRequest, NoHandlers, OutcomeUnknown, SessionClosed, Unavailable
+from coord_core.errors import Busy, CoordError, InvalidRequest, NoHandlers, OutcomeUnknown, SessionClosed, TimedOut, Unavailable
 from coord_core.protocol.base import Owner
 from coord_core.protocol.bus import MESSAGE_BYTES_MAX, station_of
 from coord_core.protocol.streams import Unacknowledged
@@ -55,7 +56,7 @@ class BusInstance(NamedTuple):
     consumers: tuple[str, ...]
 
 
-class AsyncBusProducer:
+class AsyncBusProducer(Handle):
     """Sends messages to the consumers of one address.
 
         async with client.bus("/services") as bus:
@@ -71,7 +72,7 @@ class AsyncBusProducer:
     address: str
 
     def __init__(self, path: str, address: str, registry: BusRegistry) -> None:
-        self.path = path
+        super().__init__(registry._client, path)
         self.address = address
         self._registry = registry
 
@@ -97,11 +98,12 @@ class AsyncBusProducer:
                 handled; try again.
             Busy: All consumers are overloaded. The message was not handled; try again later.
             RemoteError: The handler raised an exception; `details["type"]` names its class.
-            TimeoutError: No reply in time. The message may have been handled.
+            TimedOut: No reply in time. The message may have been handled.
             OutcomeUnknown: The connection broke. The message may have been handled.
             InvalidRequest: The message cannot be sent: it is too large, or of another type. Or
                 all handlers of the address wait for this call, so none could take it.
         """
+        self._follow_fork()
         data, left = encode_arguments((message,), MESSAGE_BYTES_MAX, "message"), timeout_seconds(timeout)
         may_repeat = check_bool("idempotent", idempotent)
         deadline = None if left is None else asyncio.get_running_loop().time() + left
@@ -112,7 +114,7 @@ class AsyncBusProducer:
                     return await self._send_to_consumer(data, wait.blocked, idempotent=may_repeat)
         except TimeoutError:
             message = f"no reply in time from {self.address!r} on {self.path}; a consumer may have handled the message"
-            raise TimeoutError(message) from None
+            raise TimedOut(message) from None
 
     async def _send_to_consumer(self, data: bytes, blocked: Blocked, *, idempotent: bool) -> Any:
         tried: dict[StationLink, NotTaken | OutcomeUnknown] = {}
@@ -218,7 +220,7 @@ class AsyncBusConsumer:
 
 
 @made_by("bus", kind="group")
-class AsyncDistributedMessageBus:
+class AsyncDistributedMessageBus(Handle):
     """A message bus: processes send each other messages directly, and get a reply to each.
 
         async with client.bus("/services") as bus:
@@ -231,9 +233,10 @@ class AsyncDistributedMessageBus:
     Made by `AsyncClient.bus`.
     """
 
+    _KEPT_AFTER_FORK = ("_closed",)
+
     def __init__(self, client: "Core", path: str, group: AsyncDistributedMembershipGroup) -> None:
-        self.path = path
-        self._client = client
+        super().__init__(client, path)
         self._group = group
         self._registry = BusRegistry(client, group)
         self._endpoint: BusEndpoint | None = None
@@ -341,12 +344,14 @@ class AsyncDistributedMessageBus:
             raise
         return AsyncBusConsumer(self.path, inbox, missing, self._remove_consumer)
 
+    @makes_handle
     def producer(self, address: str) -> AsyncBusProducer:
         """Return an object that sends messages to the consumers of `address`.
 
         Raises:
             InvalidRequest: The address is not valid.
         """
+        self._follow_fork()
         return AsyncBusProducer(self.path, arguments.bus_address(address), self._registry)
 
     async def instances(self) -> Sequence[BusInstance]:
@@ -370,6 +375,7 @@ class AsyncDistributedMessageBus:
             timeout: Seconds to wait for running handlers.
         """
         left = timeout_seconds(timeout)
+        self._follow_fork()
         is_in_handler = self._endpoint is not None and self._endpoint.runs_any(waiting_handlers())
         closing = self._start_closing(left)
         if closing is not None and not is_in_handler:
@@ -384,6 +390,7 @@ class AsyncDistributedMessageBus:
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if isinstance(error, INTERRUPTIONS):
+            self._follow_fork()
             self._start_closing(CLOSE_TIMEOUT_S)  # handlers finish in the background
         else:
             await self.close()
@@ -417,6 +424,9 @@ class AsyncDistributedMessageBus:
             self._registry.register_soon()
         else:
             await asyncio.gather(self._registry.register(endpoint.station, timeout), inbox.finish(timeout, waiting_handlers()))
+
+    def _is_in_use(self) -> bool:
+        return self._endpoint is not None
 
     def _close_endpoint(self) -> None:
         """Close the endpoint, because the client is closed or lost for good: other processes cannot find this one any more."""

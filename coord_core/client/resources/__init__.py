@@ -1,5 +1,6 @@
 """One file for each kind of resource, and the modules that they share.
 
+- `handle`: the base class of all handles, which lets them go on after a fork and be pickled.
 - `lock_handle`: the base class of the handles of locks, semaphores and read-write locks.  `attempt`: work that may be skipped.
 - `remote_calls`: calls of the members of a `group`.  `candidacy`, `leadership`: taking part in an `election`.
 - `topic_data`: messages and statuses of topics.  `consumer_group`, `consuming`: reading a topic or a parking lot without end.

@@ -17,10 +17,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from coord_core.client.arguments import check_not_deferred, coroutine_function, no_generator_function
-from coord_core.client.resources.lock_handle import AsyncGrant, Job
+from coord_core.client.path_templates import PathTemplate
+from coord_core.client.resources.handle import Handle
+from coord_core.client.resources.lock_handle import AsyncGrant, Job, cancelled_error
 from coord_core.client.resources.value import AsyncDistributedValue
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
-from coord_core.errors import CoordError, InvalidRequest, LockLost, OutcomeUnknown, RetryableError, SessionExpired, Skipped
+from coord_core.errors import (
+    CoordError,
+    InvalidRequest,
+    LockLost,
+    OutcomeUnknown,
+    RetryableError,
+    SessionExpired,
+    Skipped,
+    TimedOut,
+)
 from coord_core.system.clocks import clock
 from coord_core.text import command_line, escaped, show_duration
 
@@ -90,14 +101,19 @@ class PeriodicRun(Run):
         """Waiters poll, because a job cannot wait in the lock's queue.  So only real runs appear as holders."""
         if self._lock._is_held_by_this_job():
             raise InvalidRequest(f"this handle already holds {self._lock.path} in this thread or task, and would wait for itself")
+        cancellations, session = self._lock._cancellations, self._lock._client.driver().session
+        losses = session.losses
         grant = await self._try_acquire_lock()
         answered = clock()
         while grant is None:
             pause = min(_POLL_INTERVAL_S_MIN + (clock() - self._start) / 4, _POLL_INTERVAL_S_MAX)
             await asyncio.sleep(min(pause, self._deadline - clock()))
+            if self._lock._cancellations != cancellations:
+                raise cancelled_error(self._lock.path)
+            session.check_nothing_lost(losses)
             if clock() >= self._deadline:
                 if self._unavailable_reason:
-                    raise TimeoutError(f"{self._lock.path} {self._unavailable_reason}")
+                    raise TimedOut(f"{self._lock.path} {self._unavailable_reason}")
                 raise Skipped(f"{self._lock.path} is held by another run", reason="held")
             try:
                 grant = await self._try_acquire_lock()
@@ -189,7 +205,7 @@ def _seconds_since_success(mark: str) -> float:
     return (datetime.now(UTC) - ended).total_seconds() - 1  # the mark has whole seconds
 
 
-class AsyncAttempt:
+class AsyncAttempt(Handle):
     """Work under a lock that may be skipped: a decorator, and a context manager.
 
         @client.lock("/jobs/cleanup").if_free()
@@ -203,7 +219,8 @@ class AsyncAttempt:
     statement, put it into `contextlib.suppress(coord_core.Skipped)`.
     """
 
-    def __init__(self, lock: "AsyncDistributedLock", new_run: Callable[[], Run]) -> None:
+    def __init__(self, lock: "AsyncDistributedLock", new_run: Callable[["AsyncDistributedLock"], Run]) -> None:
+        super().__init__(lock._client, lock.path)
         self._lock = lock
         self._new_run = new_run
         # The context managers that were entered by a direct call of `__aenter__`, without a `with` statement.
@@ -218,12 +235,14 @@ class AsyncAttempt:
         """Decorate a coroutine function.  A call that is skipped returns None."""
         no_generator_function("function", function)
         coroutine_function("function", function)
+        template = PathTemplate.of(self.path, function)
 
         @wraps(function)
         async def attempted(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            lock = self._lock_for_call(template, args, kwargs)
             async with AsyncExitStack() as stack:
                 try:
-                    await stack.enter_async_context(self._run_under_lock())
+                    await stack.enter_async_context(self._run_under_lock(lock))
                 except Skipped:
                     return None
                 return check_not_deferred(function, await function(*args, **kwargs))
@@ -231,7 +250,7 @@ class AsyncAttempt:
         return attempted
 
     async def __aenter__(self) -> AsyncGrant:
-        hold, running = entering(self), self._run_under_lock()
+        hold, running = entering(self), self._run_under_lock(self._lock)
         grant = await running.__aenter__()
         if hold.exit is None:
             self._entered.append(running)
@@ -244,9 +263,14 @@ class AsyncAttempt:
     ) -> None:
         await (hold.result or self._entered.pop()).__aexit__(kind, error, trace)
 
+    def _lock_for_call(
+        self, template: PathTemplate | None, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> "AsyncDistributedLock":
+        return self._lock if template is None else self._lock._for_call(template.path_of(args, kwargs))
+
     @asynccontextmanager
-    async def _run_under_lock(self) -> AsyncIterator[AsyncGrant]:
-        run = self._new_run()
+    async def _run_under_lock(self, lock: "AsyncDistributedLock") -> AsyncIterator[AsyncGrant]:
+        run = self._new_run(lock)
         async with await run.take() as grant:
             with run.working():
                 yield grant

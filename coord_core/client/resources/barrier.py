@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int, check_limit
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import Handle
 from coord_core.protocol.barriers import PARTIES_MAX, BarrierInfo, BarrierPassed, BarrierState, BarrierWait
 from coord_core.protocol.base import Owner
 
@@ -32,7 +33,7 @@ class Meeting(NamedTuple):
 
 
 @made_by("barrier")
-class AsyncBarrier:
+class AsyncBarrier(Handle):
     """A barrier: `parties` callers wait for each other, then all go on.
 
         meeting = await client.barrier("/load-test/start", parties=3).wait(timeout=60)
@@ -51,10 +52,8 @@ class AsyncBarrier:
     parties: int
 
     def __init__(self, client: "Core", path: str, parties: IntLike, owner: Owner) -> None:
-        self.path = path
+        super().__init__(client, path)
         self.parties = check_int("parties", parties, 1, PARTIES_MAX)
-        self._client = client
-        self._full_path = client.url.namespace + path
         self._owner = owner
 
     def __repr__(self) -> str:
@@ -84,6 +83,7 @@ class AsyncBarrier:
             WrongType: The path belongs to a resource of another type.
             LimitExceeded: Too many callers wait.
         """
+        self._follow_fork()
         operation = BarrierWait(self._full_path, arguments.acquire_wait_ms(timeout), self._owner, self.parties)
         result = await self._client.driver().run(operation, self._full_path)
         return Meeting(result.generation, result.place) if isinstance(result, BarrierPassed) else None

@@ -77,6 +77,9 @@ class AsyncCandidacy:
         self._feed = Feed(client.driver(), SubscriptionId(entered.candidate), after)
         self._listeners.append(self._on_revocation)
         self._work.on_stop.append(self._on_client_closing)
+        # Whether the leader's own work has ended the candidacy, with the handle's `resign`.
+        self._was_given_up = False
+        client.roles.add(self)
         self._drop_if_revoked()
         if self._work.is_stopping:
             self._on_client_closing()
@@ -179,6 +182,15 @@ class AsyncCandidacy:
     def _start_work(self, holder: Hashable) -> None:
         """The leader's work runs until `stopped` or `resign`, or until the task or thread `holder` has ended."""
         self._work.add(self._work_key, self._full_path, holder)
+
+    def _is_held(self) -> bool:
+        return self._must_resign or (self._end_error is None and (self._epoch or self._leaving) is not None)
+
+    def _ask_work_to_stop(self) -> bool:
+        """End the candidacy locally.  Return whether the leader's work runs in another task or thread."""
+        self._was_given_up = self._end_error is None and self._work.is_run_by_caller(self._work_key)
+        self._end_locally()
+        return self._work.runs(self._work_key) and not self._was_given_up
 
     def _resign_soon(self) -> None:
         """Resign without waiting for the cluster's answer."""

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
+from coord_core.aliases import released_names
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
@@ -111,6 +112,7 @@ class Source(Protocol[M]):
         """Return the number and the end offset of the topic or parking lot."""
 
 
+@released_names("take take_back listening has_plain_listener", end="_start_closing")
 class Consumer(AsyncIterator[M], Generic[M]):
     """The messages of a topic, or the work of a parking lot, one after the other.
 
@@ -171,9 +173,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._closed = False
         self._closing: asyncio.Future[None] | None = None
         #: The task that calls a listener for each message. None: the caller iterates.
-        self.listening: asyncio.Task[None] | None = None
+        self._listening: asyncio.Task[None] | None = None
         #: Whether the listener is a plain function, which cannot be cancelled.
-        self.has_plain_listener = False
+        self._has_plain_listener = False
         # This future is done when closing has stopped waiting for a listener that is a plain function, and continues in the
         # background.
         self._overdue: asyncio.Future[None] | None = None
@@ -210,7 +212,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._closed:
             raise StopAsyncIteration
         self._current_message = self._buffer.popleft()
-        if self._feed is not None and self.listening is None:
+        if self._feed is not None and self._listening is None:
             self._feed.start_processing()
         return self._current_message[1]
 
@@ -237,7 +239,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def _blocked_subscriptions(self) -> Blocked:
         return () if self._feed is None else self._feed.blocked
 
-    def take_back(self, message: M) -> None:
+    def _take_back(self, message: M) -> None:
         """Requeue a message that the interrupted caller of `__anext__` did not receive (for the blocking client)."""
         if self._current_message is not None and self._current_message[1] is message:
             self._buffer.appendleft(self._current_message)
@@ -303,10 +305,6 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if closing.done():
             closing.result()
 
-    def end(self) -> None:
-        """Close the consumer without waiting (for the resources)."""
-        self._start_closing()
-
     def _start_closing(self) -> "asyncio.Future[None]":
         self._closed = True
         if self._closing is None:
@@ -317,11 +315,11 @@ class Consumer(AsyncIterator[M], Generic[M]):
         return self._closing
 
     async def _close(self, overdue: "asyncio.Future[None]") -> None:
-        if self.listening is not None and not is_inside():
+        if self._listening is not None and not is_inside():
             if self._current_message is not None:
-                await self._let_listener_finish(self.listening, overdue)
-            self.listening.cancel()
-            await asyncio.wait([self.listening])
+                await self._let_listener_finish(self._listening, overdue)
+            self._listening.cancel()
+            await asyncio.wait([self._listening])
         for feed in (self._feed, self._vacancies):
             if feed is not None:
                 feed.close()
@@ -339,7 +337,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         if self._is_group:
             driver.work.add_until(self, path, cast("asyncio.Task[None]", asyncio.current_task()))
         await asyncio.wait([listening], timeout=LISTENER_TIMEOUT_S)
-        if self._is_group and self.has_plain_listener and not listening.done():
+        if self._is_group and self._has_plain_listener and not listening.done():
             ttl_s = driver.session.ttl_ms / 1000
             logger.warning("a listener of %s still runs: its consumer group is kept until it ends, for up to %g s", path, ttl_s)
             overdue.set_result(None)
@@ -517,10 +515,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """Process one notification. Raises `LostError` if there will be no more."""
         item = await feed.get()
         self._pause_s = POLL_S_MIN
-        self.take(item)
+        self._take(item)
         self._acknowledge_notifications()
 
-    def take(self, item: Item) -> None:
+    def _take(self, item: Item) -> None:
         """Process a notification about the topic.  This is a separate method for tests."""
         if isinstance(item, StateDelivered):
             number, end = self._source.position(item.state)

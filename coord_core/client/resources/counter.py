@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.protocol.counters import Counted, CounterAdd, CounterChanged, CounterGet, CounterSet, CounterState
 from coord_core.protocol.unions import Answer, Change
@@ -18,7 +19,7 @@ KIND = "counter"
 
 
 @made_by("counter")
-class AsyncAtomicCounter:
+class AsyncAtomicCounter(Handle):
     """A number that all processes count with; it starts at 0.
 
         invoices = client.counter("/invoices/last")
@@ -41,9 +42,7 @@ class AsyncAtomicCounter:
     """
 
     def __init__(self, client: "Core", path: str) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"

@@ -7,6 +7,7 @@ that it no longer leads before another candidate can be elected. Only the epoch 
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -28,7 +29,8 @@ from coord_core.client.arguments import (
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.catalog import made_by
-from coord_core.client.resources.leadership import AsyncLeadership
+from coord_core.client.resources.handle import Handle
+from coord_core.client.resources.leadership import RETRY_DELAY_S, AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime.work import GRACE_S, ThreadJobs
@@ -71,8 +73,6 @@ T = TypeVar("T")
 #: How often `transfer` checks whether the new candidate leads.
 _POLL_INTERVAL_S = 0.05
 
-#: Pause before entering the election again, after a session was lost or no node answered.
-_RETRY_DELAY_S = 0.2
 #: How often the same kind of error is logged while this process cannot enter the election.
 _LOG_INTERVAL_S = 60.0
 
@@ -82,7 +82,7 @@ AFTER_ERROR_S = 5.0
 
 
 @made_by("election")
-class AsyncDistributedLeaderElection:
+class AsyncDistributedLeaderElection(Handle):
     """A leader election: one of the candidates leads, and the next one if it resigns or dies.
 
         async with client.election("/scheduler", label="host 1").lead() as leadership:
@@ -95,9 +95,7 @@ class AsyncDistributedLeaderElection:
     """
 
     def __init__(self, client: "Core", path: str, owner: Owner, *, fences: bool = True) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
         self._owner = owner
         self._fences = fences
         # This lock is held while `on_election` enters the election. `resign` sets `_is_wanted` to False, and then waits for this
@@ -108,6 +106,10 @@ class AsyncDistributedLeaderElection:
         self._candidacy: AsyncCandidacy | None = None
         # The tasks that call the listeners of the last term, and whether each calls a plain function, which cannot be cancelled.
         self._listeners: dict[asyncio.Task[bool], bool] = {}
+        # All candidacies of this handle.  One that has not ended is kept alive by its task.
+        self._candidacies: weakref.WeakSet[AsyncCandidacy] = weakref.WeakSet()
+        # The calls of `lead` that wait: `resign` lets their time run out.
+        self._waits: set[asyncio.Timeout] = set()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
@@ -142,7 +144,9 @@ class AsyncDistributedLeaderElection:
         operation = ElectionEnter(self._full_path, self._owner, self._fences)
         entered = await self._client.driver().run(operation, self._full_path)
         assert isinstance(entered, Entered)
-        return AsyncCandidacy(self._client, self.path, entered, reports_end=waits)
+        candidacy = AsyncCandidacy(self._client, self.path, entered, reports_end=waits)
+        self._candidacies.add(candidacy)
+        return candidacy
 
     def lead(self, timeout: Seconds | None = None) -> AsyncLeadership:
         """Return a context manager whose body runs while this process leads.
@@ -151,14 +155,15 @@ class AsyncDistributedLeaderElection:
                 print("this process leads, epoch", leadership.epoch)
 
         If leadership is lost, the body is cancelled, and leaving the context raises
-        `LeadershipLost`.
+        `LeadershipLost`. If an outage ends a session that holds nothing, the wait goes on in
+        the next one.
 
         Args:
             timeout: Seconds to wait for the election; None waits without limit.
 
         Raises:
-            TimeoutError: On entering: not elected in time. This process is not a candidate any
-                more.
+            TimedOut: On entering: not elected in time, or `resign` has ended the wait. This
+                process is not a candidate any more.
             CoordError: On entering: as `enter` does.
             LeadershipLost: On leaving: this process stopped leading while the body ran.
         """
@@ -234,14 +239,15 @@ class AsyncDistributedLeaderElection:
 
     @ends
     async def resign(self, *, grace: Seconds = GRACE_S) -> None:
-        """End the candidacy of `on_election`; the next candidate leads when the listener has ended.
+        """End all candidacies of this handle; the next candidate leads when their work has ended.
 
-        `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+        Work is a listener of `on_election`, or the body of `lead` or `run` in another task or
+        thread: for it, the leadership is lost. Calls of `lead` and `run` that still wait raise
+        `TimedOut`. `on_lost` is not called. If `on_election` has not returned yet, it returns first.
 
         Args:
-            grace: Seconds to wait for a running listener. Then this logs a warning and returns.
-                This process keeps the leadership until the listener ends, for at most one TTL
-                more.
+            grace: Seconds to wait for the work. Then this logs a warning and returns. This
+                process keeps the leadership until the work ends, for at most one TTL more.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
@@ -250,29 +256,48 @@ class AsyncDistributedLeaderElection:
         grace_s = timeout_seconds(grace, "grace")
         self._client.check_loop()
         self._is_wanted = False
+        while self._waits:
+            if not (limit := self._waits.pop()).expired():
+                limit.reschedule(0)
         async with self._entering:
             registration, self._registration = self._registration, None
-            candidacy, self._candidacy = self._candidacy, None
+            listening, self._candidacy = self._candidacy, None
             listeners, self._listeners = self._listeners, {}
         if registration is not None:
             registration.cancel()
-        if candidacy is None:
-            return
         # If a listener itself calls `resign`, do not wait for that listener: its work counts as ended.
         on_thread, own = self._client.callbacks.is_caller(), asyncio.current_task()
-        if running := [it for it, is_plain in listeners.items() if not (it.done() or it is own or (is_plain and on_thread))]:
-            candidacy._end_locally()
-            ended = asyncio.gather(*running, return_exceptions=True)
-            try:
-                await asyncio.wait([ended], timeout=grace_s)
-            except asyncio.CancelledError:
-                candidacy._resign_after(ended)
-                raise
-            if not ended.done():
-                logger.warning("resign() has waited %g s, but a listener of %s still runs: see `grace`", grace_s, self.path)
-                candidacy._resign_after(ended)
-                return
-        await candidacy.resign()
+        running = [it for it, is_plain in listeners.items() if not (it.done() or it is own or (is_plain and on_thread))]
+        # The end of the work of each candidacy that has some.
+        ends: dict[AsyncCandidacy, asyncio.Future[Any]] = {}
+        candidacies = list(self._candidacies)
+        for candidacy in candidacies:
+            works = candidacy._ask_work_to_stop()
+            if candidacy is listening and running:
+                ends[candidacy] = asyncio.gather(*running, return_exceptions=True)
+            elif candidacy is not listening and works:
+                ends[candidacy] = asyncio.ensure_future(candidacy._work.wait_for(candidacy._work_key))
+        await self._resign_after_work(candidacies, ends, grace_s)
+
+    async def _resign_after_work(
+        self, candidacies: list[AsyncCandidacy], ends: "dict[AsyncCandidacy, asyncio.Future[Any]]", grace_s: float | None
+    ) -> None:
+        try:
+            if ends:
+                await asyncio.wait(ends.values(), timeout=grace_s)
+            for candidacy in candidacies:
+                if candidacy not in ends or ends[candidacy].done():
+                    await candidacy.resign()
+                else:
+                    logger.warning(
+                        "resign() has waited %g s, but the leader's work in %s still runs: see `grace`", grace_s, self.path
+                    )
+        finally:  # this must also run if the caller is cancelled
+            for candidacy in candidacies:
+                if candidacy in ends and not ends[candidacy].done():
+                    candidacy._resign_after(ends[candidacy])
+                else:
+                    candidacy._resign_soon()
 
     # --- queries ------------------------------------------------------------------------------------------------------------------
 
@@ -462,7 +487,7 @@ class AsyncDistributedLeaderElection:
 
     async def _enter_until_accepted(self) -> AsyncCandidacy:
         """Raises `LostError` if the client takes no more calls."""
-        loop, pause_s = asyncio.get_running_loop(), _RETRY_DELAY_S
+        loop, pause_s = asyncio.get_running_loop(), RETRY_DELAY_S
         # When each kind of error is logged next.
         log_at_s: dict[str, float] = {}
         while True:
@@ -479,8 +504,11 @@ class AsyncDistributedLeaderElection:
                     log_at_s[error.code] = loop.time() + _LOG_INTERVAL_S
                     level = logging.WARNING if is_passing else logging.ERROR
                     logger.log(level, "this process is no candidate in %s, and tries again: %s", self.path, error.message)
-                pause_s = _RETRY_DELAY_S if is_passing else min(2 * pause_s, AFTER_ERROR_S)
+                pause_s = RETRY_DELAY_S if is_passing else min(2 * pause_s, AFTER_ERROR_S)
             await asyncio.sleep(pause_s)
+
+    def _is_in_use(self) -> bool:
+        return bool(self._waits or self._registration) or any(each._end_error is None for each in list(self._candidacies))
 
     def _check_can_enter(self) -> None:
         """Raise `LostError` if the client is closing, or takes no more calls."""

@@ -15,6 +15,7 @@ from coord_core.client.arguments import Data, Seconds, announce_ms, check_int, d
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.feed import Feed, end
+from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, Callbacks, Callee
 from coord_core.client.resources.watch import AsyncWatch
@@ -104,6 +105,7 @@ class AsyncJoinedMember:
         # through a separate subscription.
         self._feed = Feed(client.driver(), SubscriptionId(joined.member), LogIndex(joined.member))
         self._following = asyncio.get_running_loop().create_task(self._acknowledge_notifications())
+        client.roles.add(self)
         self._callee = Callee(client, self._full_path, self.member, callbacks) if callbacks else None
 
     def __repr__(self) -> str:
@@ -115,7 +117,7 @@ class AsyncJoinedMember:
         True until it leaves or its session's lease ends. Sends nothing.
         """
         deadline_ms = self._client.lease_deadline_ms()
-        return not self._left and self._feed.ended is None and deadline_ms is not None and clock_ms() < deadline_ms
+        return self._is_held() and deadline_ms is not None and clock_ms() < deadline_ms
 
     async def wait_gone(self) -> None:
         """Wait until this process is not a member any more."""
@@ -175,6 +177,9 @@ class AsyncJoinedMember:
             self._stop_membership()
             raise
 
+    def _is_held(self) -> bool:
+        return not self._left and self._feed.ended is None
+
     def _stop_membership(self) -> None:
         self._left = True
         self._feed.close()
@@ -193,7 +198,7 @@ class AsyncJoinedMember:
 
 
 @made_by("group")
-class AsyncDistributedMembershipGroup:
+class AsyncDistributedMembershipGroup(Handle):
     """A membership group: processes join it to find and call each other.
 
         group = client.group("/workers", label="worker 1")
@@ -206,10 +211,10 @@ class AsyncDistributedMembershipGroup:
     Made by `AsyncClient.group`.
     """
 
+    _KEPT_AFTER_FORK = ("_callbacks",)
+
     def __init__(self, client: "Core", path: str, owner: Owner) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
         self._owner = owner
         self._callbacks: dict[str, Callable[..., Any]] = {}
         self._listeners: dict[object, tuple[str, Listener[GroupMember]]] = {}
@@ -240,6 +245,7 @@ class AsyncDistributedMembershipGroup:
             WrongType: The path belongs to a resource of another type.
             LimitExceeded: There are too many members, or too many bytes of metadata.
         """
+        self._follow_fork()
         callbacks = dict(self._callbacks)
         content, wait_ms = data("metadata", metadata), announce_ms(timeout)
         # Other members' listeners may call the new member, and the new member can accept calls only once it knows its member id. So
@@ -281,6 +287,7 @@ class AsyncDistributedMembershipGroup:
 
         return register
 
+    @makes_handle
     def member(self, member: GroupMember | AsyncJoinedMember | int) -> AsyncRemoteMember:
         """Return a member of the group, to call its functions.
 
@@ -376,6 +383,9 @@ class AsyncDistributedMembershipGroup:
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
+    def _is_in_use(self) -> bool:
+        return bool(self._callbacks or self._listeners)
+
     async def _find_member_id(self, name: str) -> int:
         found = [member.member for member in await self.members() if member.owner.label == name]
         if not found:
@@ -387,6 +397,7 @@ class AsyncDistributedMembershipGroup:
         return found[0]
 
     async def _add_listener(self, what: str, listener: Listener[GroupMember]) -> Callable[[], None]:
+        self._follow_fork()
         key, entry = object(), (what, function("listener", listener))
         async with self._starting:
             if self._dispatching is None or self._dispatching.done():
@@ -408,7 +419,7 @@ class AsyncDistributedMembershipGroup:
     def _unsubscribe_if_unused(self) -> None:
         """End the subscription if no listener is left: other processes would wait for it when they join."""
         if not self._listeners and self._watch is not None:
-            self._watch.end()
+            self._watch._end()
             self._watch = self._dispatching = None
 
     async def _dispatch(self, watch: AsyncWatch[GroupChange]) -> None:

@@ -11,6 +11,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.counter import AsyncAtomicCounter
+from coord_core.client.resources.handle import Handle
 from coord_core.errors import SessionClosed
 from coord_core.protocol.counters import COUNTER_MAX
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @made_by("latch", kind="counter")
-class AsyncCountDownLatch:
+class AsyncCountDownLatch(Handle):
     """A latch: callers wait until others have counted it down.
 
         latch = client.latch("/import/files", count=3)
@@ -39,9 +40,8 @@ class AsyncCountDownLatch:
     count: int
 
     def __init__(self, client: "Core", path: str, count: IntLike) -> None:
-        self.path = path
+        super().__init__(client, path)
         self.count = check_int("count", count, 1, COUNTER_MAX)
-        self._counter = AsyncAtomicCounter(client, path)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} of {self.count}>"
@@ -97,6 +97,10 @@ class AsyncCountDownLatch:
         cluster.
         """
         await self._counter.set(0)
+
+    @property
+    def _counter(self) -> AsyncAtomicCounter:
+        return AsyncAtomicCounter(self._client, self.path)
 
     async def _wait_until_open(self) -> None:
         async with self._counter.watch() as numbers:

@@ -1,21 +1,76 @@
 """`AsyncLeadership`: a context manager whose body runs while this process leads. `blocking.leadership` has the blocking form."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.runtime.work import ThreadJobs
-from coord_core.errors import InvalidRequest, LeadershipLost, LostError
+from coord_core.errors import InvalidRequest, LeadershipLost, LostError, OutcomeUnknown, TimedOut, Unavailable
 from coord_core.types import Epoch
 
 if TYPE_CHECKING:
     from coord_core.client.resources.election import AsyncDistributedLeaderElection
 
 
+#: Pause before entering the election again, after a session was lost or no node answered.
+RETRY_DELAY_S = 0.2
+
+
 def lost_error(candidacy: AsyncCandidacy, epoch: Epoch) -> LeadershipLost:
     """Return the error for a body that has outlasted its leadership (for both clients)."""
     return LeadershipLost(f"the leadership of {candidacy.path} was lost: {candidacy._why_lost()}", epoch=epoch)
+
+
+async def wait_until_elected(
+    election: "AsyncDistributedLeaderElection", timeout: float | None, on_waiting: Callable[[], Awaitable[object]] | None = None
+) -> tuple[AsyncCandidacy, Epoch]:
+    """Enter the election, and wait until this process leads.  The next leader waits until the candidacy reports its end.
+
+    `on_waiting` is called each time that this process has entered, and another one leads.  Raises `TimedOut` after `timeout`, or if
+    the handle's `resign` is called.
+    """
+    election._check_can_enter()
+    loop, session = asyncio.get_running_loop(), election._client.driver().session
+    losses, deadline = session.losses, None if timeout is None else loop.time() + timeout
+
+    async def stand() -> tuple[AsyncCandidacy, Epoch]:
+        candidacy = await election.enter(reports_end=True)
+        try:
+            if on_waiting is not None and candidacy.epoch is None:
+                await on_waiting()
+            epoch = await candidacy.wait_elected(None if deadline is None else max(0, deadline - loop.time()))
+            if epoch is None or limit not in election._waits:
+                raise TimeoutError
+        except BaseException as error:
+            await leave(candidacy, error)
+            raise
+        return candidacy, epoch
+
+    limit = asyncio.timeout(None)
+    election._waits.add(limit)
+    try:
+        async with limit:
+            while True:
+                try:
+                    return await stand()
+                except (Unavailable, OutcomeUnknown, LostError):
+                    # A client that has never had a session may have a wrong URL: that is no outage.
+                    is_new = session.session_id is None and session.loss is None
+                    is_late = deadline is not None and loop.time() >= deadline
+                    if is_new or is_late or session.losses != losses:
+                        raise
+                election._check_can_enter()
+                if limit in election._waits:
+                    limit.reschedule(deadline)
+                await asyncio.sleep(RETRY_DELAY_S)
+    except TimeoutError:
+        if limit not in election._waits:
+            raise TimedOut(f"the wait for the leadership of {election.path} was ended by resign()") from None
+        raise TimedOut(f"not elected in {election.path} within {timeout:g} s") from None
+    finally:
+        election._waits.discard(limit)
 
 
 class OneUse:
@@ -25,26 +80,17 @@ class OneUse:
         self.is_over = True
 
     async def lead(self, election: "AsyncDistributedLeaderElection", timeout: float | None) -> tuple[AsyncCandidacy, Epoch]:
-        """Enter the election, and wait until this process leads. Raises `InvalidRequest`, and `TimeoutError` after `timeout`."""
+        """Enter the election, and wait until this process leads. Raises `InvalidRequest`, and `TimedOut` after `timeout`."""
         if not self.is_over:
             raise InvalidRequest(
                 f"another task or thread uses this leadership of {election.path}: call lead() for each `with` statement"
             )
         self.is_over = False
         try:
-            # With `reports_end`, the cluster elects the next leader only after this one has resigned.
-            candidacy = await election.enter(reports_end=True)
-            try:
-                epoch = await candidacy.wait_elected(timeout)
-                if epoch is None:
-                    raise TimeoutError(f"not elected in {election.path} within {timeout:g} s")
-            except BaseException as error:
-                await leave(candidacy, error)
-                raise
+            return await wait_until_elected(election, timeout)
         except BaseException:
             self.is_over = True
             raise
-        return candidacy, epoch
 
 
 class AsyncLeadership:
@@ -90,7 +136,7 @@ class AsyncLeadership:
         """Wait to be elected.
 
         Raises:
-            TimeoutError: Not elected in time. This process is not a candidate any more.
+            TimedOut: Not elected in time. This process is not a candidate any more.
             CoordError: As `AsyncDistributedLeaderElection.enter` does.
         """
         candidacy, self._epoch = await self._use.lead(self._election, self._timeout)
@@ -115,7 +161,7 @@ class AsyncLeadership:
         assert self._body is not None
         self._guard.cancel()
         deposed = self._deposed
-        is_lost = error is None and not self.is_leader_locally()
+        is_lost = error is None and not (self.is_leader_locally() or self._candidacy._was_given_up)
         if deposed is not None:
             is_cancelled_by_others = self._body.uncancel() > self._cancelling
             is_lost = not is_cancelled_by_others and (error is None or kind is asyncio.CancelledError)
@@ -130,6 +176,7 @@ class AsyncLeadership:
             raise lost from deposed
 
     async def _cancel_body_when_deposed(self, candidacy: AsyncCandidacy) -> None:
-        self._deposed = await candidacy.wait_deposed()
-        if self._body is not None:
+        deposed = await candidacy.wait_deposed()
+        if self._body is not None and not candidacy._was_given_up:
+            self._deposed = deposed
             self._body.cancel()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, SupportsFloat
 from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_int, fraction, short_repr
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import Handle
 from coord_core.client.session.session import CallId
 from coord_core.errors import InvalidRequest
 from coord_core.protocol.limiters import (
@@ -50,7 +51,7 @@ class Decision(NamedTuple):
 
 
 @made_by("rate_limiter", kind="rate limiter")
-class AsyncRateLimiter:
+class AsyncRateLimiter(Handle):
     """A rate limiter: at most `rate` permits a second over all processes, `burst` at once.
 
         limiter = client.rate_limiter("/api/geocoder", rate=5, burst=10)
@@ -70,9 +71,7 @@ class AsyncRateLimiter:
     burst: int
 
     def __init__(self, client: "Core", path: str, rate: SupportsFloat, burst: IntLike | None) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
         self._permits, self._per_ms, self.burst = parse_rate(rate, burst)
         # The calls of `acquire` that may wait, and have no answer yet.
         self._waiting: set[CallId] = set()

@@ -25,6 +25,7 @@ from coord_core.client.arguments import (
 from coord_core.client.forms import finishes
 from coord_core.client.resources.attempt import DONE_SUFFIX, AsyncAttempt, PeriodicRun, Run
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import makes_handle
 from coord_core.client.resources.lock_handle import (
     AsyncGrant,
     AsyncLockHandle,
@@ -120,6 +121,8 @@ class AsyncDistributedLock(AsyncLockHandle):
         5 seconds later. A wait that times out or is cancelled leaves the queue, and a grant
         that was already on its way is given back.
 
+        If an outage ends a session that holds nothing, the wait goes on in the next one.
+
         Args:
             timeout: Seconds to wait; 0 does not wait, None waits without limit.
             blocking: False does not wait, as `timeout=0`.
@@ -135,8 +138,8 @@ class AsyncDistributedLock(AsyncLockHandle):
 
         Raises:
             Unavailable: No leader was reached in time. The lock is not held; try again.
-            SessionExpired: The session was lost while waiting. The lock is not held; acquire it
-                again.
+            SessionExpired: The session was lost while waiting, with something else that it held.
+                The lock is not held.
             Busy, DiskFull: The cluster does not accept the request at the moment. The lock is
                 not held; try again later.
             OutcomeUnknown: The disks are full, and an earlier copy of the request may have been
@@ -210,6 +213,7 @@ class AsyncDistributedLock(AsyncLockHandle):
     lock = acquire
     try_lock = try_acquire
 
+    @makes_handle
     def if_free(self) -> AsyncAttempt:
         """Return a decorator and context manager that skips its work if the lock is not free.
 
@@ -219,14 +223,16 @@ class AsyncDistributedLock(AsyncLockHandle):
                 async with client.lock("/jobs/cleanup").if_free() as grant:
                     print("cleaning up with token", grant.token)
 
-        It never waits. A decorated function returns None if it is skipped.
+        It never waits. A decorated function returns None if it is skipped. As with `guards`, the
+        path can name its arguments.
 
         Raises:
             Skipped: On entering: the lock is not free.
             CoordError: On entering and on leaving: as for the lock itself.
         """
-        return AsyncAttempt(self, lambda: Run(self))
+        return AsyncAttempt(self, Run)
 
+    @makes_handle
     def once_per(self, period: Seconds) -> AsyncAttempt:
         """Return a decorator and context manager whose work succeeds once in each period.
 
@@ -239,7 +245,8 @@ class AsyncDistributedLock(AsyncLockHandle):
 
         Work that ends without an exception is recorded as done. While another process runs it,
         a call waits, and runs the work if that process fails. It waits until the end of the
-        period, or for the handle's `timeout`.
+        period, or for the handle's `timeout`. As with `guards`, the path can name arguments of a
+        decorated function.
 
         For a rerun by hand, take the lock without `once_per`. Otherwise the rerun starts a new
         period, and the next scheduled run may be skipped. The logger `coord.once_per` warns of
@@ -252,7 +259,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         Raises:
             Skipped: On entering: the work is done, or still runs when the wait ends. A decorated
                 function returns None instead.
-            TimeoutError: On entering: when the wait ends, the lock is closed, or still held from
+            TimedOut: On entering: when the wait ends, the lock is closed, or still held from
                 an earlier period.
             LockLost: On leaving: the lock was lost. The work may run again.
             OutcomeUnknown: On leaving: the work may not be recorded as done, and may run again.
@@ -264,7 +271,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             raise InvalidRequest("once_per needs a handle that is not reentrant", field="reentrant")
         self._client.full_path(self.path + DONE_SUFFIX)  # raises if the path is too long for the suffix
         wait_ms = arguments.acquire_wait_ms(self._timeout)
-        return AsyncAttempt(self, lambda: PeriodicRun(self, period_s, None if wait_ms is None else wait_ms / 1000))
+        return AsyncAttempt(self, lambda lock: PeriodicRun(lock, period_s, None if wait_ms is None else wait_ms / 1000))
 
     @finishes
     @callers.records_caller
@@ -295,6 +302,8 @@ class AsyncDistributedLock(AsyncLockHandle):
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
         if self._reentrant:
             quarantine_ms = self._quarantine_ms = max(self._quarantine_ms, quarantine_ms)
+            if self._held:
+                self._held.client.check_loop()  # raises `UsedAfterFork` for a grant of the parent process
             self._depth = max(0, self._depth - 1)
             if self._depth:
                 return
@@ -340,6 +349,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
         number = FencingToken(check_int("token", token))
+        self._follow_fork()
         operation = LockBreak(self._full_path, number, text("reason", reason), self._owner, check_bool("wait", wait))
         try:
             broken: LockBroken = await self._client.driver().call(operation)[1]

@@ -8,13 +8,14 @@ fencing token protects resources outside the cluster.
 
 import asyncio
 import logging
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain, takewhile
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Self, TypeAlias, TypeVar, get_args
 
 import msgspec
 
@@ -29,6 +30,8 @@ from coord_core.client.arguments import (
     no_generator_function,
     short_repr,
 )
+from coord_core.client.path_templates import PathTemplate
+from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime import callers
 from coord_core.client.runtime.driver import Driver, Turn
 from coord_core.client.session.session import BY_CLOSE, BY_LEASE, CallId, ClientSession, SessionState
@@ -41,6 +44,7 @@ from coord_core.errors import (
     NotHolder,
     OutcomeUnknown,
     SessionClosed,
+    TimedOut,
     Unavailable,
     error_from_wire,
 )
@@ -217,9 +221,10 @@ class HeldGrants(dict[Hashable, HeldGrant]):
     All lookups take constant time.
     """
 
-    __slots__ = ("_by_caller", "_by_token")
+    __slots__ = ("_by_caller", "_by_token", "client")
 
-    def __init__(self) -> None:
+    def __init__(self, client: "Core") -> None:
+        self.client = client
         # This holds the grants that a helper task acquired on behalf of another task, as happens with `asyncio.wait_for`. The outer
         # key is the task that called `acquire`, and the inner key is the helper task.
         self._by_caller: dict[Hashable, dict[Hashable, HeldGrant]] = {}
@@ -265,7 +270,7 @@ def _latest_grant(grants: dict[Hashable, HeldGrant]) -> HeldGrant | None:
             continue
 
 
-class AsyncLockHandle(ABC):
+class AsyncLockHandle(Handle, ABC):
     """Base class of the handles of locks, semaphores and read-write locks.
 
     Each task that uses a handle is a holder of its own, and so is each thread that uses a blocking handle:
@@ -278,20 +283,25 @@ class AsyncLockHandle(ABC):
     - If a task only runs a call that another one has made, what it does counts for that one, too: see `callers.records_caller`.
     """
 
+    # The parent's grants stay, and raise `UsedAfterFork`, until the child acquires: see `_drop_parents_grants`.
+    _KEPT_AFTER_FORK = ("_held", "_depth")
+
     def __init__(self, client: "Core", path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
         """`timeout`: for a `with` statement. `reentrant`: all tasks share the handle's grant."""
-        self.path = path
+        super().__init__(client, path)
         self._reentrant = check_bool("reentrant", reentrant)
         self._timeout = timeout
         arguments.acquire_wait_ms(timeout)  # raises if the timeout is not valid
-        self._client = client
-        self._full_path = client.url.namespace + path
         self._owner = owner
-        self._held = HeldGrants()
+        self._held = HeldGrants(self._core)
         # The calls of `acquire` that have no answer yet, by the task or thread.
         self._acquiring: dict[Hashable, CallId] = {}
         # Why the last unsuccessful `acquire` returned None.
         self._refusal: NotGranted | None = None
+        # How often `cancel` was called, for waits that poll.
+        self._cancellations = 0
+        # For a decorator whose path has fields: the handles of the calls that wait or run, by path.
+        self._by_path: weakref.WeakValueDictionary[str, Self] | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path} {f'token {self.token}' if self._held else 'not held'}>"
@@ -332,10 +342,13 @@ class AsyncLockHandle(ABC):
     async def cancel(self) -> None:
         """End all calls of `acquire` that wait through this handle, in whichever task.
 
-        They return None, and a `with` statement that waits raises `TimeoutError`. What this
-        handle holds stays held.
+        They return None. A `with` statement or a decorated function that waits raises `TimedOut`.
+        What this handle holds stays held.
         """
         self._client.check_loop()
+        self._cancellations += 1
+        for handle in list((self._by_path or {}).values()):
+            await handle.cancel()
         for call in self._acquiring.values():
             self._client.driver().cancel(call)
 
@@ -350,15 +363,20 @@ class AsyncLockHandle(ABC):
 
         Calls raise what `async with` raises with this handle.
 
+        The path can name arguments of the function: with "/reports/{day}" or "/orders/{order.id}",
+        each value has a lock of its own. Values are percent-encoded.
+
         Raises:
-            InvalidRequest: `function` is a plain function, or a generator function.
+            InvalidRequest: `function` is a plain function, or a generator function. Or the path
+                names a parameter that it lacks.
         """
         no_generator_function("function", function)
         coroutine_function("function", function)
+        template = PathTemplate.of(self.path, function)
 
         @wraps(function)
         async def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
-            async with self:
+            async with self if template is None else self._for_call(template.path_of(args, kwargs)):
                 return check_not_deferred(function, await function(*args, **kwargs))
 
         return guarded
@@ -370,6 +388,25 @@ class AsyncLockHandle(ABC):
         """
         grant = self.grant
         return grant is not None and grant.is_held_locally()
+
+    def _for_call(self, path: str) -> Self:
+        """Return the handle for a call of a decorated function.  Calls with one path share it, as they would share this one."""
+        self._follow_fork()
+        if self._by_path is None:
+            self._by_path = weakref.WeakValueDictionary()
+        return self._by_path.get(path) or self._by_path.setdefault(path, self._copy_for(path))
+
+    def _is_in_use(self) -> bool:
+        return bool(self._held or self._acquiring)
+
+    def _drop_parents_grants(self) -> None:
+        """In a forked child: forget what other threads or tasks of the parent held.
+
+        Raises `UsedAfterFork` if the caller itself held the lock at the fork: the parent may be waiting for this child.
+        """
+        if (own := self._held_by_this_task()) is not None:
+            own.grant._client.check_loop()
+        self._held = self._copy_for(self.path)._held
 
     def _current_holder_key(self) -> Hashable:
         """Return the holder key of the current task or thread; None for a reentrant handle."""
@@ -419,6 +456,8 @@ class AsyncLockHandle(ABC):
         driver.check_loop()
         if driver.work.is_stopping:
             self._client.check_caller_works()
+        if self._held.client is not self._core:
+            self._drop_parents_grants()
         caller = callers.caller(driver.loop)
         holder, origin = None if self._reentrant else caller, callers.origin_of(caller)
         if (self._held or self._acquiring) and not self._can_acquire(holder, origin, operation):
@@ -497,6 +536,8 @@ class AsyncLockHandle(ABC):
         `done`: see `_done_marker_path_and_ttl`.
         """
         self._client.check_loop()
+        if self._held and self._held.client is not self._core:
+            self._held.client.check_loop()  # raises `UsedAfterFork`
         held = self._grant_to_release()
         if held is None:
             why = ": a `with` statement of another task or thread holds it, and releases it at its end" if self._held else ""
@@ -556,7 +597,7 @@ class AsyncLockHandle(ABC):
         """Acquire.
 
         Raises:
-            TimeoutError: The handle was made with a `timeout`, which has passed. Nothing is held.
+            TimedOut: The handle was made with a `timeout`, which has passed. Nothing is held.
         """
         return await self._enter(entering(self))
 
@@ -578,10 +619,10 @@ class AsyncLockHandle(ABC):
         if grant is None:
             refusal = self._refusal
             if refusal is not None and refusal.reason == "cancelled":
-                raise TimeoutError(f"the wait for {self.path} was ended by cancel()")
+                raise cancelled_error(self.path)
             by = None if refusal is None else refusal.holder
             holder = "" if by is None else f": held by {by.label} (pid {by.pid} on {by.host})"
-            raise TimeoutError(f"{self.path} was not free within {self._timeout} s{holder}")
+            raise TimedOut(f"{self.path} was not free within {self._timeout} s{holder}")
         # The newest grant belongs to this call: either no other task has run since the acquire, or all tasks share one grant.
         held = hold.result = self._held.latest()
         assert held is not None
@@ -688,6 +729,11 @@ def broken_error(path: str, token: FencingToken, by: Owner, reason: str) -> Lock
     """Return the error for the holder of a lock that an operator has broken."""
     who = by.describe()
     return LockLost(f"{path} was taken from token {token} by {who}: {reason}", token=token, broken_by=who, reason=reason)
+
+
+def cancelled_error(path: str) -> TimedOut:
+    """Return the error for a `with` statement whose wait was ended."""
+    return TimedOut(f"the wait for {path} was ended by cancel()")
 
 
 def dismissed_error(path: str, token: FencingToken) -> LockLost:

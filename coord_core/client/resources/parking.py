@@ -9,12 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds, check_bool, check_int, check_limit, text
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.consumer_group import Claim, Position, Sharing, record_claim, release_of
 from coord_core.client.resources.consuming import Consumer, Fetched
+from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime.driver import Driver, ReleaseOf
 from coord_core.errors import NotHolder
 from coord_core.protocol.base import Owner
@@ -165,8 +167,9 @@ class ParkingStatus:
     keys: tuple[ParkedKeyStatus, ...]
 
 
+@released_names("driver fetch full_path stand_by")
 @made_by("parking")
-class AsyncParkingLot:
+class AsyncParkingLot(Handle):
     """A parking lot: stores work that waits for a lock, and hands it out when it is free.
 
         lot = client.parking("/mail/lot")
@@ -191,9 +194,7 @@ class AsyncParkingLot:
     """
 
     def __init__(self, client: "Core", path: str, owner: Owner) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
         self._owner = owner
         self._key = self._full_path, ""
 
@@ -341,7 +342,8 @@ class AsyncParkingLot:
             commit: Commit processed pieces from time to time. False: call `commit` yourself.
         """
         sharing = self._client.sharing.setdefault(self._key, Sharing())
-        consumer = Consumer(_ParkingSource(self, sharing), "earliest", commit=check_bool("commit", commit))
+        own = AsyncParkingLot(self._client, self.path, self._owner)  # unlike this handle, it stays in this process
+        consumer = Consumer(_ParkingSource(own, sharing), "earliest", commit=check_bool("commit", commit))
         self._client.consumers.add(consumer)
         return consumer
 
@@ -382,6 +384,7 @@ class AsyncParkingLot:
             A claim with a `token` that rises with every claim, and the `committed` offset. None
             if another process is the consumer.
         """
+        self._follow_fork()
         operation = ParkingClaim(self._full_path, self._owner, check_bool("takeover", takeover))
         result = await self._run_operation(
             operation, release_of(self._client.claimed.get(self._key), ParkingRelease(self._full_path))
@@ -405,7 +408,7 @@ class AsyncParkingLot:
         if own is None or not own.is_repeated:
             await self.release()
 
-    async def stand_by(self) -> Position | None:
+    async def _stand_by(self) -> Position | None:
         """Become the lot's consumer if no other process is, and return its position (for the consumer).
 
         A claim writes a log entry, so this reads the state first.
@@ -416,19 +419,14 @@ class AsyncParkingLot:
         claim = await self.claim()
         return None if claim is None else Position(self._client.claimed[self._key].topic, claim.committed or 0)
 
-    async def fetch(self, start: int) -> ParkingFetched:
+    async def _fetch(self, start: int) -> ParkingFetched:
         """Fetch one batch of the pieces that were delivered and are not committed."""
         fetched: ParkingFetched = await self._client.driver().ask(ParkingFetch(self._full_path, start, _FETCH_BATCH_SIZE))
         return fetched
 
-    def driver(self) -> Driver:
+    def _driver(self) -> Driver:
         """Return the client's driver (for the consumer)."""
         return self._client.driver()
-
-    @property
-    def full_path(self) -> str:
-        """The path with the client's namespace."""
-        return self._full_path
 
     def _record_consumers_ended(self) -> None:
         """Record that the last consumer of this client has released the lot."""
@@ -447,17 +445,17 @@ class _ParkingSource:
 
     def __init__(self, lot: AsyncParkingLot, sharing: Sharing) -> None:
         self._lot = lot
-        self.full_path = lot.full_path
+        self.full_path = lot._full_path
         self.sharing = sharing
 
     def driver(self) -> Driver:
-        return self._lot.driver()
+        return self._lot._driver()
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
         return Position(TopicNumber(0), 0)  # committed messages are deleted, so the queue is always read from the start
 
     async def claim(self, origin: Position) -> Position | None:
-        return await self._lot.stand_by()
+        return await self._lot._stand_by()
 
     async def release(self) -> None:
         await self._lot.release()
@@ -467,7 +465,7 @@ class _ParkingSource:
         await self._lot.commit(offset)
 
     async def fetch(self, start: int, ago_ms: int | None) -> Fetched[Piece]:
-        fetched = await self._lot.fetch(max(0, start))
+        fetched = await self._lot._fetch(max(0, start))
         return Fetched(fetched.lot, [(each.offset, _to_piece(each)) for each in fetched.deliveries], fetched.next, fetched.end)
 
     def message(self, number: int, record: TopicRecord) -> Piece:

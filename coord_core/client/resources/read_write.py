@@ -10,6 +10,7 @@ from coord_core.client import arguments
 from coord_core.client.arguments import IntLike, Seconds, check_bool, check_limit
 from coord_core.client.forms import finishes
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.lock_handle import AsyncGrant, AsyncLockHandle, HeldGrant, HeldGrants, dismissed_error
 from coord_core.client.runtime import callers
 from coord_core.client.tricks.forced_gc import collect_while
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @made_by("read_write_lock", kind="read-write lock")
-class AsyncReadWriteLock:
+class AsyncReadWriteLock(Handle):
     """A read-write lock: many readers at a time, or one writer.
 
         lock = client.read_write_lock("/catalogue")
@@ -44,18 +45,18 @@ class AsyncReadWriteLock:
     """
 
     def __init__(self, client: "Core", path: str, owner: Owner) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
         self._owner = owner
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
 
+    @makes_handle
     def read(self) -> "AsyncReadWriteHandle":
         """Return a handle for one reader: `async with lock.read():`."""
         return AsyncReadWriteHandle(self._client, self.path, self._owner, writes=False)
 
+    @makes_handle
     def write(self) -> "AsyncReadWriteHandle":
         """Return a handle for one writer: `async with lock.write() as grant:`."""
         return AsyncReadWriteHandle(self._client, self.path, self._owner, writes=True)
@@ -78,24 +79,24 @@ class AsyncReadWriteLock:
 class _ReadWriteGrants(HeldGrants):
     """The grants of one handle. Also records in the client which task or thread reads and writes."""
 
-    __slots__ = ("_client", "_jobs", "_path", "_writes")
+    __slots__ = ("_jobs", "_path", "_writes")
 
     def __init__(self, client: "Core", path: str, *, writes: bool) -> None:
-        super().__init__()
-        self._client, self._path, self._writes = client, path, writes
+        super().__init__(client)
+        self._path, self._writes = path, writes
         self._jobs: dict[FencingToken, Hashable] = {}
 
     def add(self, held: HeldGrant) -> None:
         super().add(held)
         job = self._jobs[held.grant.token] = callers.job_of(held.caller)
-        self._client.reads_writes.setdefault((self._path, job), {})[held.grant.token] = self._writes, held
+        self.client.reads_writes.setdefault((self._path, job), {})[held.grant.token] = self._writes, held
 
     def remove(self, held: HeldGrant) -> None:
         super().remove(held)
         key = self._path, self._jobs.pop(held.grant.token)
-        reference = self._client.reads_writes.get(key, {})
+        reference = self.client.reads_writes.get(key, {})
         if reference.pop(held.grant.token, None) is not None and not reference:
-            del self._client.reads_writes[key]
+            del self.client.reads_writes[key]
 
 
 class AsyncReadWriteHandle(AsyncLockHandle):
@@ -118,7 +119,7 @@ class AsyncReadWriteHandle(AsyncLockHandle):
     def __init__(self, client: "Core", path: str, owner: Owner, *, writes: bool) -> None:
         super().__init__(client, path, owner)
         self.writes = writes
-        self._held = _ReadWriteGrants(client, self._full_path, writes=writes)
+        self._held = _ReadWriteGrants(self._core, self._full_path, writes=writes)
 
     @callers.records_caller
     async def acquire(self, timeout: Seconds | None = None, *, blocking: bool = True) -> AsyncGrant | None:

@@ -9,7 +9,7 @@ outcome is unknown.
 import asyncio
 import contextvars
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -17,10 +17,11 @@ from coord_core.client import arguments
 from coord_core.client.arguments import Seconds, check_bool, is_coroutine_function, text, timeout_seconds
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
+from coord_core.client.resources.handle import Handle
 from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, cut, encode_arguments, result_of, run
 from coord_core.client.session.subscriptions import StateDelivered
-from coord_core.errors import CoordError, LostError, NotFound, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, LostError, NotFound, OutcomeUnknown, RetryableError, TimedOut
 from coord_core.protocol.remote_calls import (
     WORK_DATA_BYTES_MAX,
     WORK_MESSAGE_BYTES_MAX,
@@ -59,7 +60,7 @@ _NESTED_MARK = b"\xdd"
 _RETRY_DELAY_S = 0.2
 
 
-class AsyncRemoteMember:
+class AsyncRemoteMember(Handle):
     """Another member of a group, to call the functions that it has registered.
 
         group = client.group("/workers")
@@ -75,10 +76,8 @@ class AsyncRemoteMember:
     member: MemberId
 
     def __init__(self, client: "Core", path: str, member: MemberId) -> None:
-        self.path = path
+        super().__init__(client, path)
         self.member = member
-        self._client = client
-        self._full_path = client.url.namespace + path
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.member} of {self.path}>"
@@ -99,7 +98,7 @@ class AsyncRemoteMember:
 
         Raises:
             RemoteError: The function raised an exception; `details["type"]` names its class.
-            TimeoutError: No result in time.
+            TimedOut: No result in time.
             NotFound: There is no such member, or it left before the call started. The function
                 was not called.
             OutcomeUnknown: The member ended after the call started, or this client lost its
@@ -112,8 +111,7 @@ class AsyncRemoteMember:
         operation = WorkSubmit(
             self._full_path, self.member, text("name", name), _mark_if_nested(data, wait), None, check_bool("retry", retry)
         )
-        async with asyncio.timeout(left):
-            return _decode_result(await wait.run(operation, self._full_path), name)
+        return await _result_of_call(wait.run(operation, self._full_path), name, left)
 
     @undone_by("cancel")
     async def schedule(self, delay: Seconds, name: str, *args: Any, retry: bool = False) -> "AsyncScheduledWork":
@@ -176,14 +174,13 @@ class AsyncScheduledWork:
             timeout: Seconds to wait; None waits without limit.
 
         Raises:
-            TimeoutError: No result yet; call `result` again.
+            TimedOut: No result yet; call `result` again.
             NotFound: The call was cancelled, its result was read already, or the member left
                 before the call started.
             CoordError: As `AsyncRemoteMember.execute` does.
         """
-        operation = WorkAwait(self._full_path, self.work)
-        async with asyncio.timeout(timeout_seconds(timeout)):
-            return _decode_result(await Wait(self._client.driver()).run(operation, self._full_path), self._name)
+        operation, left = WorkAwait(self._full_path, self.work), timeout_seconds(timeout)
+        return await _result_of_call(Wait(self._client.driver()).run(operation, self._full_path), self._name, left)
 
     async def cancel(self) -> bool:
         """Cancel the call; return False if it has started or is over."""
@@ -322,6 +319,14 @@ def _due_calls(item: Item) -> tuple[WorkDue, ...]:
         assert isinstance(item.state, WorkState)
         return item.state.due
     return tuple(change for change in item.changes if isinstance(change, WorkDue))
+
+
+async def _result_of_call(answer: Awaitable[Any], name: str, timeout: float | None) -> Any:
+    try:
+        async with asyncio.timeout(timeout):
+            return _decode_result(await answer, name)
+    except TimeoutError:
+        raise TimedOut(f"{name} has not returned within {timeout:g} s") from None
 
 
 def _decode_result(done: object, name: str) -> Any:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import (
     Data,
@@ -32,6 +33,7 @@ from coord_core.client.resources.consumer_group import Claim as Claim
 from coord_core.client.resources.consumer_group import ConsumerGroup, Position
 from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
+from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
 from coord_core.client.resources.topic_data import (
     Consistency,
@@ -84,8 +86,9 @@ logger = logging.getLogger("coord.client")
 _FETCH_BATCH_SIZE, _GROUP_FETCH_BATCH_SIZE = 1_000, 100
 
 
+@released_names("consumer_group driver fetch full_path locate")
 @made_by("topic")
-class AsyncDistributedTopic:
+class AsyncDistributedTopic(Handle):
     """A topic: messages in order, stored by every node until the retention removes them.
 
         topic = client.topic("/orders")
@@ -115,15 +118,14 @@ class AsyncDistributedTopic:
     consistency: Consistency
 
     def __init__(self, client: "Core", path: str, owner: Owner, consistency: Consistency = Consistency.ASYNCHRONOUS) -> None:
-        self.path = path
+        super().__init__(client, path)
         self.consistency = consistency
-        self._client = client
-        self._full_path = client.url.namespace + path
         self._owner = owner
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"
 
+    @makes_handle
     def with_consistency(self, consistency: Consistency) -> "AsyncDistributedTopic":
         """Return a handle of the same topic whose `publish` returns as `consistency` says."""
         try:
@@ -282,7 +284,7 @@ class AsyncDistributedTopic:
         start, ago_ms = parse_start(from_)
         number, most = None, check_limit("limit", limit)
         while len(found) < most:
-            fetched = await self.fetch(start, ago_ms, min(most - len(found), FETCH_RECORDS_MAX))
+            fetched = await self._fetch(start, ago_ms, min(most - len(found), FETCH_RECORDS_MAX))
             if number not in (None, fetched.topic):
                 break  # The topic was deleted meanwhile.
             number = fetched.topic
@@ -313,8 +315,9 @@ class AsyncDistributedTopic:
                 first message is returned.
             commit: Commit processed messages from time to time. False: call `commit` yourself.
         """
+        own = AsyncDistributedTopic(self._client, self.path, self._owner)  # unlike this handle, it stays in this process
         consumer = Consumer(
-            _TopicSource(self, None if group is None else text("group", group)), from_, commit=check_bool("commit", commit)
+            _TopicSource(own, None if group is None else text("group", group)), from_, commit=check_bool("commit", commit)
         )
         self._client.consumers.add(consumer)
         return consumer
@@ -350,14 +353,14 @@ class AsyncDistributedTopic:
         try:
             await consumer.start()
         except asyncio.CancelledError:
-            consumer.end()
+            consumer._start_closing()
             raise
         except BaseException:
             with contextlib.suppress(CoordError):  # if closing fails, the group is released when the session ends
                 await consumer.aclose()
             raise
-        consumer.has_plain_listener = not is_coroutine_function(listener)
-        consumer.listening = asyncio.get_running_loop().create_task(self._run_listener(consumer, listener))
+        consumer._has_plain_listener = not is_coroutine_function(listener)
+        consumer._listening = asyncio.get_running_loop().create_task(self._run_listener(consumer, listener))
         return consumer.aclose
 
     async def _run_listener(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage]) -> None:
@@ -370,14 +373,9 @@ class AsyncDistributedTopic:
         except CoordError as error:  # no caller waits for this task, so the error is handled here
             logger.error("a listener of topic %s is not called any more: %s", self.path, error.message)
 
-    def driver(self) -> Driver:
+    def _driver(self) -> Driver:
         """Return the client's driver (for the consumer)."""
         return self._client.driver()
-
-    @property
-    def full_path(self) -> str:
-        """The path with the client's namespace."""
-        return self._full_path
 
     # --- consumer groups ---------------------------------------------------------------------------------------------------------
 
@@ -397,8 +395,8 @@ class AsyncDistributedTopic:
             InvalidRequest: The offset is behind the end of the topic.
         """
         if isinstance(offset, TopicMessage):
-            return await self.consumer_group(group).commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
-        return await self.consumer_group(group).commit(check_int("offset", offset))
+            return await self._consumer_group(group).commit(offset.offset + 1, topic=TopicNumber(offset.topic_number))
+        return await self._consumer_group(group).commit(check_int("offset", offset))
 
     async def seek(self, group: str, to: From | TopicMessage) -> int:
         """Let a group continue from another place, forward or back; return the offset.
@@ -414,11 +412,11 @@ class AsyncDistributedTopic:
             InvalidRequest: The offset is behind the end of the topic.
         """
         if isinstance(to, TopicMessage):
-            return await self.consumer_group(group).commit(to.offset, seek=True, topic=TopicNumber(to.topic_number))
-        consumers, (start, ago_ms) = self.consumer_group(group), parse_start(to, "to")
+            return await self._consumer_group(group).commit(to.offset, seek=True, topic=TopicNumber(to.topic_number))
+        consumers, (start, ago_ms) = self._consumer_group(group), parse_start(to, "to")
         if start >= 0 and ago_ms is None:
             return await consumers.commit(start, seek=True)
-        place = await self.locate(start, ago_ms)
+        place = await self._locate(start, ago_ms)
         if not place.number:
             raise NotFound(f"there is no topic {self.path}", path=self.path)
         return await consumers.commit(place.offset, seek=True, topic=place.number)
@@ -451,12 +449,12 @@ class AsyncDistributedTopic:
         Raises:
             NotFound: There is no such topic.
         """
-        origin = None if from_ is None else await self.locate(*parse_start(from_))
-        return await self.consumer_group(group).claim(takeover=check_bool("takeover", takeover), origin=origin)
+        origin = None if from_ is None else await self._locate(*parse_start(from_))
+        return await self._consumer_group(group).claim(takeover=check_bool("takeover", takeover), origin=origin)
 
     async def release(self, group: str) -> None:
         """Stop being the consumer of a group. Does nothing if this process is not."""
-        await self.consumer_group(group).release()
+        await self._consumer_group(group).release()
 
     async def forget_group(self, group: str) -> None:
         """Delete a group and its offset.
@@ -464,15 +462,15 @@ class AsyncDistributedTopic:
         Raises:
             NotHolder: Another process is the group's consumer.
         """
-        await self.consumer_group(group).forget()
+        await self._consumer_group(group).forget()
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
     async def _undo_claim(self, group: str) -> None:
         """Undo a claim. If this client was the group's consumer before, it still is."""
-        await self.consumer_group(group).release(only_new=True)
+        await self._consumer_group(group).release(only_new=True)
 
-    async def fetch(self, start: int, ago_ms: int | None, records_max: int) -> TopicFetched:
+    async def _fetch(self, start: int, ago_ms: int | None, records_max: int) -> TopicFetched:
         """Fetch records once, as `TopicFetch` describes."""
         query = TopicFetch(self._full_path, start, records_max, ago_ms=ago_ms)
         fetched: TopicFetched = await self._client.driver().ask(query)
@@ -484,12 +482,12 @@ class AsyncDistributedTopic:
         path, token = arguments.check_path_and_int("fence", fence)
         return Fence(self._client.full_path(path, "fence"), FencingToken(token))
 
-    async def locate(self, start: int, ago_ms: int | None) -> Position:
+    async def _locate(self, start: int, ago_ms: int | None) -> Position:
         """Return the position at which a fetch starts."""
-        fetched = await self.fetch(start, ago_ms, 1)
+        fetched = await self._fetch(start, ago_ms, 1)
         return Position(fetched.topic, fetched.next - len(fetched.records))
 
-    def consumer_group(self, name: str) -> ConsumerGroup:
+    def _consumer_group(self, name: str) -> ConsumerGroup:
         """Return the object that operates on a consumer group (for the consumer)."""
         return ConsumerGroup(self._client, self.path, text("group", name), self._owner)
 
@@ -506,26 +504,26 @@ class _TopicSource:
         self._topic = topic
         self._group = group or ""
         self.is_group = group is not None
-        self.full_path = topic.full_path
-        self.sharing = topic.consumer_group(self._group).sharing
+        self.full_path = topic._full_path
+        self.sharing = topic._consumer_group(self._group).sharing
 
     def driver(self) -> Driver:
-        return self._topic.driver()
+        return self._topic._driver()
 
     async def locate(self, start: int, ago_ms: int | None) -> Position:
-        return await self._topic.locate(start, ago_ms)
+        return await self._topic._locate(start, ago_ms)
 
     async def claim(self, origin: Position) -> Position | None:
-        return await self._topic.consumer_group(self._group).stand_by(origin)
+        return await self._topic._consumer_group(self._group).stand_by(origin)
 
     async def release(self) -> None:
         await self._topic.release(self._group)
 
     async def commit(self, offset: int, missed: int) -> None:
-        await self._topic.consumer_group(self._group).commit(offset, missed=missed)
+        await self._topic._consumer_group(self._group).commit(offset, missed=missed)
 
     async def fetch(self, start: int, ago_ms: int | None) -> Fetched[TopicMessage]:
-        fetched = await self._topic.fetch(start, ago_ms, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)
+        fetched = await self._topic._fetch(start, ago_ms, _GROUP_FETCH_BATCH_SIZE if self.is_group else _FETCH_BATCH_SIZE)
         found = [(message.offset, message) for message in messages(fetched)]
         missed = max(0, fetched.earliest - start) if start >= 0 and ago_ms is None else 0
         return Fetched(fetched.topic, found, fetched.next, fetched.end, missed)

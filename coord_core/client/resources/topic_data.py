@@ -8,6 +8,7 @@ from enum import Enum
 from itertools import islice
 from typing import NamedTuple, TypeAlias
 
+from coord_core.aliases import released_names
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, check_int, short_repr
 from coord_core.errors import InvalidRequest, LimitExceeded
@@ -144,6 +145,7 @@ class TopicStatus:
     groups: tuple[GroupStatus, ...]
 
 
+@released_names("of")
 @dataclass(frozen=True, slots=True)
 class TopicListed:
     """One topic of a listing."""
@@ -156,7 +158,7 @@ class TopicListed:
     groups: int
 
     @classmethod
-    def of(cls, found: TopicSummary, namespace: str) -> "TopicListed":
+    def _of(cls, found: TopicSummary, namespace: str) -> "TopicListed":
         path = found.path.removeprefix(namespace)
         return cls(path, found.topic, found.earliest, found.end, found.bytes, found.groups)
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from coord_core.client import arguments
 from coord_core.client.arguments import Data, IntLike, ResourcePath, Seconds, check_int
 from coord_core.client.resources.catalog import made_by
+from coord_core.client.resources.handle import Handle
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.errors import UnsupportedVersion
 from coord_core.protocol.results import Done
@@ -44,7 +45,7 @@ class Versioned(NamedTuple):
 
 
 @made_by("value")
-class AsyncDistributedValue:
+class AsyncDistributedValue(Handle):
     """A small replicated value with a version, such as a setting or a job's state.
 
         mode = client.value("/settings/mode")
@@ -64,9 +65,7 @@ class AsyncDistributedValue:
     """
 
     def __init__(self, client: "Core", path: str) -> None:
-        self.path = path
-        self._client = client
-        self._full_path = client.url.namespace + path
+        super().__init__(client, path)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path}>"

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
+from coord_core.aliases import released_names
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.session.subscriptions import StateDelivered
@@ -39,6 +40,7 @@ class View(Protocol[E]):
         """Return the items that the application gets for a change."""
 
 
+@released_names("end")
 class AsyncWatch(Generic[T]):
     """The changes of one resource, as an iterator.
 
@@ -100,7 +102,7 @@ class AsyncWatch(Generic[T]):
     async def aclose(self) -> None:
         """Stop watching. Does nothing if it is closed already."""
         self._client.check_loop()
-        self.end()
+        self._end()
 
     async def __aenter__(self) -> "AsyncWatch[T]":
         await self.start()
@@ -116,7 +118,7 @@ class AsyncWatch(Generic[T]):
             self._feed.end_processing()
             self._item = None
 
-    def end(self) -> None:
+    def _end(self) -> None:
         """Stop watching, from the loop's thread (for the resources)."""
         self._closed = True
         if self._feed is not None:

@@ -269,6 +269,11 @@ class Driver:
         self._flush_soon()
         return got
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is no call and no subscription."""
+        return not (self._futures or self._sinks)
+
     def turn(self) -> Turn:
         """Return the turn of the last call, which is complete after the next flush.
 

@@ -107,6 +107,17 @@ class RunningWork:
         own = {callers.weak_key_of(holder) for holder in (callers.caller(), *callers.inherited_holders())}
         return any(not own.isdisjoint(notes) for _, notes in self._running.copy().values())
 
+    def runs(self, key: Hashable) -> bool:
+        return not all(map(_has_ended, self._running.get(key, ("", []))[1]))
+
+    def is_run_by_caller(self, key: Hashable) -> bool:
+        return callers.weak_key_of(callers.caller()) in self._running.get(key, ("", []))[1]
+
+    async def wait_for(self, key: Hashable) -> None:
+        """Wait until one piece of work has ended."""
+        while self.runs(key):  # noqa: ASYNC110 - no event tells that a thread has ended
+            await asyncio.sleep(_THREAD_POLL_INTERVAL_S)
+
     def paths(self) -> str:
         """Return the paths that running work needs, for a message; empty if no work runs."""
         paths = sorted({path for path, notes in self._running.copy().values() if not all(map(_has_ended, notes))})

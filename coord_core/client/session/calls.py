@@ -17,6 +17,8 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import count, islice, takewhile
 from typing import Any, TypeAlias, cast, get_args
 
+from msgspec.structs import replace
+
 from coord_core.client.session.leader_link import READY, LastConnectError, LeaderLink
 from coord_core.client.session.requests import CALL, CallId, Due, Kind, Queue, Ranges, Request
 from coord_core.client.session.settings import QUEUED_REQUESTS_MAX, QUEUED_SPARE, WINDOW_URGENT_MAX, SessionConfig
@@ -268,10 +270,16 @@ class Calls:
                 self._complete_request(request, _error_after_session_loss(request, error))
         self._queue = Queue((call, request) for call, request in self._queue.items() if not request.done)
 
-    def session_lost(self, error: LostError, *, reads_too: bool) -> None:
-        """The session is lost. Calls that were sent have an unknown outcome, others fail with `error`; reads continue."""
+    def session_lost(self, error: LostError, *, reads_too: bool, resumes: bool = False) -> None:
+        """The session is lost. Calls that were sent have an unknown outcome, others fail with `error`; reads continue.
+
+        `resumes`: calls that wait for a lock or for permits are sent again in the next session. What they may have been granted
+        has ended with the lost one.
+        """
         for request in list(self._open.values()):
-            if request.kind is not Kind.ASK or reads_too:
+            if resumes and can_resume(request):
+                request.number, request.sends, request.reported, request.is_resumed = RequestNumber(0), 0, (), True
+            elif request.kind is not Kind.ASK or reads_too:
                 self._complete_request(request, _error_after_session_loss(request, error))
         self.ledger = Ledger()
         self._chains.clear()
@@ -282,7 +290,15 @@ class Calls:
         for request in self._open.values():
             request.order = None
             if request.call not in self._unnumbered_sent:
-                self._unnumbered[request.call] = request
+                self._enqueue(request)
+
+    def shorten_resumed_waits(self, now_ms: int) -> None:
+        """A session was opened: let the calls of the last one wait only for the rest of their time."""
+        for deadline_ms, request in self.deadlines.of_open_calls():
+            if request.is_resumed:
+                body: Any = request.body
+                left_ms = deadline_ms - self._config.acquire_grace_ms - now_ms
+                request.body = replace(body, wait_ms=max(1, min(body.wait_ms, left_ms)))
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
@@ -352,7 +368,7 @@ class Calls:
         is_window_limited = quota is not None and request.kind is CALL and self._link.phase is READY
         # Report the lock as held only if another call of this client is already waiting for it. Otherwise the lock may be free.
         is_behind = is_window_limited and quota is not None and quota.is_behind(request)
-        if isinstance(request.body, Waiting) and (is_behind or reason == "cancelled"):
+        if isinstance(request.body, Waiting) and (is_behind or request.is_resumed or reason == "cancelled"):
             return NotGranted(reason)
         if is_window_limited:
             limit, what = WINDOW_REQUESTS_MAX, "are unanswered"
@@ -396,6 +412,12 @@ class Calls:
         elif self.ledger.quota is None or not self.ledger.quota.remove(request):
             for queue in (self._queue, self._unnumbered, self._urgent):
                 queue.pop(request.call, None)
+
+
+def can_resume(request: Request) -> bool:
+    """Return whether a call waits, and can be repeated.  A barrier may have counted the first call, and let the others pass."""
+    body: Any = request.body
+    return type(body) in _WAITING_TYPES and type(body) is not BarrierWait and body.wait_ms != 0
 
 
 def _waits_for_others(body: Any) -> bool:
@@ -582,6 +604,11 @@ class Deadlines:
     def shorten(self, request: Request, timeout_ms: int) -> None:
         """Let a call of this turn time out after `timeout_ms`, which is less than it had."""
         heapq.heappush(self._others, (self._now_ms + timeout_ms, request.call))
+
+    def of_open_calls(self) -> list[tuple[int, Request]]:
+        """Return the calls of earlier turns that have a timeout, each with its deadline."""
+        usual = [(deadline_ms, call) for deadline_ms, calls in self._usual for call in calls]
+        return [(deadline_ms, self._open[call]) for deadline_ms, call in usual + self._others if call in self._open]
 
     def pop_due(self, now_ms: int) -> Request | None:
         """Remove and return the first call whose time has come. None: there is none."""

@@ -11,6 +11,9 @@ holds nothing. The session declares LOST itself, at the deadline, without asking
 that arrive later are dropped, and the first message to the next leader closes the old session. A call made after LOST opens a
 new session.
 
+If the lost session held nothing, and was neither attached nor detached, the calls that wait for a lock or for permits are sent
+again in the next session, with the rest of their time. Otherwise they fail, and `losses` tells those who wait in other ways.
+
 The answer to a keep-alive also lists the locks and leaderships that were revoked (`revocations`). The session marks them as lost
 before it acknowledges that, and the cluster renews the lease only then.
 
@@ -43,11 +46,11 @@ Pure: no clock, no randomness of its own.
 """
 
 import random
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import get_args
 
 from coord_core.client.arguments import check_command, check_query
-from coord_core.client.session.calls import Calls, Outcome
+from coord_core.client.session.calls import Calls, Outcome, can_resume
 from coord_core.client.session.effects import CLOSED, ClientEffects, SessionState, StateChange
 from coord_core.client.session.keep_alives import KeepAlives, Step
 from coord_core.client.session.leader_link import READY, SILENT, LastConnectError, LeaderLink, Phase
@@ -151,6 +154,10 @@ class ClientSession:
         self._revocations = Revocations()
         #: Why the last session was lost; None: none was.
         self.loss: LostError | None = None
+        #: How many sessions were lost together with something that they held, or could not be replaced.
+        self.losses = 0
+        #: Returns whether the application holds something other than grants under the session, such as a leadership.
+        self.holds_more: Callable[[], bool] = lambda: False
         # The error for new calls, once the client is closed or cannot open another session.
         self._over: LostError | None = None
         self._old_sessions = OldSessions(self._calls.new_id)
@@ -373,6 +380,12 @@ class ClientSession:
         """Raise the reason if this client takes no more calls."""
         if self._over is not None:
             raise type(self._over)(self._over.message, **self._over.details)
+
+    def check_nothing_lost(self, losses: int) -> None:
+        """Raise `LostError` unless a wait may go on that began when `losses` had this value."""
+        self.check_usable()
+        if self.losses != losses and self.loss is not None:
+            raise type(self.loss)(self.loss.message, **self.loss.details)
 
     @property
     def over(self) -> LostError | None:
@@ -655,6 +668,8 @@ class ClientSession:
             return
         self.session_id, self.attachment_id = session, attachment
         self._wanted, self.refusal = False, None
+        if self.loss is not None:
+            self._calls.shorten_resumed_waits(self.now_ms)
         self._link.route.arrived()
         self._set_state(SessionState.CONNECTED)
 
@@ -684,7 +699,7 @@ class ClientSession:
         """The cluster says that the session, or this process's part of it, is lost."""
         error = _error_of(failed)
         assert isinstance(error, LostError)
-        if request.kind is Kind.CALL and request.sends == 1:
+        if request.kind is Kind.CALL and request.sends == 1 and not (self._loses_nothing() and can_resume(request)):
             self._calls.answered(request, error)  # The request was sent once and refused, so it was certainly not applied.
         if isinstance(error, AttachmentClosed):
             self._end_session(error, SessionState.LOST, remotely=True)
@@ -704,8 +719,10 @@ class ClientSession:
 
     def _end_session(self, error: LostError, state: SessionState, *, remotely: bool = False, reads_too: bool = False) -> None:
         """End the session: drop its grants, and fail its calls and subscriptions."""
+        resumes = state is SessionState.LOST and self._loses_nothing()
         if state is SessionState.LOST:
             self.loss = error
+            self.losses += not resumes
         self._held.clear()
         self._revocations = Revocations()
         if remotely and self.session_id is not None and self.attachment_id is not None:
@@ -716,7 +733,7 @@ class ClientSession:
                 self._close_remotely(CloseSession(self.session_id, generation))
         if self.config.attached or self.config.detached is not None:
             self._over = error
-        self._calls.session_lost(error, reads_too=reads_too)
+        self._calls.session_lost(error, reads_too=reads_too, resumes=resumes)
         self._subscriptions.session_lost(error)
         keep = (Kind.ASK, Kind.CLOSE) if state is SessionState.LOST else (Kind.OPEN, Kind.CLOSE)
         self._in_flight = {seq: request for seq, request in self._in_flight.items() if request.kind in keep}
@@ -727,6 +744,13 @@ class ClientSession:
         self._lost_at_ms = self.lease_deadline_ms = None
         self._set_state(state)
         self.session_id = self.attachment_id = None
+        if self._calls.wants_session():
+            self._restart_session_if_lost()
+
+    def _loses_nothing(self) -> bool:
+        """Return whether another session can replace this one without harm to those who wait."""
+        is_own = not self.config.attached and self.config.detached is None
+        return is_own and not (self._held or self._revocations.grants or self.holds_more())
 
     def _close_remotely(self, command: CloseSession | CloseAttachment) -> None:
         self._old_sessions.close(command, self.ttl_ms, self.now_ms)

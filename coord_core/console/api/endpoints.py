@@ -19,7 +19,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from coord_core.client.for_plugins import AsyncClient
+from coord_core.client.for_plugins import AsyncClient, core_of
 from coord_core.console.api.conditions import CONDITION_OPTIONS, Conditions, conditions_of, etag
 from coord_core.console.api.leases import HangUp, clock
 from coord_core.console.api.problems import (
@@ -86,7 +86,7 @@ class Call(Generic[OptionsT]):
     @property
     def path(self) -> str:
         """The full path of the resource, including the namespace.  Raises `InvalidRequest`."""
-        return self.client.full_path(self.name)
+        return core_of(self.client).full_path(self.name)
 
     def owner(self, label: str = "") -> Owner:
         """Return the calling program as an `Owner`, which listings show as the holder."""

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
+from coord_core.client.for_plugins import core_of
 from coord_core.console.api.endpoints import Call, Endpoint, Options, Resource
 from coord_core.console.api.leases import ELECTION, ENDED, LOCK, READ_WRITE_LOCK, SEMAPHORE, Claim, Lease, Leases
 from coord_core.console.api.problems import Holder, Locked
@@ -141,7 +142,7 @@ class Kind(Generic[AcquireOptionsT]):
         await Leases(call.client).release(Lease.decode(call.options.lease, self._kind, call.path), self._kind, call.path)
 
     async def show_status(self, call: Call[Options]) -> msgspec.Struct:
-        return self._status(await call.client.driver().ask(self._status_query(call.path)))
+        return self._status(await core_of(call.client).driver().ask(self._status_query(call.path)))
 
     def resource(self, what: str, status: type[msgspec.Struct], problems: Iterable[HTTPStatus] = ()) -> Resource:
         name = "".join(word.capitalize() for word in self._kind.replace("-", " ").split())

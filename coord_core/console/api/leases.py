@@ -55,7 +55,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from coord_core.client.for_plugins import AsyncClient, CallId, Driver
+from coord_core.client.for_plugins import AsyncClient, CallId, Driver, core_of
 from coord_core.console.api.problems import HungUp, LeaseLost, NoSuchLease
 from coord_core.errors import (
     LockLost,
@@ -205,7 +205,7 @@ class Leases:
 
     @property
     def _driver(self) -> Driver:
-        driver = self._client.driver()
+        driver = core_of(self._client).driver()
         if driver.session.session_id is None:
             driver.open()  # Open a session: its keep-alives let the client tell a quiet node from a dead one.
         return driver

@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from coord_core.client.for_plugins import core_of
 from coord_core.console.api.contents import Content, text_or_base64
 from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, OptionsT, Resource
 from coord_core.console.api.holding import Wait
@@ -31,7 +32,7 @@ _PRECONDITION_STATUSES = (HTTPStatus.PRECONDITION_FAILED,)
 async def _make_write_sender(call: Call[OptionsT], operation: Operation) -> Callable[[Operation], Awaitable[Result]]:
     """Return a function that applies a request's change.  If the request has a key, see `Leases.once`."""
     if not call.key:
-        return lambda attempt: call.client.driver().run(attempt, call.path)
+        return lambda attempt: core_of(call.client).driver().run(attempt, call.path)
     # Encode a request without conditions exactly as consoles of release 0.3.0 do. Then a retry that reaches such a console is still
     # deduplicated.
     content = msgspec.msgpack.encode((operation, call.conditions) if any(call.conditions) else operation)
@@ -107,7 +108,7 @@ async def _apply_conditionally(call: Call[OptionsT], operation: ValueSet | Value
 
     attempt, expected = await _make_write_sender(call, operation), operation.expected
     if any(conditions):
-        version = (await call.client.driver().ask(ValueGet(call.path))).version
+        version = (await core_of(call.client).driver().ask(ValueGet(call.path))).version
         # Send the write even if a condition is false now. This request may be the retry of a write that has already changed the
         # value, and must then get that write's response.
         expected = version if is_allowed(version) else _VERSION_MAX

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from coord_core.client.for_plugins import AsyncDistributedTopic, TopicMessage, messages
+from coord_core.client.for_plugins import AsyncDistributedTopic, TopicMessage, fetch_records, messages
 from coord_core.console.api.contents import Content, text_or_base64
 from coord_core.console.api.endpoints import Body, Call, Endpoint, Options, Resource
 from coord_core.console.api.holding import Wait
@@ -95,7 +95,7 @@ async def publish(call: Call[PublishOptions]) -> Published:
         message = msgspec.msgpack.encode((call.key, options.key, call.body))
         once = digest_path(call.path, hashlib.blake2b(message, digest_size=16).digest())
         # `digest_path` truncates a long topic name, which can leave a double slash.
-        once = once.removeprefix(call.client.url.namespace).replace("//", "/")
+        once = once.removeprefix(call.client.namespace).replace("//", "/")
     lock, _, token = (options.fence or "").rpartition(":")
     fence = (f"/{lock.removeprefix('/')}", int(token)) if lock else None
     published = await _topic_handle(call).publish(
@@ -111,7 +111,7 @@ async def read(call: Call[ReadOptions]) -> Messages:
         start = committed
     async with call.hang_up(options.wait) as hang_up:
         while True:
-            fetched = await topic.fetch(start, None, options.limit)
+            fetched = await fetch_records(topic, start, options.limit)
             if fetched.records or clock() >= until_s or hang_up.done():
                 break
             if fetched.topic:

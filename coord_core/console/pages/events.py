@@ -64,7 +64,7 @@ async def _read_audit_records(visit: Visit, rights: Rights) -> tuple[Sequence[Re
     client, of_nodes = await visit.client_without_namespace(), visit.request.app.state.audit_topic
     paths, is_cut = await visit.ask(
         ("audit topics", rights),
-        lambda own: readable_topics(client, rights, of_nodes, own.url.namespace),
+        lambda own: readable_topics(client, rights, of_nodes, own.namespace),
         fresh_s=TOPICS_FRESH_S,
     )
     return await visit.ask(("audit", *paths), lambda _: read_newest_records(client, paths)), is_cut

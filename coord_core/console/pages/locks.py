@@ -37,7 +37,7 @@ async def locks(visit: Visit) -> Page:
             return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)
         facts["sections"] = await visit.plugins.search(visit, text)
         return Page("locks", {**facts, **_result_variables(visit, found)}, refresh_s=int(SEARCH_FRESH_S))
-    cursor = ListCursor(BY_NAME, visit.client.url.namespace + after) if after else None
+    cursor = ListCursor(BY_NAME, visit.client.namespace + after) if after else None
     found = await visit.ask(("locks", text, after), lambda client: by_name(client, visit.plugins, text, cursor))
     if not text and not after:
         facts["queues"] = (await visit.ask("queues", lambda client: longest_queues(client, visit.plugins))).rows
@@ -45,7 +45,7 @@ async def locks(visit: Visit) -> Page:
 
 
 def _result_variables(visit: Visit, found: SearchResult) -> Mapping[str, Any]:
-    following = None if found.next is None else found.next.after.removeprefix(visit.client.url.namespace)
+    following = None if found.next is None else found.next.after.removeprefix(visit.client.namespace)
     return {"found": found, "next": following}
 
 

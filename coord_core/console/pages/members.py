@@ -18,7 +18,7 @@ LISTED_MAX = 500
 async def list_kind(visit: Visit, kind: str) -> dict[str, Any]:
     """Return the template variables for the requested page of a list."""
     prefix, after = visit.given("prefix"), visit.given("after")
-    namespace = visit.client.url.namespace
+    namespace = visit.client.namespace
 
     def ask(client: AsyncClient) -> Any:
         cursor = ListCursor(BY_NAME, namespace + after) if after else None

@@ -2,7 +2,7 @@
 
 from starlette.routing import Route
 
-from coord_core.client.for_plugins import AsyncClient
+from coord_core.client.for_plugins import AsyncClient, core_of
 from coord_core.console.search import ROWS
 from coord_core.console.visit import Page, Visit, page
 from coord_core.errors import InvalidRequest, NotFound
@@ -31,7 +31,7 @@ async def find_session(client: AsyncClient, wanted: int) -> tuple[ListedSession 
     listing = await client.list_sessions(limit=1, after=max(0, wanted - 1))
     if listing.rows and listing.rows[0].session == wanted:
         return listing.rows[0], None
-    state: SessionState = await client.driver().ask(SessionInfo(SessionId(wanted)))
+    state: SessionState = await core_of(client).driver().ask(SessionInfo(SessionId(wanted)))
     if not state.attachments:
         raise NotFound(f"There is no session {wanted}: it has ended, and what it held is free")
     return None, state.lease_left_ms

@@ -45,7 +45,7 @@ async def parked(visit: Visit) -> Page:
     if state is None:
         raise NotFound(f"Nothing is parked in {name}")
     labels = {piece.id: visit.plugins.label_of(name, piece.id) for piece in pieces}
-    lock = next((each.lock.removeprefix(visit.client.url.namespace) for each in state.keys if each.key == key), name)
+    lock = next((each.lock.removeprefix(visit.client.namespace) for each in state.keys if each.key == key), name)
     links = (await visit.plugins.lock(visit, lock, list(labels.values()))).links if pieces else {}
     command = command_line("coord parking show", name, *([key] if key else []))
     facts = {"name": name, "key": key, "state": state, "pieces": pieces, "command": command, "reasons": WAIT_REASONS}

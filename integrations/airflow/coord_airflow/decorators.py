@@ -67,7 +67,7 @@ def locked(
     `on_busy`: "wait" for the lock, or "skip" this task and the next ones if another task has it.
     `order`: sorts the waiting tasks that have one.  With "{{ logical_date }}", the oldest run gets the lock first.
 
-    The function raises `TimeoutError` if the lock was not free in time, and `LockLost` if it was lost while the function ran.
+    The function raises `TimedOut` if the lock was not free in time, and `LockLost` if it was lost while the function ran.
 
     Outside of an Airflow task, such as in a unit test, the function runs without the lock, and `held` is a `NoLock`, or what the
     caller gives.

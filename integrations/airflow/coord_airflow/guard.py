@@ -34,7 +34,7 @@ from coord_airflow.runs.states import ENDED
 from coord_airflow.runs.watchdog import Watchdog, handling_termination
 from coord_airflow.sensors.holding import HoldingSensor, Wait
 from coord_airflow.session import TTL_S, TaskSession, label_of
-from coord_core.errors import CoordError, LeadershipLost, LockLost
+from coord_core.errors import CoordError, LeadershipLost, LockLost, TimedOut
 from coord_core.text import escape_log
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class SectionGuard:
         if held is None and limit_s < timeout_s:
             raise AirflowTaskTimeout(f"{what}, and the task did not get it within its execution_timeout")
         if held is None:
-            raise TimeoutError(f"{what}, and did not get it in time: clear {sensor.task_id} together with the tasks after it")
+            raise TimedOut(f"{what}, and did not get it in time: clear {sensor.task_id} together with the tasks after it")
         logger.info("::group::Pre Execute")
 
     # --- while the task's code runs -----------------------------------------------------------------------------------------------

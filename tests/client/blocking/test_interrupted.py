@@ -360,7 +360,7 @@ async def test_interrupted_close_frees_everything(node: list[str], shell: SyncSh
 
     interrupted = interrupt_everywhere(holding, lambda client: client.close())
     while await shell.go(next, interrupted, None):
-        if kept[-1]._runner._closed:  # `_closed` is false if the interrupt came before `close` started
+        if kept[-1]._client._runner._closed:  # `_closed` is false if the interrupt came before `close` started
             await check_free("lock", shell, other)
         else:
             await shell.go(kept[-1].close)

@@ -6,13 +6,11 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 import coord_core
-from coord_core import InvalidRequest, SessionClosed, SessionState, UsedAfterFork
+from coord_core import InvalidRequest, SessionClosed, SessionState
 from coord_core.protocol.commands import CloseSession
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import Cancel
@@ -28,45 +26,6 @@ def shell() -> SyncShell:
 
 
 # --- fork ------------------------------------------------------------------------------------------------------------------------
-
-
-async def test_every_use_of_an_inherited_client_raises_in_the_child(fake: FakeCluster, shell: SyncShell) -> None:
-    """The child lacks the client's thread and shares the parent's socket. It must not hang, nor write to the socket."""
-    client = shell.connect(fake.addresses)
-    lock, value = client.lock("/a"), client.value("/v")
-    grant = await shell.go(lock.acquire)
-    uses: list[Callable[[], Any]] = [
-        lock.acquire,
-        lock.release,
-        lock.holder,
-        lock.is_held_locally,
-        grant.check,
-        grant.is_held_locally,
-        value.get,
-        client.status,
-        client.wait_connected,
-        client.__enter__,
-        lambda: client.session.state,
-        lambda: client.lock("/b"),
-        lambda: client.value("/b"),
-        lambda: client.close_attachment(1),
-    ]
-
-    def work() -> list[str]:
-        wrong = []
-        for number, use in enumerate(uses):
-            try:
-                use()
-            except UsedAfterFork as error:
-                assert "connect again in the child" in str(error)  # noqa: PT017
-            else:
-                wrong.append(f"use {number}")
-        return wrong
-
-    before = len(fake.log)
-    assert await in_child(work) == []
-    assert len(fake.log) == before
-    await shell.close_all()
 
 
 async def test_parent_keeps_working_after_the_child_has_closed_the_inherited_client(fake: FakeCluster, shell: SyncShell) -> None:
@@ -91,7 +50,6 @@ async def test_parent_keeps_working_after_the_child_has_closed_the_inherited_cli
 
 
 async def test_forked_child_can_use_a_new_client(fake: FakeCluster, shell: SyncShell) -> None:
-    """This is what `UsedAfterFork` advises."""
     url = f"coord://{','.join(fake.addresses)}/test"
     client = shell.connect(fake.addresses)
     await shell.go(client.lock("/a").acquire)
@@ -108,13 +66,6 @@ async def test_forked_child_can_use_a_new_client(fake: FakeCluster, shell: SyncS
     await shell.close_all()
 
 
-async def test_inherited_client_raises_even_if_the_parent_never_used_it(fake: FakeCluster, shell: SyncShell) -> None:
-    """Whether it works must not depend on what the parent did before."""
-    client = shell.connect(fake.addresses)
-    with pytest.raises(UsedAfterFork):
-        await in_child(lambda: client.lock("/a"))
-
-
 @pytest.mark.more
 async def test_fork_while_other_threads_use_the_client_does_not_hang_the_child(fake: FakeCluster, shell: SyncShell) -> None:
     """Whatever lock another thread held at that moment is held for ever in the child."""
@@ -122,17 +73,18 @@ async def test_fork_while_other_threads_use_the_client_does_not_hang_the_child(f
     stop = threading.Event()
 
     def hammer() -> None:
-        value = client.value(f"/v{threading.get_ident()}")
         while not stop.is_set():
-            value.set(b"x")
+            count()
+
+    @client.lock("/a").guards
+    def count() -> int:
+        return client.counter("/count").add()
 
     hammers = [shell.start(hammer) for _ in range(4)]
     await until_async(lambda: len(fake.calls) > 20)
-    lock = client.lock("/a")
     try:
         for _ in range(10):
-            with pytest.raises(UsedAfterFork):
-                await in_child(lock.acquire)
+            assert await in_child(count)
     finally:
         stop.set()
         await asyncio.gather(*hammers)
@@ -140,7 +92,7 @@ async def test_fork_while_other_threads_use_the_client_does_not_hang_the_child(f
 
 
 @pytest.mark.more
-async def test_child_forked_without_fork_hooks_must_create_its_own_client(fake: FakeCluster) -> None:
+async def test_child_forked_without_fork_hooks_opens_a_session_of_its_own(fake: FakeCluster) -> None:
     """As uWSGI forks.  Python survives that only in a process without busy threads, so this is not done in the tests' process."""
     process = run_main(
         """
@@ -150,17 +102,17 @@ lock = client.lock("/a")
 lock.acquire()
 child = ctypes.PyDLL(None).fork()
 if child == 0:
-    for use in (lock.acquire, lock.release, client.status, client.__enter__, lambda: client.lock("/b"), lambda: unused.lock("/b")):
+    for use in (lock.acquire, lock.release, lock.is_held_locally):
         try:
             use()
         except coord_core.UsedAfterFork:
             continue
         os._exit(2)
+    is_right = all(own.lock("/a").try_lock() is None and own.lock(f"/{id(own)}").try_lock() for own in (client, unused))
     client.close()
     del client, lock, unused, use
     gc.collect()
-    with coord_core.connect(url) as own:
-        os._exit(3 if own.lock("/a").try_lock() is not None or own.lock("/b").try_lock() is None else 0)
+    os._exit(0 if is_right else 3)
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 lock.check()
 print(client.session.state.name)

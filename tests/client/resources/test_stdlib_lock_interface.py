@@ -4,7 +4,6 @@ import _thread
 import asyncio
 import logging
 import os
-import pickle
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -228,7 +227,7 @@ async def test_tasks_that_share_a_reentrant_handle_get_no_error(fake: FakeCluste
     waiting = [shell.start(shared.acquire, seconds) for seconds in (0.1, None, 3600)]
     assert await waiting[0] is None
     if isinstance(shell, SyncShell):  # `cancel` must not overtake the two threads
-        await until_async(lambda: sum(call._started for call in client._runner.thread()._waiting.copy()) == 2)
+        await until_async(lambda: sum(call._started for call in client._client._runner.thread()._waiting.copy()) == 2)
     assert await shell.go(shared.try_acquire) is None
     await shell.go(shared.cancel)
     assert await asyncio.gather(*waiting[1:]) == [None] * 2
@@ -415,20 +414,11 @@ async def test_async_client_is_made_with_and_without_await(fake: FakeCluster) ->
         assert await client.lock("/a").acquire()
     with pytest.raises(coord_core.InvalidUrl):
         await coord_core.connect_async("redis://localhost")
-    assert asyncio.iscoroutinefunction(coord_core.connect_async)  # FastAPI checks this before it calls a dependency
+    client = coord_core.connect_async(url)
+    assert await client is await asyncio.wait_for(client, TIMEOUT_S) is client
 
 
-def test_missing_await_on_connect_async_raises_a_helpful_error() -> None:
-    connecting = coord_core.connect_async("coord://localhost")
-    with pytest.raises(AttributeError, match="no 'lock': write `client = await connect_async"):
-        connecting.lock("/a")  # type: ignore[attr-defined]
-    connecting.close()
-
-
-async def test_pickling_a_client_object_raises_an_error_with_advice(fake: FakeCluster, shell: Shell) -> None:
-    client = shell.connect(fake.addresses)
-    lock = client.lock("/a")
-    for thing in (client, lock, await shell.go(lock.acquire), client.value("/b")):
-        with pytest.raises(TypeError, match="cannot be pickled or copied: connect in the other process"):
-            pickle.dumps(thing)
-    await shell.close_all()
+def test_async_client_and_its_decorators_are_made_without_an_event_loop() -> None:
+    client = coord_core.connect_async("coord://localhost")
+    assert asyncio.iscoroutinefunction(client.lock("/a").if_free()(asyncio.sleep))
+    assert asyncio.run(client) is client

@@ -133,7 +133,7 @@ async def wait_until_idle(client: Any) -> None:
 
     def is_idle() -> bool:
         nonlocal quiet_turns
-        is_quiet = len(asyncio.all_tasks()) == 1 and not client._driver.session._calls.wants_link()
+        is_quiet = len(asyncio.all_tasks()) == 1 and not client.driver().session._calls.wants_link()
         quiet_turns = quiet_turns + 1 if is_quiet else 0
         return quiet_turns == 5
 

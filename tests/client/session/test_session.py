@@ -593,9 +593,9 @@ def test_grant_that_arrives_after_the_deadline_is_dropped() -> None:
     (sent,) = script.take()
     script.now_ms += TTL_MS
     script.deliver(Reply(seq_of(sent), Granted(TOKEN)))
-    assert isinstance(script.outcomes[call], OutcomeUnknown)
+    assert call not in script.outcomes, "it waits in the next session"
     assert script.session.held() == frozenset()
-    assert script.session.state is SessionState.LOST
+    assert script.states[-2:] == [SessionState.LOST, SessionState.CONNECTING]
 
 
 def test_first_request_after_a_loss_closes_the_old_session() -> None:

@@ -19,7 +19,7 @@ from coord_airflow.holding import held_by_another, locks_of_task
 from coord_airflow.hooks.connection import parse_connection, url_of
 from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_core.aliases import released_names
-from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError
+from coord_core.errors import CoordError, InvalidRequest, OutcomeUnknown, RetryableError, TimedOut
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class CoordHook(BaseHook):
         earlier try of this task, and the task waits for it.  It never skips because the cluster does not answer: then it waits.
         `order`: a number, a date or a time.  Of the waiting tasks that have one, the smallest gets the lock first.
 
-        Raises `TimeoutError` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
+        Raises `TimedOut` if the lock was not free in time, and `LockLost` at the end of the block if the lock was lost during
         the block: then another task may have run at the same time.
         """
         if (self.coord_conn_id, str(name).strip("/")) in locks_of_task:
@@ -145,7 +145,7 @@ class CoordHook(BaseHook):
                 with self._while_waiting(client, handle):
                     grant = self._acquire_and_log_wait(handle, timeout)
             if grant is None:
-                raise TimeoutError(f"the lock {name} was not free within {timeout} s")
+                raise TimedOut(f"the lock {name} was not free within {timeout} s")
             self.log.info("took %s, with token %d", escaped(name), grant.token)
             with contextlib.ExitStack() as leaving:
                 leaving.push(handle)

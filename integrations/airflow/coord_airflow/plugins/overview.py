@@ -86,7 +86,7 @@ async def _list_resources(client: "AsyncClient", prefix: str, kind: str, overvie
     if listing.next is not None:
         overview.incomplete.add(kind)
         rows |= {row.path: row for row in (await client.list_locks(prefix, kinds=(kind,), contended=True)).rows}
-    namespace = client.full_path("/x").removesuffix("/x")
+    namespace = client.namespace
     resources = []
     for path, row in rows.items():
         name = path.removeprefix(namespace)

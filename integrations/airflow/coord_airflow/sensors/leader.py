@@ -418,7 +418,10 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     async def _withdraw_candidacy(self, client: "AsyncClient", session: TaskSession) -> None:
         """End the candidacy when the client is closed, unless another sensor of the DAG run has already passed."""
-        await client.wait_connected(client.url.timeout_ms / 1000)  # closing the client ends its session only after it has connected
+        from coord_core.client.for_plugins import core_of  # it loads the client, which a DAG file must not
+
+        # Closing the client ends its session only after it has connected.
+        await client.wait_connected(core_of(client).url.timeout_ms / 1000)
         if self.scope == "dag_run" and await client.lock(session.name).holder() is not None:
             await client.hand_off(self._hold_s())
 

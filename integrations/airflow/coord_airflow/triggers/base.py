@@ -27,6 +27,7 @@ from airflow.triggers.base import BaseTrigger, TriggerEvent
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession
 from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
+from coord_core.client.for_plugins import core_of
 from coord_core.text import escape_log
 
 _T = TypeVar("_T")
@@ -123,7 +124,7 @@ class SessionTrigger(BaseTrigger):
     async def cleanup(self) -> None:
         """Hand the session off to the next triggerer.  After an event or `on_kill` there is nothing left to do."""
         client, waiting = self._client, self._waiting
-        if client is not None and not client.is_over():
+        if client is not None and not core_of(client).is_over():
             with contextlib.suppress(CoordError):
                 await client.hand_off(self.ttl)
             await client.abandon()

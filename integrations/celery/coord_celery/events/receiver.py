@@ -15,6 +15,7 @@ from coord_celery.events.calling import run_to_end
 from coord_celery.events.records import Event, decode_strictly
 from coord_celery.events.settings import EventsSettings
 from coord_core.client.for_plugins import From
+from coord_core.errors import TimedOut
 
 logger = logging.getLogger("coord.celery")
 
@@ -76,6 +77,6 @@ class TopicReceiver(EventReceiver):  # type: ignore[misc]
             if messages:
                 last = time.monotonic()
             elif timeout is not None and time.monotonic() - last >= timeout:
-                raise TimeoutError(f"no event for {timeout:g} s")
+                raise TimedOut(f"no event for {timeout:g} s")
             else:
                 time.sleep(_POLL_S)

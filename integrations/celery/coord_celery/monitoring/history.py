@@ -21,6 +21,7 @@ from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details, Lim
 from coord_celery.events.records import GAP
 from coord_celery.monitoring.task_info import TaskInfo
 from coord_core import AsyncDistributedTopic
+from coord_core.client.for_plugins import fetch_records
 from coord_core.protocol.topics import LATEST
 
 #: How many events a new index reads, and how many tasks it keeps.  The tasks that ended first are dropped first.
@@ -183,7 +184,7 @@ class History:
 
         Returns the fraction of the events that is read: 1 if the index is up to date.  Raises the errors of the topic.
         """
-        state = await topic.fetch(LATEST, None, 1)
+        state = await fetch_records(topic, LATEST, 1)
         start = max(state.earliest, state.end - EVENTS_MAX)
         # Rebuild the index after a gap in the events, or tasks whose last event was missed would seem to be running.
         if state.topic != self._number or self._next < start:
@@ -207,7 +208,9 @@ class History:
         """Return the events of a task that the topic still has, in the order of their times."""
         offsets = list(self.tasks[task_id].offsets) if task_id in self.tasks else []
         events = list[FullEvent]()
-        for offset, fetched in zip(offsets, await asyncio.gather(*(topic.fetch(each, None, 1) for each in offsets)), strict=True):
+        for offset, fetched in zip(
+            offsets, await asyncio.gather(*(fetch_records(topic, each, 1) for each in offsets)), strict=True
+        ):
             for record in fetched.records:
                 if record.offset == offset and (event := _parse_event(record.payload, _decode_full)) is not None:
                     event.timestamp = _time_of(event, time() - (fetched.time_ms - record.time_ms) / 1000)
@@ -217,7 +220,7 @@ class History:
 
     async def _fetch_events(self, topic: AsyncDistributedTopic) -> None:
         while True:
-            fetched = await topic.fetch(self._next, None, _BATCH)
+            fetched = await fetch_records(topic, self._next, _BATCH)
             if fetched.topic != self._number:
                 self._reset(fetched.topic, fetched.earliest)
                 return

@@ -115,7 +115,7 @@ class Monitor:
         snapshot, schedules = await asyncio.gather(take_snapshot(client, path), read_schedules(client, f"{path}/celery/beat/"))
         for other in (other for other in projects.schedules if _namespace_of(other, projects) == path):
             schedules += [each for each in await read_schedules(client, other) if each.path == other and each.entries]
-        found, base = Namespace(snapshot, schedules), client.url.namespace
+        found, base = Namespace(snapshot, schedules), client.namespace
         topics = {topic for topic in projects.topics if _namespace_of(topic, projects) == path}
         topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
         # Keep the topics of workers that have exited.  A topic that a visitor has only typed into a URL has no workers, and is not
@@ -129,7 +129,7 @@ class Monitor:
         return found
 
     async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:
-        topic, place = client.topic(path), (client.url.namespace + found.path, client.url.namespace + path)
+        topic, place = client.topic(path), (client.namespace + found.path, client.namespace + path)
         if (status := await topic.info()) is None:
             self._histories.pop(place, None)
             return

@@ -41,7 +41,7 @@ async def find_projects(client: AsyncClient) -> Projects:
         _sample_values(client),
         client.topics("/", _LISTED_MAX),
     )
-    paths = [row.path.removeprefix(client.url.namespace) for row in (*others.rows, *values)] + [topic.path for topic in topics]
+    paths = [row.path.removeprefix(client.namespace) for row in (*others.rows, *values)] + [topic.path for topic in topics]
     namespaces = sorted({"", *(found[1] or found[2] or "" for path in paths if (found := _PLUGIN_PATH.fullmatch(path)))})
     schedules = {found[1] for path in paths if (found := _SCHEDULE_PATH.fullmatch(path)) and "/celery/beat/" not in path}
     all_topics = frozenset(topic.path for topic in topics)

@@ -65,7 +65,7 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     values = await values_at(client, [path for path, row in rows.items() if row.kind == "value" and _SHARD_PATH.fullmatch(path)])
     # Parse in a thread: thousands of entries take seconds, and meanwhile a console has to renew leases.
     shards = {path: value.value for path, value in values.items()}
-    entries = await asyncio.to_thread(_entries_in, shards, client.url.namespace) if shards else {}
+    entries = await asyncio.to_thread(_entries_in, shards, client.namespace) if shards else {}
     found = []
     for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
         row = rows.get(path)

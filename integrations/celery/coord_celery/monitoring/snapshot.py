@@ -16,7 +16,7 @@ from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
 from coord_core import AsyncClient, ParkedKeyStatus, ParkingStatus, Versioned, errors
-from coord_core.client.for_plugins import fetch_pause_left_s
+from coord_core.client.for_plugins import core_of, fetch_pause_left_s
 from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import ListedLock, LockParty
 from coord_core.protocol.parking import PIECES_NAMED_MAX
@@ -181,7 +181,7 @@ async def listed(client: AsyncClient, prefix: str, kinds: Sequence[str], snapsho
     listing = await client.list_locks(prefix, limit=READ_MAX, kinds=kinds)
     if snapshot is not None and listing.next is not None:
         snapshot.is_cut = True
-    return {row.path.removeprefix(client.url.namespace): row for row in listing.rows}
+    return {row.path.removeprefix(client.namespace): row for row in listing.rows}
 
 
 async def values_at(client: AsyncClient, places: Sequence[str]) -> dict[str, Versioned]:
@@ -200,9 +200,7 @@ async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Rese
     while is_first or after is not None:
         listing = await client.list_locks(prefix, limit=_CONCURRENT_MAX, after=after, kinds=("value",))
         after, is_first = listing.next, False
-        for each in _parse_reservations(
-            await values_at(client, [row.path.removeprefix(client.url.namespace) for row in listing.rows])
-        ):
+        for each in _parse_reservations(await values_at(client, [row.path.removeprefix(client.namespace) for row in listing.rows])):
             yield each
 
 
@@ -244,7 +242,7 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, found: Snapshot) -
         remaining -= wanted[-1][1]
 
     async def read(key: ParkedKeyStatus, count: int) -> None:
-        lock = key.lock.removeprefix(client.url.namespace)
+        lock = key.lock.removeprefix(client.namespace)
         gate = found.gates.setdefault(lock, Gate(lock))
         gate.unnamed += key.waiting - count + (key.called if status.consumer is None else 0)
         gate.called += key.called
@@ -276,7 +274,7 @@ async def _read_locks_and_limits(client: AsyncClient, found: Snapshot) -> None:
     found.holdings.pop("", None)
     shared = [path for path in found.gates if paths.resource_at(path) is None][:_CONCURRENT_MAX]
     for listing in await asyncio.gather(*(client.list_locks(path, limit=1, kinds=_LOCK_KINDS) for path in shared)):
-        rows |= {path: row for row in listing.rows if (path := row.path.removeprefix(client.url.namespace)) in found.gates}
+        rows |= {path: row for row in listing.rows if (path := row.path.removeprefix(client.namespace)) in found.gates}
     for path, row in rows.items():
         if not paths.is_internal(path):
             found.gates[path] = (found.gates.get(path) or Gate(path)).with_holders(row)
@@ -291,7 +289,7 @@ async def _read_holders(client: AsyncClient, path: str) -> Sequence[LockParty | 
 
 async def _read_older_workers(client: AsyncClient, path: str, found: Snapshot) -> None:
     """Read the workers from the lock that workers of all releases hold or wait for."""
-    state = await client.lock_state(path, WORKERS_MAX)
+    state = await core_of(client).lock_state(path, WORKERS_MAX)
     found.workers += (Worker(_app_of(path), party.owner) for party in (state.holder, *state.waiters) if party is not None)
 
 

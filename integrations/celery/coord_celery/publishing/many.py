@@ -30,6 +30,7 @@ from coord_celery.reservations import read_first
 from coord_celery.reservations.reservation import KeyReserved, QueuedTask, give_up, now_or_later, wait_for_writes, write
 from coord_celery.running.run_state import Guarded
 from coord_core import errors
+from coord_core.client.for_plugins import gather
 
 #: How many keys are reserved before their messages are sent.
 BATCH_CALLS = 100
@@ -125,8 +126,8 @@ def _reserve_keys(prepared: list[PreparedCall]) -> None:
         return  # each call then tries to reserve its key separately, and applies `on_unavailable`
     for call, _ in firsts.values():
         call.shared = errors.OutcomeUnknown("the publisher was interrupted")
-    answers = client.gather(
-        lambda each: [write(each.value(path), 0, call.wanted.instead(None), lock) for path, (call, lock) in firsts.items()]
+    answers = gather(
+        client, lambda each: [write(each.value(path), 0, call.wanted.instead(None), lock) for path, (call, lock) in firsts.items()]
     )
     for (path, (call, _)), answer in zip(firsts.items(), answers, strict=True):
         call.shared = KeyReserved(Reservation(path, answer)) if isinstance(answer, int) else answer
@@ -156,7 +157,7 @@ def _delete_reservations(link: AppLink, numbers: dict[str, str]) -> None:
     """Give up the reservations at these paths that belong to the messages with these numbers."""
     client = link.client()
     wait_for_writes(client, next(iter(numbers)))
-    values = client.gather(lambda each: [each.value(path).get() for path in numbers])
+    values = gather(client, lambda each: [each.value(path).get() for path in numbers])
     own = {}
     for (path, number), present in zip(numbers.items(), values, strict=True):
         if isinstance(present, errors.RequestError) or present is None:
@@ -165,4 +166,4 @@ def _delete_reservations(link: AppLink, numbers: dict[str, str]) -> None:
             raise present
         if (queued := QueuedTask.decode(present.value)) is not None and queued.number == number:
             own[path] = present.version, queued
-    read_first.without_errors(client.gather(lambda each: [give_up(each.value(path), *found) for path, found in own.items()]))
+    read_first.without_errors(gather(client, lambda each: [give_up(each.value(path), *found) for path, found in own.items()]))

@@ -13,6 +13,7 @@ from typing import Any
 
 from coord_celery.revoked import record_path
 from coord_core import Client, Versioned
+from coord_core.client.for_plugins import core_of, gather
 from coord_core.protocol.locks import LockInfo, LockState
 from coord_core.protocol.unions import Query
 from coord_core.protocol.values import ValueGet, ValueState
@@ -41,7 +42,7 @@ class Reads:
 
     def lock(self, path: str) -> LockState:
         state: LockState | None = self._prefetched.pop(path, None)
-        return state or without_errors(self._client.gather(lambda each: [each.lock_state(path, 0)]))[0]
+        return state or without_errors(gather(self._client, lambda each: [core_of(each).lock_state(path, 0)]))[0]
 
 
 #: Cache by reservation path: the id of the task that last had the key ("" if unknown), and whether that task was queued.
@@ -72,7 +73,9 @@ def reads_for(client: Client, reservation: str, lock: str | None) -> Reads:
     if lock is not None and not was_queued:
         queries[lock] = partial(LockInfo, waiters_max=0)
     # Use the driver directly: each call of a handle would be a task of the event loop, which makes a duplicate 10% slower.
-    answers = client.gather(lambda each: [each.driver().ask(query(each.full_path(path))) for path, query in queries.items()])
+    answers = gather(
+        client, lambda each: [core_of(each).driver().ask(query(core_of(each).full_path(path))) for path, query in queries.items()]
+    )
     return Reads(client, dict(zip(queries, without_errors(answers), strict=True)))
 
 

@@ -1,0 +1,64 @@
+"""Fills the arguments of a call into the path of a decorator, such as "/reports/{day}" or "/orders/{order.id}".
+
+Every process must get the same path for the same argument, and an argument must stay within one part of the path.  So only values
+with a stable text are taken, and the text is percent-encoded.
+"""
+
+import datetime
+import inspect
+import numbers
+import re
+import string
+from collections.abc import Callable
+from enum import Enum
+from pathlib import PurePath
+from typing import Any
+from urllib.parse import quote
+from uuid import UUID
+
+from coord_core.client.arguments import short_repr
+from coord_core.errors import InvalidRequest
+
+#: A field as `str.format` has them: the parameter, its attributes and items, a conversion, and a format.  Other braces are literal.
+_FIELD = re.compile(r"\{(?P<field>(?P<parameter>\w*)(?:\.\w+|\[[^][{}]+\])*)(?P<conversion>!\w)?(?::(?P<format>[^{}]*))?\}")
+_STABLE_TYPES = (str, numbers.Number, datetime.date, datetime.time, UUID, PurePath, Enum, type(None))
+
+
+class PathTemplate:
+    """The path of a decorator that has fields."""
+
+    def __init__(self, path: str, function: Callable[..., Any]) -> None:
+        self._path = path
+        self._signature = inspect.signature(function)
+        for found in _FIELD.finditer(path):
+            if found["conversion"] or found["parameter"] not in self._signature.parameters:
+                names = ", ".join(self._signature.parameters) or "it has none"
+                raise InvalidRequest(
+                    f"{found[0]} in {path} is no parameter of {short_repr(function)} ({names}): correct it, or if the braces are "
+                    "part of the name, use `with` inside the function",
+                    field="path",
+                )
+
+    @classmethod
+    def of(cls, path: str, function: Callable[..., Any]) -> "PathTemplate | None":
+        """Return None if the path has no fields.  Raises `InvalidRequest` if a field names no parameter of the function."""
+        return cls(path, function) if _FIELD.search(path) else None
+
+    def path_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return the path for a call.  Raises `InvalidRequest`, and `TypeError` if the function takes other arguments."""
+        call = self._signature.bind(*args, **kwargs)
+        call.apply_defaults()
+        return _FIELD.sub(lambda found: self._text_of(found, call.arguments), self._path)
+
+    def _text_of(self, found: re.Match[str], arguments: dict[str, Any]) -> str:
+        try:
+            value, _ = string.Formatter().get_field(found["field"], (), arguments)
+            if isinstance(value, _STABLE_TYPES):
+                return quote(format(value, found["format"] or ""), safe="", errors="surrogateescape")
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise InvalidRequest(f"{found[0]} in {self._path} cannot be filled in: {error!r}", field="path") from error
+        raise InvalidRequest(
+            f"{found[0]} in {self._path} is of type {type(value).__name__}, whose text may differ between processes: use a string, "
+            f"a number, a date, a UUID or a path, or name an attribute, as in {{{found['field']}.id}}",
+            field="path",
+        )

@@ -1,0 +1,99 @@
+"""`Handle`: the base class of what a client returns for a path, such as a lock, a value or a topic.
+
+A handle remembers the call that has made it, its `Recipe`.  Repeating that call gives a handle with the same settings that holds
+nothing.  That is how a handle goes on in a forked child, is pickled, and is made for each path of a decorator (ADR 96).
+"""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self, TypeVar, cast
+
+from coord_core.client.token import refuse_pickling
+from coord_core.system import forks
+
+if TYPE_CHECKING:
+    from coord_core.client.core import Core
+
+F = TypeVar("F", bound=Callable[..., "Handle"])
+
+
+class Recipe(NamedTuple):
+    """The call that has made a handle."""
+
+    #: A client, or another handle.
+    maker: Any
+    method: str
+    #: The arguments, without the path.
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+def makes_handle(method: F) -> F:
+    """Decorate a method that returns a new handle: one of a client, whose first argument is the path, or one of a handle."""
+
+    @wraps(method)
+    def make(maker: Any, /, *args: Any, **kwargs: Any) -> Handle:
+        handle = method(maker, *args, **kwargs)
+        if not isinstance(maker, Handle):
+            args = args[1:]
+            kwargs.pop("path", None)
+        handle._recipe = Recipe(maker, method.__name__, args, kwargs)
+        return handle
+
+    return cast(F, make)
+
+
+def _repeat(recipe: Recipe, path: str) -> Any:
+    """Make the handle of a recipe again, for `path`."""
+    maker, method, args, kwargs = recipe
+    if isinstance(maker, Handle):
+        return getattr(maker if maker.path == path else maker._copy_for(path), method)(*args, **kwargs)
+    return getattr(maker, method)(path, *args, **kwargs)
+
+
+class Handle:
+    """A resource at one path, as one client uses it."""
+
+    #: None: the client has made this handle for its own use.  It stays in its process.
+    _recipe: Recipe | None = None
+    #: The private attributes that a forked child keeps.  It also keeps the public ones.
+    _KEPT_AFTER_FORK: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, client: "Core", path: str) -> None:
+        self.path = path
+        self._core: Core = getattr(client, "_core", client)  # the released constructors take an `AsyncClient`, too
+        self._full_path = client.url.namespace + path
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._follow_fork()
+        if self._recipe is None or self._is_in_use():
+            refuse_pickling(f"a handle of {self.path} that is in use", "pass a new handle")
+        return _repeat, (self._recipe, self.path)
+
+    @property
+    def _client(self) -> "Core":
+        """The client in this process."""
+        if self._core.fork_generation != forks.generation():
+            self._follow_fork()
+        return self._core
+
+    def _follow_fork(self) -> None:
+        """In a forked child, start afresh with the child's session.
+
+        `_client` does it.  Call this in a method that uses other private attributes first, such as the owner.
+        """
+        if self._recipe is not None and self._core.here() is not self._core:
+            with forks.lock():
+                if self._core.here() is not self._core:
+                    forks.keep(vars(self).copy())
+                    fresh = vars(_repeat(self._recipe, self.path))
+                    vars(self).update({key: fresh[key] for key in fresh if key[0] == "_" and key not in self._KEPT_AFTER_FORK})
+
+    def _copy_for(self, path: str) -> Self:
+        """Return a new handle with the same settings.  Raises `InvalidRequest` if the path is not valid."""
+        assert self._recipe is not None
+        return cast(Self, _repeat(self._recipe, path))
+
+    def _is_in_use(self) -> bool:
+        """Return whether this handle holds something, waits, or has listeners.  A copy would lack that."""
+        return False
