@@ -65,7 +65,7 @@ async def test_nothing_of_a_client_can_be_pickled_or_copied_with_its_token(kind:
     await shell.go(client.wait_connected, TIMEOUT_S)
     thing = HANDLES[kind](client) if kind in HANDLES else await shell.go(RESULT_CALLS[kind](client))
     for take in (pickle.dumps, copy.deepcopy):
-        with pytest.raises(TypeError, match="^coord: .* cannot be pickled or copied: "):
+        with pytest.raises(TypeError, match=r"^coord: .* cannot be pickled or copied: "):
             take(thing)
     for part in parts_of(thing):
         name = f"{type(part).__module__}.{type(part).__qualname__}"
