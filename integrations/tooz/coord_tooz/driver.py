@@ -73,8 +73,7 @@ class CoordDriver(coordination.CoordinationDriverCachedRunWatchers):
     # --- starting and stopping ---------------------------------------------------------------------------------------------------
 
     def _start(self) -> None:
-        # Connect here, not in `__init__`: a service may fork after it creates its coordinator, and a client does not survive a
-        # fork.
+        # Connect here, not in `__init__`: a service may fork after it creates its coordinator.
         client = coord_core.connect(self._url, label=self._label)
         try:
             with translating_errors():
