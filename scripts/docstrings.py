@@ -57,7 +57,9 @@ def _markdown(path: str) -> str:
     text = _SECTION.sub(lambda found: _section(found[1], found[2]), _ARGUMENT.sub("\n- ", text))
     if thing.is_class:
         text += _attributes(path)
-    return _CODE.sub(lambda found: _link(found[1], thing, path) if found[1] else found[0], text)
+    text = _CODE.sub(lambda found: _link(found[1], thing, path) if found[1] else found[0], text)
+    module = path.rpartition(".")[0]
+    return f"In `{module}`.\n\n{text}" if path in _listed() and "." in module else text
 
 
 def _text_of(thing: Any) -> str:

@@ -53,10 +53,9 @@ def _python_page(page: Page) -> str:
 
 
 def _entry(path: str, members: list[str]) -> Iterator[str]:
-    module, _, name = path.rpartition(".")
+    name = path.rpartition(".")[2]
     is_error = find(path).is_class and any(base.name == "CoordError" for base in find(path).mro())
-    heading = path if "." in module else name
-    yield _directive(path, heading=heading, toc_label=name, merge_init_into_class="__init__" in members, show_bases=is_error)
+    yield _directive(path, merge_init_into_class="__init__" in members, show_bases=is_error)
     for method in methods(path, members):
         yield _directive(f"{path}.{method}", heading=f"{name}.{method}", toc_label=method, heading_level=3)
 

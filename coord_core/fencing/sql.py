@@ -68,6 +68,7 @@ class SqlFences:
     """
 
     def __init__(self, table: str = "coord_fences", *, schema: str | None = None, metadata: sa.MetaData | None = None) -> None:
+        #: The SQLAlchemy `Table` that stores the tokens.
         self.table = sa.Table(
             table,
             sa.MetaData() if metadata is None else metadata,

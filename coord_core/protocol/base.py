@@ -45,7 +45,9 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
 class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The process that sends a request.  Information for people: nothing depends on it."""
 
+    #: The name of its machine.
     host: str
+    #: Its process id on that machine.
     pid: int
     #: Free text: a task id, a command line.  At most 512 bytes.
     label: str = ""

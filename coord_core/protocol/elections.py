@@ -17,8 +17,11 @@ class Candidate(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     #: The candidate's id, or LEAVING for a leader that has to step down.
     candidate: CandidateId
+    #: The id of its session.
     session: SessionId
+    #: The id of its process's part of that session.
     attachment: AttachmentId
+    #: Its host, process id and label.
     owner: Owner
     #: The epoch in which this candidate leads.  0 if it is not the leader.
     epoch: Epoch

@@ -24,8 +24,11 @@ HELD_NAMED_MAX = 3
 class LockParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A holder of a lock, or a client that waits for a lock or at a barrier."""
 
+    #: The id of its session.
     session: SessionId
+    #: The id of its process's part of that session.
     attachment: AttachmentId
+    #: Its host, process id and label.
     owner: Owner
     #: Milliseconds of cluster time since the grant (holder) or the request (waiter).
     since_ms: int

@@ -52,12 +52,17 @@ class ReadWriteInfo(QueryStruct, frozen=True, tag=62):
 class ReadWriteParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A reader or writer that holds a read-write lock, or waits for it."""
 
+    #: The id of its session.
     session: SessionId
+    #: The id of its process's part of that session.
     attachment: AttachmentId
+    #: Its host, process id and label.
     owner: Owner
     #: Milliseconds of cluster time since the grant or the request.
     since_ms: int
+    #: The fencing token of its grant.
     token: FencingToken
+    #: True for a writer, False for a reader.
     writes: bool
     #: True while its session is being ended, and the cluster waits for its work to stop.
     dismissed: bool = False

@@ -78,12 +78,17 @@ class SemaphoreInfo(QueryStruct, frozen=True, tag=22):
 class SemaphoreParty(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A holder of permits, or a client that waits for them."""
 
+    #: The id of its session.
     session: SessionId
+    #: The id of its process's part of that session.
     attachment: AttachmentId
+    #: Its host, process id and label.
     owner: Owner
     #: Milliseconds of cluster time since the grant or the request.
     since_ms: int
+    #: The fencing token of its grant.
     token: FencingToken
+    #: How many permits it holds or waits for.
     permits: int
     #: The sort key that a waiter has passed as `order`.
     order: float | None = None
