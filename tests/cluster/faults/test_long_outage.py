@@ -17,13 +17,13 @@ TTL_S = 15
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("fault", "nodes"), [("kill", (1, 2)), ("pause", (1, 2, 3))])
+@pytest.mark.parametrize(("fault", "nodes"), [("kill", (1, 2)), ("pause", (0, 1, 2))])
 def test_exactly_one_standby_of_each_kind_works_after_the_outage(fault, nodes, tmp_path):
     def workers(kind):
         return [int(line) for line in (tmp_path / kind).read_text().split()]
 
     def waiting():
-        return sorted(row.waiting for row in client.list_locks(kinds=("lock", "semaphore", "election")).rows)
+        return sorted(row.waiters_total for row in client.list_locks(kinds=("lock", "semaphore", "election")).rows)
 
     script, processes = Path(__file__).parents[1] / "standby.py", {}
     with RealCluster(3) as cluster:
