@@ -59,7 +59,6 @@ ELSEWHERE = {
     "logging_level",  # a setting of Airflow
     "max_active_runs",
     "on_failure_fail_dagrun",
-    "post_fork",
     "start_from_trigger",  # an attribute in Airflow
     "synchronous_mode",  # a setting of Patroni
     "your_metadata",

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from coord_core import Client
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
 from tests.support.dev_cluster import without_waiting_notes
@@ -130,7 +131,7 @@ class Reader:
         for terminal in reversed(self._terminals.values()):
             terminal.interrupt()
         for thing in self.names.values():
-            if hasattr(thing, "wait_connected") and not isinstance(thing, type):
+            if isinstance(thing, Client):
                 thing.close()
 
     def _substitute_local_values(self, text: str) -> str:
