@@ -17,9 +17,8 @@ DEPLOY_TOOLS := build/deploy-tools
 DEPLOY_PINS  := constraints/deploy.txt
 BUILDER      := build/builder
 
-# The client of Amazon SQS, and moto, which imitates it.  Only slow tests use this folder.
-SQS_PACKAGES := build/sqs
-SQS_PINS     := constraints/sqs.txt
+# Packages that only slow tests use: the client of Amazon SQS with moto, which imitates it; web servers and task queues.
+SLOW_PACKAGES := build/sqs/.installed build/frameworks/.installed
 
 # Of the tests of users' programs, these tell most about nodes on a database: failovers, processes that are killed, and topics.
 ON_DATABASE := tests/client/test_cluster.py tests/client/resources/test_topics.py tests/cli/commands/test_lock.py tests/coord_celery/worker/test_worker.py
@@ -75,9 +74,9 @@ $(DEPLOY_TOOLS)/.installed: $(DEPLOY_PINS) scripts/helm.py
 	$(DEPLOY_TOOLS)/bin/python scripts/helm.py $(DEPLOY_TOOLS)/bin/helm
 	@touch $@
 
-$(SQS_PACKAGES)/.installed: $(STAMP) $(SQS_PINS)
-	rm -rf $(SQS_PACKAGES)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --target $(SQS_PACKAGES) --requirement $(SQS_PINS)
+$(SLOW_PACKAGES): build/%/.installed: $(STAMP) constraints/%.txt
+	rm -rf $(@D)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --target $(@D) --requirement constraints/$*.txt
 	@touch $@
 
 setup: $(STAMP) ## create the virtual environment
@@ -141,7 +140,7 @@ test-all: ## run all other tests, which are the targets from here to mutants; so
 GO_ON  := || failed=1;
 RESULT := [ -z "$$failed" ]
 
-test-slow: setup-more $(SQS_PACKAGES)/.installed ## run the tests that are marked as slow
+test-slow: setup-more $(SLOW_PACKAGES) ## run the tests that are marked as slow
 	$(PYTEST) $(PARALLEL) $(SLOW) --ignore tests/deploy/test_kubernetes.py  # test-deploy runs this file
 
 test-slow-airflow: deps-more $(AIRFLOW_STAMP) ## the same for the Airflow provider

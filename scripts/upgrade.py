@@ -18,6 +18,7 @@ PINS = {
     ],
     "airflow-2.txt": ["pyproject.toml", "constraints/airflow-2.in", "--constraint", "constraints/airflow.in"],
     "deploy.txt": ["constraints/deploy.in"],
+    "frameworks.txt": ["constraints/frameworks.in", "--constraint", "constraints/dev.txt"],
     "sqs.txt": ["constraints/sqs.in", "--constraint", "constraints/dev.txt"],
 }
 

@@ -140,8 +140,8 @@ def lock(
     `coord locks why NAME` shows the last run.
 
     To rerun a job by hand, leave out --once-per.  With it, the rerun starts a new period, which can make the next scheduled run be
-    skipped; `coord locks forget NAME` ends that period.  A skip prints a warning if the last run is two hours or half a period ago,
-    unless another call was skipped within the last tenth of the period.
+    skipped; `coord locks forget NAME` ends that period.  A skip prints a warning if the last run ended over two hours or half a
+    period ago, unless another call was skipped within the last tenth of the period.
 
     With -N, up to N commands run at a time.  Use the same N everywhere: the first command sets the limit.
 
