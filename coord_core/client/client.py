@@ -33,6 +33,7 @@ from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime.driver import Lease, asyncio_loop
 from coord_core.client.runtime.url_check import two_clusters
 from coord_core.client.token import refuse_pickling
+from coord_core.client.tricks.coroutines import mark_for_asyncio
 from coord_core.client.url import ClientUrl, hides_url
 from coord_core.client.view import SessionView
 from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
@@ -444,3 +445,7 @@ def connect_async(url: str, *, label: str = "") -> AsyncClient:
         InvalidUrl: The URL is not valid; the message names the part.
     """
     return AsyncClient(url, label=label)
+
+
+# Released programs treat it as a coroutine function: `mock.patch`, for example, then makes a mock that can be awaited.
+mark_for_asyncio(connect_async)

@@ -110,6 +110,8 @@ class Core(forks.PerProcess):
         #: The consumer groups of which this client is the exclusive consumer, as far as it knows. The key is the path and the group
         #: name.
         self.claimed: dict[tuple[str, str], OwnClaim] = {}
+        # Those of them that have ended with an earlier session.
+        self._lost_claims: set[OwnClaim] = set()
         #: Maps a path and a consumer group name to the state that this client's consumers of that group share.
         self.sharing: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
         #: The read-write lock grants of each task or thread in this session, by full path and `callers.job_of`.
@@ -256,7 +258,7 @@ class Core(forks.PerProcess):
         return session is not None and session.session_id is not None and bool(session.holders() or self.claimed or self._detached)
 
     def _holds_more_than_grants(self) -> bool:
-        return bool(self.claimed) or any(role._is_held() for role in self.roles)
+        return not self._lost_claims.issuperset(self.claimed.values()) or any(role._is_held() for role in self.roles)
 
     def close_when_idle(self) -> None:
         """Close in the background, as soon as the session is not in use.  The garbage collector calls this, on any thread."""
@@ -450,6 +452,7 @@ class Core(forks.PerProcess):
     def _notify_state_change(self, change: StateChange) -> None:
         if change.state is SessionState.LOST:
             self.reads_writes.clear()
+            self._lost_claims = set(self.claimed.values())
             if self._driver is not None:
                 self._driver.work.discard_lost()
         for listener in self.session._state_listeners():

@@ -21,7 +21,8 @@ from coord_core.errors import InvalidRequest
 
 #: A field as `str.format` has them: the parameter, its attributes and items, a conversion, and a format.  Other braces are literal.
 _FIELD = re.compile(r"\{(?P<field>(?P<parameter>\w*)(?:\.\w+|\[[^][{}]+\])*)(?P<conversion>!\w)?(?::(?P<format>[^{}]*))?\}")
-_STABLE_TYPES = (str, numbers.Number, datetime.date, datetime.time, UUID, PurePath, Enum, type(None))
+#: Equal values of these types have the same text.  Those of other numbers need not, such as 1.0 and 1.00, unless there is a format.
+_STABLE_TYPES = (str, numbers.Integral, datetime.date, datetime.time, UUID, PurePath, type(None))
 
 
 class PathTemplate:
@@ -53,12 +54,16 @@ class PathTemplate:
     def _text_of(self, found: re.Match[str], arguments: dict[str, Any]) -> str:
         try:
             value, _ = string.Formatter().get_field(found["field"], (), arguments)
-            if isinstance(value, _STABLE_TYPES):
+            if isinstance(value, Enum):  # a task that gets it through a queue has only its value
+                value = value.value
+            if isinstance(value, datetime.datetime) and value.tzinfo is not None and not found["format"]:
+                value = value.astimezone(datetime.UTC)
+            if isinstance(value, _STABLE_TYPES) or (isinstance(value, numbers.Number) and found["format"]):
                 return quote(format(value, found["format"] or ""), safe="", errors="surrogateescape")
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidRequest(f"{found[0]} in {self._path} cannot be filled in: {error!r}", field="path") from error
         raise InvalidRequest(
             f"{found[0]} in {self._path} is of type {type(value).__name__}, whose text may differ between processes: use a string, "
-            f"a number, a date, a UUID or a path, or name an attribute, as in {{{found['field']}.id}}",
+            "an integer, a date, a UUID or a path, or name an attribute or a format, as in {order.id} or {price:.2f}",
             field="path",
         )

@@ -2,8 +2,10 @@
 
 import asyncio
 import datetime
+import enum
 import random
 import uuid
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import unquote
@@ -37,6 +39,9 @@ def path_of(path, *args, **kwargs):
         ("/{first}", Path("/in/\udcff é.csv"), "/%2Fin%2F%FF%20%C3%A9.csv"),
         ("/{first.id}-{first.tags[kind]}", SimpleNamespace(id=uuid.UUID(int=1), tags={"kind": None}), f"/{uuid.UUID(int=1)}-None"),
         ("/{first:%Y/%m}", datetime.date(2026, 1, 2), "/2026%2F01"),
+        ("/{first}", enum.Enum("Region", {"EU": "eu"}, type=str).EU, "/eu"),
+        ("/{first:.2f}", Decimal("1.0"), "/1.00"),
+        ("/{first}", datetime.datetime.fromisoformat("2026-01-02T03:00+01:00"), "/2026-01-02%2002%3A00%3A00%2B00%3A00"),
         ('/{"a": 1}/{first}', 1, '/{"a": 1}/1'),
     ],
 )
@@ -52,7 +57,7 @@ def test_different_texts_get_different_parts():
         assert unquote(part) == text
 
 
-@pytest.mark.parametrize("value", [object(), {1, 2}, [1], b"bytes"])
+@pytest.mark.parametrize("value", [object(), {1, 2}, [1], b"bytes", 1.0, Decimal("1.00")])
 def test_value_whose_text_may_differ_between_processes_is_refused(value):
     with pytest.raises(InvalidRequest, match="may differ between processes"):
         path_of("/{first}", value)

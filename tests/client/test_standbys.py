@@ -3,12 +3,16 @@
 import asyncio
 import pickle
 import threading
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
-from coord_core import CoordError, Detached, LeadershipLost, LostError, TimedOut
+from coord_core import CoordError, Detached, LeadershipLost, LostError, TimedOut, Unavailable
+from coord_core.client.resources import leadership
 from tests.client.shells import ASYNC_ONLY, AsyncShell
 from tests.support.fake_cluster import TIMEOUT_S
+from tests.support.waiting import until_async
 
 #: By kind: the context manager that waits, and a handle with the call that lists those who wait.
 WAITS = {
@@ -88,6 +92,33 @@ async def test_wait_fails_if_anything_is_lost_with_the_session(node, shell, kind
     await shell.go(holder.end_session, await waiting_session(shell, holder, kind), force=True)
     with pytest.raises(LostError):
         await waiting
+
+
+@ASYNC_ONLY
+async def test_wait_for_a_leadership_fails_if_a_lock_is_lost_between_two_attempts(fake, shell, monkeypatch):
+    client = shell.connect(fake.addresses)
+    grant, election = await client.lock("/held").acquire(), client.election("/x")
+
+    async def lose_the_session(_):
+        monkeypatch.undo()
+        fake.lose(grant.session_id)
+        await until_async(lambda: client.session.loss)
+
+    monkeypatch.setattr(election, "enter", Mock(side_effect=Unavailable("no leader")))
+    monkeypatch.setattr(leadership, "asyncio", Mock(wraps=asyncio, sleep=lose_the_session))
+    with pytest.raises(LostError):
+        await shell.inside(election.lead(), print)
+
+
+async def test_consumer_group_of_an_earlier_session_does_not_fail_a_wait(node, shell):
+    holder, standby = await start_holder(shell, node, "lock"), shell.connect(node)
+    await shell.go_in_turn(partial(standby.topic("/held").publish, b""), HOLDINGS["consumer group"](standby))
+    await shell.go(holder.end_session, standby.session.session_id, force=True)
+    await shell.retry(standby.counter("/any").add)
+    waiting = asyncio.ensure_future(shell.inside(standby.lock("/x"), print))
+    await shell.go(holder.end_session, await waiting_session(shell, holder, "lock"), force=True)
+    await shell.go(holder.close)
+    await waiting
 
 
 async def test_wait_for_a_periodic_run_fails_if_a_lock_is_lost_and_can_be_cancelled(node, shell):
@@ -173,18 +204,32 @@ async def test_next_candidate_leads_only_when_the_body_of_the_resigned_leader_ha
     assert await shell.go(standby.wait_elected)
 
 
-async def test_leader_can_resign_in_its_own_body(node, shell):
+async def test_leader_that_resigns_in_its_own_body_is_replaced_only_at_its_end(node, shell):
+    """The call may come from a signal handler, in the middle of a step."""
     election = shell.connect(node).election("/x")
 
     def blocking():
-        election.resign()
-        return election.leader()
+        with election.lead() as leading:
+            election.resign()
+            election.resign()
+            return leading.is_leader_locally(), election.is_leader(leading.epoch)
 
     async def asynchronous():
-        await election.resign()
-        return await election.leader()
+        async with election.lead() as leading:
+            await election.resign()
+            await election.resign()
+            return leading.is_leader_locally(), await election.is_leader(leading.epoch)
 
-    assert await shell.go(election.run, asynchronous if isinstance(shell, AsyncShell) else blocking) is None
+    assert await shell.go(asynchronous if isinstance(shell, AsyncShell) else blocking) == (False, True)
+    assert await shell.go(election.leader) is None
+
+
+@ASYNC_ONLY
+async def test_candidate_that_waits_for_its_own_election_resigns_at_once(node, shell):
+    election = shell.connect(node).election("/x")
+    await (await election.enter(reports_end=True)).wait_elected()
+    await election.resign()
+    assert await election.leader() is None
 
 
 # --- timeouts --------------------------------------------------------------------------------------------------------------------

@@ -70,6 +70,6 @@ def test_every_error_class_is_listed_in_the_module_docstring(kind: type[CoordErr
 
 @every_kind
 def test_every_error_class_derives_from_one_of_the_base_categories(kind: type[CoordError]) -> None:
-    """Retry, check, stop work, change the request, stop the node, skip the work, or handle a remote function's error."""
+    """Retry, check, stop work, change the request, stop the node, skip the work, stop waiting, or handle a remote error."""
     branches = (errors.RetryableError, errors.OutcomeUnknown, errors.LostError, errors.RequestError, errors.NodeError)
-    assert kind is CoordError or issubclass(kind, (*branches, errors.RemoteError, errors.Skipped))
+    assert kind is CoordError or issubclass(kind, (*branches, errors.RemoteError, errors.Skipped, errors.TimedOut))

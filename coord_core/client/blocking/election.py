@@ -136,9 +136,10 @@ class DistributedLeaderElection(Blocking[AsyncDistributedLeaderElection]):
     def resign(self, *, grace: Seconds = GRACE_S) -> None:
         """End all candidacies of this handle; the next candidate leads when their work has ended.
 
-        Work is a listener of `on_election`, or the body of `lead` or `run` in another task or
-        thread: for it, the leadership is lost. Calls of `lead` and `run` that still wait raise
-        `TimedOut`. `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+        Work is a listener of `on_election`, or the body of `lead` or `run`: for it, the
+        leadership is lost. A body that calls this itself gets no error, and the call returns at
+        once. Calls of `lead` and `run` that still wait raise `TimedOut`. `on_lost` is not called.
+        If `on_election` has not returned yet, it returns first.
 
         Args:
             grace: Seconds to wait for the work. Then this logs a warning and returns. This

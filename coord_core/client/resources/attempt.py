@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 #: Suffix of a lock's path for the value that marks the current period's work as done.  It is stored, so it must not change.
 DONE_SUFFIX = "/.once"
-#: Suffix for a value that exists for a tenth of the period after each skip.
+#: Suffix for a value that exists for a tenth of the period after a skip.
 _RECENT_SKIP_SUFFIX = "/.skip"
 #: A skip is late if the work has ended this long ago, or half a period ago.
 _LATE_S = 2 * 3600.0
@@ -153,11 +153,17 @@ class PeriodicRun(Run):
 
     async def _note_skip(self, last_run: str) -> bool:
         """Record a skip, and return whether it is late: long after the work, and not one of a series of frequent calls."""
-        is_late = _seconds_since_success(last_run) > min(_LATE_S, self._period_s / 2)
-        recent = AsyncDistributedValue(self._lock._client, self._lock.path + _RECENT_SKIP_SUFFIX)
-        with suppress(CoordError):  # the call is skipped in any case
-            is_late = is_late and await recent.get() is None
-            await recent.set(b"", ttl=self._period_s / 10)
+        age_s, late_s, series_s = _seconds_since_success(last_run), min(_LATE_S, self._period_s / 2), self._period_s / 10
+        is_late = age_s > late_s
+        if age_s > late_s - series_s:  # the record of an earlier skip would expire before it matters
+            recent = AsyncDistributedValue(self._lock._client, self._lock.path + _RECENT_SKIP_SUFFIX)
+            with suppress(CoordError):  # the call is skipped in any case
+                last = await recent.get()
+                is_late = is_late and last is None
+                # The record has the hundredth of the period that it was written in, so frequent calls rarely write.
+                step = b"%d" % (100 * age_s / self._period_s)
+                if last is None or last.value != step:
+                    await recent.set(step, ttl=series_s)
         return is_late
 
     async def succeed(self, grant: AsyncGrant) -> None:

@@ -77,8 +77,8 @@ class AsyncCandidacy:
         self._feed = Feed(client.driver(), SubscriptionId(entered.candidate), after)
         self._listeners.append(self._on_revocation)
         self._work.on_stop.append(self._on_client_closing)
-        # Whether the leader's own work has ended the candidacy, with the handle's `resign`.
-        self._was_given_up = False
+        # Whether the leader's work is the body of `lead`, and whether that body has called the handle's `resign`.
+        self._has_body = self._was_given_up = False
         client.roles.add(self)
         self._drop_if_revoked()
         if self._work.is_stopping:
@@ -186,11 +186,14 @@ class AsyncCandidacy:
     def _is_held(self) -> bool:
         return self._must_resign or (self._end_error is None and (self._epoch or self._leaving) is not None)
 
-    def _ask_work_to_stop(self) -> bool:
-        """End the candidacy locally.  Return whether the leader's work runs in another task or thread."""
-        self._was_given_up = self._end_error is None and self._work.is_run_by_caller(self._work_key)
+    def _ask_work_to_stop(self) -> "asyncio.Future[None] | None":
+        """End the candidacy locally.  Return the end of the work that needs the leadership; None: there is none."""
+        is_own = self._end_error is None and self._work.is_run_by_caller(self._work_key)
+        self._was_given_up |= is_own and self._has_body
         self._end_locally()
-        return self._work.runs(self._work_key) and not self._was_given_up
+        # A body goes on after the call, which may come from a signal handler.  Other callers know that their work has ended.
+        works = self._work.runs(self._work_key) and (self._has_body or not is_own)
+        return asyncio.ensure_future(self._work.wait_for(self._work_key)) if works else None
 
     def _resign_soon(self) -> None:
         """Resign without waiting for the cluster's answer."""

@@ -241,9 +241,10 @@ class AsyncDistributedLeaderElection(Handle):
     async def resign(self, *, grace: Seconds = GRACE_S) -> None:
         """End all candidacies of this handle; the next candidate leads when their work has ended.
 
-        Work is a listener of `on_election`, or the body of `lead` or `run` in another task or
-        thread: for it, the leadership is lost. Calls of `lead` and `run` that still wait raise
-        `TimedOut`. `on_lost` is not called. If `on_election` has not returned yet, it returns first.
+        Work is a listener of `on_election`, or the body of `lead` or `run`: for it, the
+        leadership is lost. A body that calls this itself gets no error, and the call returns at
+        once. Calls of `lead` and `run` that still wait raise `TimedOut`. `on_lost` is not called.
+        If `on_election` has not returned yet, it returns first.
 
         Args:
             grace: Seconds to wait for the work. Then this logs a warning and returns. This
@@ -272,23 +273,24 @@ class AsyncDistributedLeaderElection(Handle):
         ends: dict[AsyncCandidacy, asyncio.Future[Any]] = {}
         candidacies = list(self._candidacies)
         for candidacy in candidacies:
-            works = candidacy._ask_work_to_stop()
-            if candidacy is listening and running:
-                ends[candidacy] = asyncio.gather(*running, return_exceptions=True)
-            elif candidacy is not listening and works:
-                ends[candidacy] = asyncio.ensure_future(candidacy._work.wait_for(candidacy._work_key))
+            if candidacy is listening:
+                candidacy._end_locally()
+                if running:
+                    ends[candidacy] = asyncio.gather(*running, return_exceptions=True)
+            elif (end := candidacy._ask_work_to_stop()) is not None:
+                ends[candidacy] = end
         await self._resign_after_work(candidacies, ends, grace_s)
 
     async def _resign_after_work(
         self, candidacies: list[AsyncCandidacy], ends: "dict[AsyncCandidacy, asyncio.Future[Any]]", grace_s: float | None
     ) -> None:
         try:
-            if ends:
-                await asyncio.wait(ends.values(), timeout=grace_s)
+            if others := [end for candidacy, end in ends.items() if not candidacy._was_given_up]:
+                await asyncio.wait(others, timeout=grace_s)
             for candidacy in candidacies:
                 if candidacy not in ends or ends[candidacy].done():
                     await candidacy.resign()
-                else:
+                elif not candidacy._was_given_up:
                     logger.warning(
                         "resign() has waited %g s, but the leader's work in %s still runs: see `grace`", grace_s, self.path
                     )

@@ -287,7 +287,6 @@ class AsyncDistributedMembershipGroup(Handle):
 
         return register
 
-    @makes_handle
     def member(self, member: GroupMember | AsyncJoinedMember | int) -> AsyncRemoteMember:
         """Return a member of the group, to call its functions.
 
@@ -298,7 +297,10 @@ class AsyncDistributedMembershipGroup(Handle):
         Args:
             member: From `members()`, a change, or `join`; or its number.
         """
-        number = check_int("member", getattr(member, "member", member))
+        return self._member_by_number(check_int("member", getattr(member, "member", member)))
+
+    @makes_handle
+    def _member_by_number(self, number: int) -> AsyncRemoteMember:
         return AsyncRemoteMember(self._client, self.path, MemberId(number))
 
     async def members(self) -> Sequence[GroupMember]:

@@ -65,6 +65,7 @@ async def wait_until_elected(
                 if limit in election._waits:
                     limit.reschedule(deadline)
                 await asyncio.sleep(RETRY_DELAY_S)
+                session.check_nothing_lost(losses)
     except TimeoutError:
         if limit not in election._waits:
             raise TimedOut(f"the wait for the leadership of {election.path} was ended by resign()") from None
@@ -87,10 +88,12 @@ class OneUse:
             )
         self.is_over = False
         try:
-            return await wait_until_elected(election, timeout)
+            candidacy, epoch = await wait_until_elected(election, timeout)
         except BaseException:
             self.is_over = True
             raise
+        candidacy._has_body = True
+        return candidacy, epoch
 
 
 class AsyncLeadership:

@@ -23,6 +23,14 @@ def mark_coroutine_function(function: Callable[..., Any]) -> None:
         function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
 
 
+def mark_for_asyncio(function: Callable[..., Any]) -> None:
+    """Like `mark_coroutine_function`, but in Python 3.11 `inspect` still sees a plain function."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+
+
 class CoroutineFunctions:
     """A set of coroutine functions that recognizes the tasks which run one of them.
 

@@ -154,6 +154,15 @@ def test_frequent_skips_warn_only_after_a_pause(coord: CoordNode, monkeypatch: A
     assert caplog.text.count("skipped late") == 1
 
 
+def test_frequent_skips_rarely_write(coord: CoordNode, monkeypatch: Any) -> None:
+    once, versions = coord.client.lock("/a").once_per(200 * HOUR), set()
+    for _ in range(5):
+        once(int)()
+        set_wall_clock_ahead(monkeypatch, 17 * HOUR)
+        versions.add(coord.client.value("/a/.skip").get())
+    assert len(versions - {None}) == 1
+
+
 def test_late_skip_that_cannot_be_recorded_still_warns(coord: CoordNode, monkeypatch: Any, caplog: Any) -> None:
     once = coord.client.lock("/a").once_per(20 * HOUR)
     once(int)()

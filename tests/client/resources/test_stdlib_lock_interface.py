@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -416,6 +417,8 @@ async def test_async_client_is_made_with_and_without_await(fake: FakeCluster) ->
         await coord_core.connect_async("redis://localhost")
     client = coord_core.connect_async(url)
     assert await client is await asyncio.wait_for(client, TIMEOUT_S) is client
+    with mock.patch("coord_core.connect_async") as connect:
+        assert await coord_core.connect_async(url) is connect.return_value
 
 
 def test_async_client_and_its_decorators_are_made_without_an_event_loop() -> None:

@@ -13,7 +13,7 @@ from tests.support.servers import Nodes
 
 async def test_waiting_reader_gets_the_message_that_creates_the_topic(nodes: Nodes, open_console, monkeypatch: pytest.MonkeyPatch):
     await nodes.cluster("n1")
-    fetch = AsyncDistributedTopic.fetch
+    fetch = AsyncDistributedTopic._fetch
     async with coord_core.connect_async(nodes.url()) as client:
 
         async def fetch_and_publish(*arguments):
@@ -21,7 +21,7 @@ async def test_waiting_reader_gets_the_message_that_creates_the_topic(nodes: Nod
             await client.topic("/orders").publish(b"later" if fetched.topic else b"first")
             return fetched
 
-        monkeypatch.setattr(AsyncDistributedTopic, "fetch", fetch_and_publish)
+        monkeypatch.setattr(AsyncDistributedTopic, "_fetch", fetch_and_publish)
         monkeypatch.setattr(Waiting, "_wait_for_disconnect", lambda _: asyncio.Event().wait())
         _, answer = await call_api(open_console(), "GET", "/topics/orders?latest=true&wait=60")
     assert [each["text"] for each in answer["messages"]] == ["first"]

@@ -11,7 +11,8 @@ from coord_celery.publishing import many
 from coord_celery.reservations import reservation
 from coord_celery.revoked import record
 
-from coord_core import AsyncDistributedValue, Client, errors
+from coord_core import AsyncDistributedValue, errors
+from coord_core.client.blocking.bridge import Bridge
 from tests.coord_celery.queued import lock_of, run_next, take
 from tests.support.waiting import until
 
@@ -172,7 +173,7 @@ def test_interrupt_while_the_reservations_are_in_flight_frees_their_keys(app, de
 
     sync = declare()
     other = sync.delay(2)
-    monkeypatch.setattr(Client, "gather", interrupt)
+    monkeypatch.setattr(Bridge, "gather", interrupt)
     with pytest.raises(KeyboardInterrupt) as raised:
         sync.delay_many(accounts(1, 2, 3))
     assert (raised.value.coord_results, sent(sync), reserved(app)) == ([], [other.id], [2])
