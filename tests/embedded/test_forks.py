@@ -12,13 +12,13 @@ from tests.support.waiting import until
 
 
 @pytest.mark.more
-def test_child_may_not_use_its_parents_client(url: str):
-    """The child gets an error at once, and the parent keeps working."""
+def test_child_may_use_its_parents_client_but_not_its_lock(url: str):
+    """And the parent keeps working."""
     with users() as found:
         user = User(url)
         found.append(user)
         user.do("lock = client.lock('/a'); lock.acquire()")
-        assert user.do("in_child(lambda: client.lock('/b').locked())") == "False"
+        assert user.do("in_child(lambda: client.lock('/b').locked())") == "'False'"
         assert user.do("in_child(lambda: lock.release())") == "'UsedAfterFork'"
         assert user.do("lock.check()") == "None"
 

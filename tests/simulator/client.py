@@ -72,6 +72,8 @@ class ClientProcess(Process):
         self.on_event: Callable[[], None] = _ignore_event
         #: Called when the session is lost, but the process still runs.
         self.on_lost: Callable[[], None] = _ignore_event
+        #: For calls that may wait on in the next session: a function that returns the operation to send there.
+        self.on_resumed: dict[CallId, Callable[[], Operation]] = {}
         #: Callbacks for when a lock or a leadership is revoked.
         self.on_revocation: list[Callable[[Revocation], None]] = []
         #: Whether the process behaves like a client of release 0.3.0, which does not support revocations.
@@ -91,7 +93,7 @@ class ClientProcess(Process):
             None if self.config.session_id is None else SharedLeaseDeadline(self.config.session_id, self._own_clock)
         )
         self._connection, self._alarm, self.finished = None, None, False
-        self._callers, self._sinks, self.on_revocation = {}, {}, []
+        self._callers, self._sinks, self.on_revocation, self.on_resumed = {}, {}, [], {}
         rng = self.simulator.stream(f"session {self.name} life {self.boot_id}")
         # A client starts with the addresses of the current nodes.
         config = replace(self.config, seeds=tuple(self._servers))
@@ -231,8 +233,12 @@ class ClientProcess(Process):
             self.log_event(f"is {change.state.value} (session {change.session_id})")
             if change.state is SessionState.LOST:
                 self.on_lost()
+                for call, request in self.session._calls._open.items():
+                    if call in self.on_resumed:
+                        request.body = self.on_resumed[call]()
         self.finished = self.finished or effects.finished
         for call, outcome in effects.resolved:
+            self.on_resumed.pop(call, None)
             then = self._callers.pop(call, None)
             if then is not None:
                 then(outcome)

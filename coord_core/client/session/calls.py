@@ -444,7 +444,7 @@ def _outcome_if_unanswered(request: Request, reason: str, last_error: LastConnec
 
 def _error_after_session_loss(request: Request, error: LostError) -> CoordError:
     # The outcome of a `Subscribe` is never unknown, because a subscription ends with its session.
-    if request.kind is Kind.ASK or not request.sends or type(request.body) is Subscribe:
+    if request.kind is Kind.ASK or not (request.sends or request.is_resumed) or type(request.body) is Subscribe:
         return type(error)(error.message, **error.details)
     return OutcomeUnknown(
         f"the request was sent, but then the session was lost; it may or may not have been applied ({error.message})",

@@ -699,7 +699,8 @@ class ClientSession:
         """The cluster says that the session, or this process's part of it, is lost."""
         error = _error_of(failed)
         assert isinstance(error, LostError)
-        if request.kind is Kind.CALL and request.sends == 1 and not (self._loses_nothing() and can_resume(request)):
+        is_first_copy = request.kind is Kind.CALL and request.sends == 1 and not request.is_resumed
+        if is_first_copy and not (self._loses_nothing() and can_resume(request)):
             self._calls.answered(request, error)  # The request was sent once and refused, so it was certainly not applied.
         if isinstance(error, AttachmentClosed):
             self._end_session(error, SessionState.LOST, remotely=True)

@@ -96,6 +96,7 @@ class AppliedChecks:
     digests: dict[int, bytes] = field(default_factory=dict)
     #: The log index of each write or grant, by the unique value or label that identifies it.
     effects: dict[bytes | str, int] = field(default_factory=dict)
+    granted_to: dict[bytes | str, AttachmentId] = field(default_factory=dict)
     operations: dict[tuple[AttachmentId, RequestNumber], Operation] = field(default_factory=dict)
     queues: dict[str, Queue] = field(default_factory=dict)
     #: The index of the last entry whose queues were checked.
@@ -155,6 +156,9 @@ class AppliedChecks:
                 name: bytes | str = value
             case LockAcquire(owner=owner), Granted(token=token) if token == index:
                 name = owner.label
+                if self.granted_to.get(name, attachment) != attachment:  # the wait has gone on in the next session
+                    del self.effects[name]
+                self.granted_to[name] = attachment
             case _:
                 return
         if name in self.effects:

@@ -115,8 +115,8 @@ class SimulatedClient(AsyncClient):
 
     def __init__(self, process: ClientProcess, loop: ProcessLoop) -> None:
         super().__init__("coord://simulated:7400")
-        self._owner = Owner("simulated", 1, process.name)  # Use a fixed client identity, so that every run is reproducible.
-        self._driver = cast(Driver, SimulatedDriver(process, loop))
+        self._core._owner = Owner("simulated", 1, process.name)  # a fixed identity, so that every run is reproducible
+        self._core._driver = cast(Driver, SimulatedDriver(process, loop))
 
 
 class GroupConsumer:

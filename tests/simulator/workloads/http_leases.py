@@ -76,6 +76,10 @@ class Console:
 
     # --- the interface that `Leases` uses -----------------------------------------------------------------------------------------
 
+    @property
+    def _core(self) -> "Console":
+        return self
+
     def driver(self) -> "Console":
         return self
 

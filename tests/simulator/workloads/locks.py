@@ -306,7 +306,15 @@ class Worker:
                 self._check_timeout_not_early(label, wait_ms, asked_us)
             self._on_acquire_outcome(path, record, outcome)
 
+        def resume() -> LockAcquire:
+            """In the history, the request of the next session is another one, and the outcome of the first is unknown."""
+            nonlocal label, record
+            label += "'"
+            record = self._shared_records.locks.call(self._process.name, path, models.Acquire(label))
+            return LockAcquire(path, wait_ms, Owner("simulated", 1, label), order=order)
+
         call = self._process.call(operation, then)
+        self._process.on_resumed[call] = resume
         if wait_ms != 0 and self._rng.random() < self._habits.cancels:
             self._process.later(self._rng.randint(1, 1_000) * MILLISECOND, self._cancel, call)
 
