@@ -19,6 +19,7 @@ from fractions import Fraction
 from numbers import Number
 from pathlib import PurePosixPath
 from typing import Any, SupportsFloat, SupportsIndex, TypeAlias, TypeVar
+from urllib.parse import quote
 
 import msgspec
 
@@ -270,10 +271,11 @@ def full_path(namespace: str, path: ResourcePath, field: str = "path") -> str:
         path = text(field, str(path) if isinstance(path, PurePosixPath) else path)
     what = "a path" if field == "path" else f"{field} is a path, which"
     if not path.startswith("/") or path == "/":
-        example = repr(f"/{path}") if path.strip("/") else "/jobs/nightly"
+        name = quote(path, safe="", errors="replace") if "://" in path else path
+        example = repr(f"/{name}") if path.strip("/") else "/jobs/nightly"
         raise InvalidRequest(f"{what} must start with '/' and have a name, such as {example}, not {path!r}", field=field)
     if path.endswith("/") or "//" in path:
-        advice = 'for a URL or a file name, use urllib.parse.quote(name, safe="")'
+        advice = 'is a value empty?  For a URL or a file name, use urllib.parse.quote(name, safe="")'
         raise InvalidRequest(f"{what} must not end with '/' or have an empty part: {path!r}; {advice}", field=field)
     full = namespace + path
     if not is_text(full, PATH_BYTES_MAX):

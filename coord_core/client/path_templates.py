@@ -16,11 +16,12 @@ from typing import Any
 from urllib.parse import quote
 from uuid import UUID
 
-from coord_core.client.arguments import short_repr
 from coord_core.errors import InvalidRequest
 
-#: A field as `str.format` has them: the parameter, its attributes and items, a conversion, and a format.  Other braces are literal.
-_FIELD = re.compile(r"\{(?P<field>(?P<parameter>\w*)(?:\.\w+|\[[^][{}]+\])*)(?P<conversion>!\w)?(?::(?P<format>[^{}]*))?\}")
+#: A field as `str.format` has them: the parameter, its attributes and items, and a format.  Other braces are literal.
+_FIELD = re.compile(r"\{(?P<field>(?P<parameter>\w*)(?:\.\w+|\[[^][{}]+\])*)(?::(?P<format>[^{}]*))?\}")
+#: A name beside a brace, outside of a field.  If it is a parameter, all calls would share one lock because of a typo.
+_BRACE_AND_NAME = re.compile(r"\{\s*(\w+)|(\w+)\s*\}")
 #: Equal values of these types have the same text.  Those of other numbers need not, such as 1.0 and 1.00, unless there is a format.
 _STABLE_TYPES = (str, numbers.Integral, datetime.date, datetime.time, UUID, PurePath, type(None))
 
@@ -28,22 +29,26 @@ _STABLE_TYPES = (str, numbers.Integral, datetime.date, datetime.time, UUID, Pure
 class PathTemplate:
     """The path of a decorator that has fields."""
 
-    def __init__(self, path: str, function: Callable[..., Any]) -> None:
+    def __init__(self, path: str, signature: inspect.Signature) -> None:
         self._path = path
-        self._signature = inspect.signature(function)
-        for found in _FIELD.finditer(path):
-            if found["conversion"] or found["parameter"] not in self._signature.parameters:
-                names = ", ".join(self._signature.parameters) or "it has none"
-                raise InvalidRequest(
-                    f"{found[0]} in {path} is no parameter of {short_repr(function)} ({names}): correct it, or if the braces are "
-                    "part of the name, use `with` inside the function",
-                    field="path",
-                )
+        self._signature = signature
 
     @classmethod
     def of(cls, path: str, function: Callable[..., Any]) -> "PathTemplate | None":
-        """Return None if the path has no fields.  Raises `InvalidRequest` if a field names no parameter of the function."""
-        return cls(path, function) if _FIELD.search(path) else None
+        """Return None if the path has no fields.  Raises `InvalidRequest` if a field is wrong, or seems to be mistyped."""
+        if "{" not in path and "}" not in path:
+            return None
+        signature = inspect.signature(function)
+        wrong = [it[0] for it in _FIELD.finditer(path) if it["parameter"] not in signature.parameters]
+        wrong += [it[0] for it in _BRACE_AND_NAME.finditer(_FIELD.sub("/", path)) if (it[1] or it[2]) in signature.parameters]
+        if wrong:
+            fields = ", ".join(f"{{{name}}}" for name in signature.parameters) or "none"
+            raise InvalidRequest(
+                f"{wrong[0]!r} in {path} is no field of this function, which has {fields}: correct it, or if the braces are part "
+                "of the name, use `with` inside the function",
+                field="path",
+            )
+        return cls(path, signature) if _FIELD.search(path) else None
 
     def path_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return the path for a call.  Raises `InvalidRequest`, and `TypeError` if the function takes other arguments."""

@@ -68,13 +68,13 @@ def test_missing_attribute_is_refused():
         path_of("/{first.id}", 1)
 
 
-@pytest.mark.parametrize("field", ["{other}", "{}", "{0}", "{day!r}", "{other.id}"])
+@pytest.mark.parametrize("field", ["{other}", "{}", "{0}", "{day!r}", "{other.id}", "{day", "day}", "{ day }", "{{ day }}"])
 @pytest.mark.parametrize("kind", DECORATORS)
 def test_field_that_is_no_parameter_is_refused_at_once(kind, field):
     async def report(day): ...
 
     for connect, function in ((coord_core.connect, lambda day: None), (coord_core.connect_async, report)):
-        with pytest.raises(InvalidRequest, match=r"is no parameter of .* \(day\)"):
+        with pytest.raises(InvalidRequest, match=r"is no field of this function, which has \{day\}"):
             DECORATORS[kind](connect("coord://localhost"), f"/a/{field}")(function)
 
 

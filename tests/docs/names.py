@@ -43,6 +43,7 @@ ELSEWHERE = {
     "worker_process_init",
     # names of other programs
     "--auto-compaction-retention",  # an option of etcd
+    "new_callable",  # an argument of `mock.patch`
     "--preload",  # an option of gunicorn
     "--enable-threads",  # options of uWSGI
     "--py-call-uwsgi-fork-hooks",

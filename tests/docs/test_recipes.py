@@ -126,6 +126,18 @@ def test_container_start_script_exits_with_a_distinct_code_for_each_failure(star
     assert (codes, "serving" in output) == ([128 + signal.SIGTERM], False), output
 
 
+@pytest.mark.slow
+def test_standby_in_python_takes_over_at_sigterm(start: Start, tmp_path: Path):
+    (tmp_path / "standby.py").write_text(FILES["standby.py"])
+    first = start("python", "standby.py")
+    first_epoch = int(first.stdout.readline().split()[-1])
+    second = start("python", "standby.py")
+    first.terminate()
+    assert int(second.stdout.readline().split()[-1]) > first_epoch
+    second.terminate()
+    assert wait_for_results(first, second)[0] == [0, 0]
+
+
 def test_every_recipe_has_a_test():
-    tried = {"report.py", "start.sh", "web.py", "load_orders.py"}  # the last two are tested in tests/coord_airflow
+    tried = {"report.py", "standby.py", "start.sh", "web.py", "load_orders.py"}  # the last two are tested in tests/coord_airflow
     assert {*FILES} == tried
