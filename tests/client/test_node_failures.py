@@ -401,12 +401,13 @@ async def test_release_after_a_pause_longer_than_the_lease_raises_lock_lost(
         await shell.go(lock.release)
 
 
-async def test_waiting_acquire_raises_session_expired_when_its_session_is_lost(fake: FakeCluster, shell: Shell) -> None:
+async def test_waiting_acquire_raises_session_expired_when_its_client_loses_a_lock(fake: FakeCluster, shell: Shell) -> None:
     """Its outcome is known: nothing is held."""
     await shell.go(shell.connect(fake.addresses, "/ns").lock("/a").acquire)
     client = shell.connect(fake.addresses, "/ns")
+    await shell.go(client.lock("/b").acquire)
     wait = shell.start(client.lock("/a").acquire)
-    await until_async(lambda: len(fake.calls) == 2)
+    await until_async(lambda: len(fake.calls) == 3)
     fake.lose(client.session.session_id)
     with pytest.raises(SessionExpired):
         await wait
