@@ -109,6 +109,8 @@ def enter_stage(request, tmp_path_factory, redis_socket, three_nodes):
                 "SHOP_START_METHOD": "spawn" if pool == "spawn" else "fork",
                 "SHOP_VISIBILITY": "20",
             }
+            if (broker, pool) == ("rabbitmq", "threads"):  # as brokers.md advises
+                settings["SHOP_SETTINGS"] = '{"worker_enable_prefetch_count_reduction": false}'
             shop = open_shop(tmp_path_factory.mktemp(f"{broker}-{pool}"), url, redis_socket, three_nodes, **settings)
             stages[broker, pool] = Stage(shop, POOLS[pool], disconnect)
         try:
