@@ -150,7 +150,7 @@ class AsyncClient(AsyncResourceFactory):
             samples: Also return what each node has measured in the last so many seconds, at
                 most six hours: `samples` of its status.
         """
-        forks.check(self._core.fork_generation)
+        self._core.check_process()
         asyncio_loop()
         left = timeout_seconds(timeout)
         known = [] if self._core._driver is None else [member.client_address for member in self._core._driver.session.members]

@@ -310,7 +310,7 @@ class Core(forks.PerProcess):
 
     def driver(self) -> Driver:
         """Return the driver, made with the first use.  Raises `UsedAfterFork`, `SessionClosed`."""
-        forks.check(self.fork_generation)
+        self.check_process()
         if self._driver is None:
             self._driver = self._create_driver()
         return self._driver
@@ -320,7 +320,7 @@ class Core(forks.PerProcess):
 
         Every call does so. This is for methods that change something here before they call.  Raises `UsedAfterFork`, too.
         """
-        forks.check(self.fork_generation)
+        self.check_process()
         if self._driver is not None:
             self._driver.check_loop()
 
@@ -347,7 +347,7 @@ class Core(forks.PerProcess):
 
     def lease_deadline_ms(self) -> int | None:
         """Return until when, on `clock_ms`, the session's lease is valid; None: there is no lease."""
-        forks.check(self.fork_generation)
+        self.check_process()
         if self._driver is None:
             return None
         self._driver.refresh_lease()
@@ -358,7 +358,7 @@ class Core(forks.PerProcess):
 
         `while_closing`: also after `close` has asked the work to stop.
         """
-        forks.check(self.fork_generation)
+        self.check_process()
         driver = self._driver
         if driver is None:
             return False
@@ -407,7 +407,7 @@ class Core(forks.PerProcess):
 
     def _check_handle_path(self, path: arguments.ResourcePath) -> str:
         """Return the path of a new handle, which only adds the namespace. Raises `UsedAfterFork`, `InvalidRequest`."""
-        forks.check(self.fork_generation)
+        self.check_process()
         return arguments.full_path(self._url.namespace, path).removeprefix(self._url.namespace)
 
     def _owner_with_label(self, label: str | None) -> Owner:

@@ -14,6 +14,7 @@ import logging
 import mmap
 import os
 from _thread import RLock  # gevent and eventlet do not patch this RLock
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -75,7 +76,7 @@ def lock() -> RLock:
     return _fork_lock
 
 
-class PerProcess:
+class PerProcess(ABC):
     """An object that works only in the process that has made it.  A forked child gets a successor when it first needs one."""
 
     def __init__(self) -> None:
@@ -92,8 +93,13 @@ class PerProcess:
                 successor = self._successor = self._successor or self._make_successor()
         return self if successor is None else successor.here()
 
+    def check_process(self) -> None:
+        """Raise `UsedAfterFork` if this object belongs to a parent process."""
+        check(self.fork_generation)
+
+    @abstractmethod
     def _make_successor(self) -> Self | None:
-        raise NotImplementedError
+        """Return the object for a forked child; None if there can be none."""
 
 
 def keep(thing: Any) -> None:

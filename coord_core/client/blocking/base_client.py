@@ -46,7 +46,7 @@ class BaseClient:
     @property
     def session(self) -> SessionView:
         """The current session: its number, state and lease, and `on_state_change`."""
-        forks.check(self._client.fork_generation)
+        self._client.check_process()
         return self._inner.session
 
     def wait_connected(self, timeout: Seconds | None = None) -> None:
@@ -122,7 +122,7 @@ class BaseClient:
             self._client._runner.close(left, grace_s)
 
     def __enter__(self) -> Self:
-        forks.check(self._client.fork_generation)
+        self._client.check_process()
         runner = self._client._runner
         entering(self).start(lambda _: runner.run_in_background(runner.close_when_unused), self._inner.close)
         return self

@@ -47,7 +47,7 @@ class Bridge(forks.PerProcess):
         self, call: Callable[[], Coroutine[Any, Any, _T]], undo: Undo | None = None, *, finish: bool = False, wait: bool = True
     ) -> _T:
         """Run what `call` returns on the client's loop and wait for it; see `LoopThread.call`."""
-        forks.check(self.fork_generation)
+        self.check_process()
         result: _T = self._runner.thread().call(call, undo, finish=finish, wait=wait)
         return result
 
@@ -69,7 +69,7 @@ class Bridge(forks.PerProcess):
 
     def acquire(self, call: Callable[[], Coroutine[Any, Any, Any]], undo: Undo, form: Callable[[Any], _T]) -> _T:
         """Return `form` of the result of `call`. If the caller is interrupted first, `undo` releases the result."""
-        forks.check(self.fork_generation)
+        self.check_process()
         return self._runner.thread().call(call, undo, form, acquires=True)  # type: ignore[no-any-return] # a variable would be a moment more
 
     def send(self, call: Callable[[], Coroutine[Any, Any, object]]) -> None:

@@ -303,7 +303,7 @@ class AsyncDistributedLock(AsyncLockHandle):
         if self._reentrant:
             quarantine_ms = self._quarantine_ms = max(self._quarantine_ms, quarantine_ms)
             if self._held:
-                self._held.client.check_loop()  # raises `UsedAfterFork` for a grant of the parent process
+                self._held.client.check_process()
             self._depth = max(0, self._depth - 1)
             if self._depth:
                 return

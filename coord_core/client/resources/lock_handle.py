@@ -347,8 +347,10 @@ class AsyncLockHandle(Handle, ABC):
         """
         self._client.check_loop()
         self._cancellations += 1
-        for handle in list((self._by_path or {}).values()):
-            await handle.cancel()
+        # `valuerefs` is one step: other threads may add paths meanwhile.
+        for reference in self._by_path.valuerefs() if self._by_path else ():
+            if (handle := reference()) is not None:
+                await handle.cancel()
         for call in self._acquiring.values():
             self._client.driver().cancel(call)
 
@@ -405,7 +407,7 @@ class AsyncLockHandle(Handle, ABC):
         Raises `UsedAfterFork` if the caller itself held the lock at the fork: the parent may be waiting for this child.
         """
         if (own := self._held_by_this_task()) is not None:
-            own.grant._client.check_loop()
+            own.grant._client.check_process()
         self._held = self._copy_for(self.path)._held
 
     def _current_holder_key(self) -> Hashable:
@@ -537,7 +539,7 @@ class AsyncLockHandle(Handle, ABC):
         """
         self._client.check_loop()
         if self._held and self._held.client is not self._core:
-            self._held.client.check_loop()  # raises `UsedAfterFork`
+            self._held.client.check_process()
         held = self._grant_to_release()
         if held is None:
             why = ": a `with` statement of another task or thread holds it, and releases it at its end" if self._held else ""
