@@ -146,6 +146,15 @@ groups:
             The cluster remembers {{ $value }} messages published with `once`, and has room for 4 million. Then it refuses new ones.
             Publish with a shorter `once_ttl`
 
+      - alert: CoordCapacityNearLimit
+        expr: max by (namespace, job, kind) (coord_capacity_used / coord_capacity_max) > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The cluster {{ $labels.job }} uses {{ $value | humanizePercentage }} of its capacity for {{ $labels.kind }}. At the limit,
+            it refuses new ones. Delete unused data, or store it with a shorter TTL (for Airflow's claims: `claim_ttl`)
+
       - alert: CoordClientsNearLimit
         expr: coord_connections > 0.9 * coord_connections_max
         labels: { severity: warning }

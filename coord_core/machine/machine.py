@@ -35,7 +35,8 @@ import msgspec
 
 from coord_core.errors import NotFound
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import NUMBER_MAX, WINDOW_CONTROL_MAX
+from coord_core.machine.base.bounds import NUMBER_MAX, TOPICS_MAX, WINDOW_CONTROL_MAX
+from coord_core.machine.base.capacity import Capacity
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.entry import Applied
 from coord_core.machine.base.lost_writes import NOTHING_LOST, LostWrites
@@ -358,6 +359,11 @@ class Machine:
     def waiters_by_kind(self) -> Mapping[str, int]:
         """Return the number of waiting requests for each kind of resource with queues."""
         return {claims.named.kind: claims.waiters_total for claims in self._claimed}
+
+    def capacities(self) -> Mapping[str, Capacity]:
+        """Return the usage of the limits that stored data can fill.  The keys are label values of metrics: don't rename them."""
+        topics = Capacity(len(self._topics.by_number), TOPICS_MAX)
+        return {**self._values.capacities(), **self._names.capacities(), "topics": topics}
 
     @property
     def streams(self) -> Streams:

@@ -28,6 +28,7 @@ from typing import Protocol, TypeVarTuple
 from coord_core.access import Rights
 from coord_core.errors import CoordError
 from coord_core.machine import tear_down
+from coord_core.machine.base.capacity import Capacity
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     Acknowledge,
@@ -220,6 +221,10 @@ class NodeLoop:
             return {}, {}
         machine = self._replica.machine
         return machine.names_by_kind(), machine.waiters_by_kind()
+
+    def capacities(self) -> Mapping[str, Capacity]:
+        """Return the usage of the cluster's limits.  Empty while the state is being loaded."""
+        return {} if self._replica.is_loading else self._replica.machine.capacities()
 
     # --- incoming events ----------------------------------------------------------------------------------------------------------
 

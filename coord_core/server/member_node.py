@@ -289,7 +289,7 @@ class MemberNode:
 
     def activity(self) -> Activity:
         """Return the data for monitoring."""
-        return Activity(self.status(), *self._loop.census(), self._loop.stats)
+        return Activity(self.status(), *self._loop.census(), self._loop.capacities(), self._loop.stats)
 
     def state_hashes(self) -> StateHashes:
         """Return the last hashes of the state, for standbys."""

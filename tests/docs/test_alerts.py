@@ -69,6 +69,16 @@ tests:
       - { series: 'coord_resources{job="coord-b", instance="1", kind="once"}', values: 3300000x40 }
       - { series: 'coord_resources{job="coord-b", instance="1", kind="value"}', values: 900000x40 }
       - { series: 'coord_resources{job="coord-c", instance="1", kind="once"}', values: 900000x40 }
+      - { series: 'coord_capacity_used{job="coord-b", instance="1", kind="values"}', values: 810000x40 }
+      - { series: 'coord_capacity_max{job="coord-b", instance="1", kind="values"}', values: 1000000x40 }
+      - { series: 'coord_capacity_used{job="coord-b", instance="2", kind="values"}', values: 810000x40 }
+      - { series: 'coord_capacity_max{job="coord-b", instance="2", kind="values"}', values: 1000000x40 }
+      - { series: 'coord_capacity_used{job="coord-b", instance="1", kind="value_bytes"}', values: 900x40 }
+      - { series: 'coord_capacity_max{job="coord-b", instance="1", kind="value_bytes"}', values: 1000x40 }
+      - { series: 'coord_capacity_used{job="coord-b", instance="1", kind="topics"}', values: 10x40 }
+      - { series: 'coord_capacity_max{job="coord-b", instance="1", kind="topics"}', values: 10000x40 }
+      - { series: 'coord_capacity_used{job="coord-c", instance="1", kind="values"}', values: 790000x40 }
+      - { series: 'coord_capacity_max{job="coord-c", instance="1", kind="values"}', values: 1000000x40 }
       - { series: 'up{job="coord_g", instance="1"}', values: 0x40 }
       - { series: 'up{job="coordinator-trino", instance="1"}', values: 0x40 }
     promql_expr_test:
@@ -81,6 +91,7 @@ tests:
           - { labels: '{alertname="CoordNoLeader", job="coord-a"}', value: 1 }
           - { labels: '{alertname="CoordNoNodeToSpare", job="coord-b"}', value: 1 }
           - { labels: '{alertname="CoordPublishedOnceFull", job="coord-b"}', value: 1 }
+          - { labels: '{alertname="CoordCapacityNearLimit", job="coord-b"}', value: 2 }
           - { labels: '{alertname="CoordClientsNearLimit", job="coord-b"}', value: 1 }
           - { labels: '{alertname="CoordDatabaseDown", job="coord-f"}', value: 1 }
           - { labels: '{alertname="CoordDatabaseUnsafe", job="coord-d"}', value: 1 }

@@ -8,7 +8,7 @@
 - `revocations`: locks and leaderships that were taken away from a process.
 - `streams`: subscriptions, and the changes that subscribers get.  `timers`: deadlines in cluster time.
 - `versions`: how behaviour changes while the cluster has nodes of two releases.
-- `bounds`, `failures`: the limits, and the answers to refused requests.
+- `bounds`, `capacity`, `failures`: the limits, their usage, and the answers to refused requests.
 - `snapshot`, `snapshot_restore`, `snapshot_format`: write the state in slices while entries are applied, and restore it.
 - `rolling_hash`: a number that shows whether two state machines have diverged.
 - `lost_writes`: what the cluster knows about acknowledged writes that a majority has lost.

@@ -21,6 +21,7 @@ from zlib import crc32
 from coord_core import errors
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import NAMES_BYTES_MAX, NAMES_MAX
+from coord_core.machine.base.capacity import Capacity
 from coord_core.machine.base.sorted_list import SortedList
 from coord_core.protocol.base import PATH_BYTES_MAX, Fence
 from coord_core.protocol.locks import LISTED_KINDS
@@ -236,6 +237,9 @@ class Names:
         if self._bytes + size > NAMES_BYTES_MAX:
             return failures.over_limit("bytes of all names in use", NAMES_BYTES_MAX, self._bytes + size)
         return None
+
+    def capacities(self) -> dict[str, Capacity]:
+        return {"paths": Capacity(self._count, NAMES_MAX), "path_bytes": Capacity(self._bytes, NAMES_BYTES_MAX)}
 
     def add(self, name: str, resource: Named) -> None:
         """Bind a name without checking limits."""

@@ -12,6 +12,7 @@ import msgspec
 
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import NUMBER_MAX, VALUES_BYTES_MAX, VALUES_MAX
+from coord_core.machine.base.capacity import Capacity
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.names import Named
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
@@ -211,6 +212,9 @@ class Values(WithoutHolders):
     def all(self) -> list[tuple[str, Value]]:
         """Return every value with its path, in order of paths."""
         return self._names.of_type(Value)
+
+    def capacities(self) -> dict[str, Capacity]:
+        return {"values": Capacity(self._count, VALUES_MAX), "value_bytes": Capacity(self._bytes, VALUES_BYTES_MAX)}
 
     def listed(self, path: str, value: Value) -> ListedLock:
         return ListedLock(path, Value.kind, VALUE_BYTES_MAX, len(value.content), None, 0)

@@ -64,6 +64,7 @@ class _NodeCollector(Collector):
         if self._report.activity is not None:
             yield from _consensus_metrics(self._report.activity, has_followers=self._report.standbys is None)
             yield from _state_metrics(self._report.activity)
+            yield from _capacity_metrics(self._report.activity)
             yield from _disk_metrics(self._report.activity)
             yield from _client_metrics(self._report.activity)
 
@@ -140,6 +141,13 @@ def _state_metrics(activity: Activity) -> Iterator[Metric]:
         "Number of times that the node has replaced a wrong state with the leader's.",
         status.states_replaced,
     )
+
+
+def _capacity_metrics(activity: Activity) -> Iterator[Metric]:
+    used = {kind: capacity.used for kind, capacity in activity.capacities.items()}
+    limits = {kind: capacity.limit for kind, capacity in activity.capacities.items()}
+    yield _gauge_by_kind("coord_capacity_used", "Amount that the cluster stores, such as the number of values.", used)
+    yield _gauge_by_kind("coord_capacity_max", "Amount that the cluster can store; it refuses requests for more.", limits)
 
 
 def _disk_metrics(activity: Activity) -> Iterator[Metric]:

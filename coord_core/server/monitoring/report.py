@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from coord_core.health.verdict import FindingKind, Verdict
+from coord_core.machine.base.capacity import Capacity
 from coord_core.protocol.locks import BY_NAME, CONTENDED, ListCursor, ListedLock, LockList, LockRows
 from coord_core.protocol.messages import NodeStatus
 from coord_core.protocol.topics import TopicInfo, TopicList, TopicListing, TopicState
@@ -23,6 +24,8 @@ class Activity:
     #: Number of names in use, and of waiting requests, by kind of resource.
     names: Mapping[str, int]
     waiters: Mapping[str, int]
+    #: The usage of the cluster's limits, such as the number of values.
+    capacities: Mapping[str, Capacity]
     stats: LoopStats
 
 

@@ -21,6 +21,7 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import LockAcquire
 from coord_core.protocol.messages import Refused
 from coord_core.protocol.topics import TopicCommit, TopicPublish
+from coord_core.protocol.values import ValueDelete, ValueSet
 from coord_core.replica import Replica
 from coord_core.server.monitoring import monitor
 from coord_core.server.monitoring.report import readiness, summary
@@ -140,6 +141,24 @@ async def test_metrics_count_held_locks_and_waiters(nodes: Nodes) -> None:
     assert found["coord_storage_write_seconds_count"] >= 3
     assert found["coord_raft_commit_seconds_count"] >= 3
     assert found["coord_raft_leader_changes_total"] == 1
+
+
+async def test_metrics_report_the_used_capacity_and_its_limits(nodes: Nodes) -> None:
+    [server] = await nodes.cluster("n1", http=ANYWHERE)
+    assert await metrics(server, kind="values") == {"coord_capacity_used": 0, "coord_capacity_max": 1_000_000}
+    client = await RawClient.connect_and_greet(server.client_address)
+    session = await client.open_session()
+    operations = (ValueSet("/a", b"123"), ValueSet("/b", b"1234"), ValueSet("/c", b"1"), ValueDelete("/c"), TopicPublish("/t", b""))
+    for number, operation in enumerate(operations, 1):
+        await client.do(call(session, number, operation))
+    for kind, used, limit in (
+        ("values", 2, 1_000_000),
+        ("value_bytes", 7, 256 * 2**20),
+        ("paths", 3, 2_000_000),
+        ("path_bytes", 6, 256 * 2**20),
+        ("topics", 1, 10_000),
+    ):
+        assert await metrics(server, kind=kind) == {"coord_capacity_used": used, "coord_capacity_max": limit}, kind
 
 
 async def test_topic_metrics_report_consumer_lag(nodes: Nodes) -> None:

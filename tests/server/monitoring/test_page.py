@@ -36,7 +36,7 @@ async def shown(log: Log, query: str) -> str:
     view = parse_view(query)
     known: dict[str, Any] = {"cluster_id": "c", "node": "n1", "role": "leader", "term": 1, "leader": "n1:7400", "commit_index": 9}
     status = NodeStatus(1, **known, applied_index=9, last_index=9, sessions=2, version="1", members=(), known_version=VERSION_MAX)
-    activity = Activity(status, log.machine.names_by_kind(), log.machine.waiters_by_kind(), LoopStats())
+    activity = Activity(status, log.machine.names_by_kind(), log.machine.waiters_by_kind(), log.machine.capacities(), LoopStats())
     return page(await collect(log.machine.query, activity, view))
 
 
