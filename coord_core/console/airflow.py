@@ -16,7 +16,7 @@ from coord_core.errors import WrongType
 from coord_core.protocol.locks import ListedLock, ListedSession
 
 _ELECTION_PATH = re.compile(r".*/airflow/leader")
-_INTERNAL_PATH = re.compile(r".*/airflow/[0-9a-f]{40}(/[^/]+)?")
+_INTERNAL_PATH = re.compile(r".*/airflow/[0-9a-f]{40}(/.+)?")
 #: Matches the label of a task if Airflow has generated the task's run id.  A task with a custom run id is recognized only by its
 #: detached session.
 _TASK_LABEL = re.compile(r"(.+: )?\S+\.\S+ (manual|scheduled|backfill|asset_triggered|dataset_triggered)__.+")

@@ -60,8 +60,6 @@ STABLE_MODULES = {
     "airflow.models.taskinstance",
     "airflow.providers.common.messaging.providers.base_provider",
     "airflow.sdk",
-    "airflow.sdk.execution_time.task_runner",
-    "airflow.sdk.execution_time.xcom",
     "airflow.triggers.base",
     "airflow.utils.session",
 }
@@ -69,7 +67,7 @@ STABLE_MODULES = {
 
 def test_names_that_moved_between_releases_are_imported_through_one_module():
     """A developer has only one release of Airflow installed, and would not notice an import that fails in another."""
-    others = [path for path in PROVIDER_DIR.glob("coord_airflow/**/*.py") if path.name != "compat.py"]
+    others = [path for path in PROVIDER_DIR.glob("coord_airflow/**/*.py") if path.name not in ("compat.py", "internals.py")]
     modules = {str(node.module) for path in others for node in imports(ast.parse(path.read_text()))}
     assert {module for module in modules if module.startswith("airflow")} <= STABLE_MODULES
 

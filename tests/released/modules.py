@@ -23,8 +23,8 @@ INTERNAL = {
         stamps tasks.* waiting.* worker.* workflows workflows.*
     """,
     "coord_airflow": """
-        compat guard hold_limit holding hooks.connection interception intervals leader_check mapping operators.keeper
-        operators.release plugins.overview plugins.page plugins.run_links plugins.standby runs runs.* section_end sensors.base
+        compat default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper
+        operators.release plugins.overview plugins.page plugins.run_links runs runs.* section_end sensors.base
         sensors.holding session standby templates triggers.base triggers.holding triggers.renewing
     """,
     "coord_tooz": "errors groups names",

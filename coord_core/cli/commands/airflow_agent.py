@@ -31,7 +31,8 @@ from coord_core.cli.names import ELECTION, GROUP
 from coord_core.cli.settings import Settings, pass_settings
 from coord_core.cli.supervisor.hooks import HOOK, Hooks
 from coord_core.cli.supervisor.leased_command import Signals
-from coord_core.errors import LostError, OutcomeUnknown, RetryableError
+from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
+from coord_core.errors import CoordError, LostError, OutcomeUnknown, RetryableError
 from coord_core.protocol.base import LABEL_BYTES_MAX
 from coord_core.server.systemd import notify_systemd
 
@@ -181,6 +182,7 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
     async def elected(epoch: int) -> None:
         notify_systemd(f"STATUS={participation.member} leads {participation.election}, epoch {epoch}")
         await hooks.elected(epoch)
+        await _record_first_leader(participation, client)
 
     async def lost(_: int = 0) -> None:
         notify_systemd(f"STATUS={participation.member} does not lead {participation.election}")
@@ -213,6 +215,14 @@ async def _participate_in_election(participation: Participation, client: "AsyncC
         # Resign, because the client would otherwise campaign again, even without the lock on the deployment's name.
         await _retry_until_answered(participation, election.resign)
         await lost()
+
+
+async def _record_first_leader(participation: Participation, client: "AsyncClient") -> None:
+    """Record this deployment if it is the first to lead.  Its sensors may not run before another one takes over."""
+    try:
+        await record_start(client, participation.election, lambda start: start or ClaimsStart(participation.member))
+    except CoordError as error:
+        participation.settings.note(f"coord: could not record which deployment has led first: {error.message}")
 
 
 async def _run_until_first_completes(*calls: Coroutine[Any, Any, Any]) -> None:

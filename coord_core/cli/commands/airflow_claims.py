@@ -1,6 +1,7 @@
 """`coord airflow-claims`: lists which DAG run owns which interval, and frees a claim."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
@@ -9,9 +10,11 @@ import click
 from coord_core.cli.client import client_of, run
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import RowPrinter, limit_option, print_pages
+from coord_core.cli.names import ELECTION
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings, output_option, pass_settings
-from coord_core.client.operators.airflow_claims import CLAIMS, Claim, claim_of, list_claims
+from coord_core.client.operators.airflow_claims import CLAIMS, Claim, ClaimsStart, claim_of, list_claims, record_start
+from coord_core.text import escaped
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -39,7 +42,7 @@ def airflow_claims() -> None:
 def ls(settings: Settings, prefix: str, limit: int | None) -> None:
     """List the claims whose names begin with PREFIX."""
     client = client_of(settings)
-    fields = {"name": "name", "deployment": "deployment", "dag": "dag_id", "run": "run_id"}
+    fields = {"name": "name", "deployment": "deployment", "dag": "dag_id", "run": "run_id", "outcome": "outcome"}
     printer = RowPrinter(settings, "claims", {column: itemgetter(field) for column, field in fields.items()})
     pages = print_pages(
         lambda rows, after: list_claims(client, _claim_name(prefix), limit=rows, after=after),
@@ -71,6 +74,34 @@ def free(settings: Settings, name: str) -> None:
         write_json(asdict(claim))
     else:
         settings.note(f"freed {claim.name}" + (claim.deployment and f", which belonged to {claim.deployment}"))
+
+
+@airflow_claims.command(epilog="Example:  coord airflow-claims first /airflow/leader prod-us")
+@click.argument("election", type=ELECTION)
+@click.argument("member", required=False)
+@output_option
+@pass_settings
+def first(settings: Settings, election: str, member: str | None) -> None:
+    """Show or set the deployment that may run intervals from before the first claim.
+
+    It is the one that has led ELECTION first.  In the others, such a run fails, because it may have been done.  Name another
+    MEMBER at the end of a move.
+
+    Exit code 5: no deployment has led yet.
+    """
+
+    def change(start: ClaimsStart | None) -> ClaimsStart | None:
+        return replace(start or ClaimsStart(member), first=member) if member else start
+
+    client = client_of(settings)
+    start = run(client, record_start(client, election, change))
+    if start is None:
+        raise CommandFailed(Exit.NOT_FOUND, f"no deployment is known to have led {election}")
+    if settings.output in ("json", "jsonl"):
+        write_json(asdict(start))
+    else:
+        since = "the first claim" if start.since is None else f"{datetime.fromtimestamp(start.since, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        click.echo(f"{escaped(start.first)} may run intervals from before {since}")
 
 
 async def _delete_airflow_claim(client: "AsyncClient", name: str) -> Claim | None:

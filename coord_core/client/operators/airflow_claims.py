@@ -1,11 +1,13 @@
-"""Lists the claims of Airflow's DAG runs, for `coord airflow-claims` and for the plugin's page.  It does not need Airflow.
+"""The claims of Airflow's DAG runs, for the provider, the agent and `coord airflow-claims`.  It does not need Airflow.
 
-A claim is a value below `CLAIMS`.  `coord_airflow.leader_check` writes it, as the JSON list `[deployment, DAG, run]`.
+A claim is a value below `CLAIMS`.  `coord_airflow.leader_check` writes it, as the JSON list `[deployment, DAG, run, outcome]`.
+Release 0.4.0 writes no outcome.
 """
 
 import asyncio
 import json
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -18,13 +20,24 @@ _CONCURRENT_READS_MAX = 50
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A claim and the DAG run that owns it.  The last three fields are empty if no sensor has written the value."""
+    """A claim and the DAG run that owns it.  All but the name are empty if no sensor has written the value."""
 
     #: The path of this Airflow record, without the prefix `CLAIMS`.
     name: str
     deployment: str = ""
     dag_id: str = ""
     run_id: str = ""
+    #: "running" until the run is known to have ended, then "success" or "failed".  Empty for a claim of release 0.4.0.
+    outcome: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimsStart:
+    """Where the claims of an election begin.  Only the deployment that led first knows which earlier intervals have run."""
+
+    first: str
+    #: The Unix time from which runs have claimed their intervals.  None: no run has tried yet.
+    since: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +62,24 @@ async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, afte
     return ClaimListing(tuple(claims), listing.next)
 
 
+async def record_start(
+    client: Any, election: str, change: "Callable[[ClaimsStart | None], ClaimsStart | None]"
+) -> ClaimsStart | None:
+    """Replace the record of an election with the result of `change`, and return it.  Raises the errors of every write."""
+    value = client.value(f"/airflow/claims-start/{election.strip('/')}")
+    while True:
+        found = await value.get()
+        before = None if found is None else ClaimsStart(*json.loads(found.value))
+        after = change(before)
+        if after is None or after == before:
+            return before
+        if await value.compare_and_set(0 if found is None else found.version, json.dumps(astuple(after)).encode()):
+            return after
+
+
 def claim_of(name: str, value: bytes) -> Claim:
     try:
         owner = json.loads(value)
     except ValueError:
         return Claim(name)
-    return Claim(name, *map(str, owner)) if isinstance(owner, list) and len(owner) == 3 else Claim(name)
+    return Claim(name, *map(str, owner)) if isinstance(owner, list) and len(owner) in (3, 4) else Claim(name)

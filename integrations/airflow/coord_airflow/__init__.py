@@ -10,7 +10,6 @@
     plugins/            the status page in Airflow's web interface, events for a topic, and the listener for sections
     runs/               takes, renews and releases the locks of a DAG run
     guard               lets the tasks of a section work only while their run has the lock
-    interception        runs a check before the code of a task
     templates           checks and converts arguments that Airflow renders
     session             the detached session that holds the locks of a task instance
     section_end         ends a lock or leadership when the processes of its tasks have ended
@@ -21,6 +20,8 @@
     standby             stops the tasks after a `LeaderSensor` that has not passed
     intervals           names the interval that a DAG run claims
     get_provider_info   describes this package to Airflow
+    default_args        what the tasks that coord adds inherit
+    internals           all that Airflow does not document, such as running a check before the code of a task
     compat              names of Airflow that moved between its releases
 
 Rule: Airflow parses DAG files again and again.  So the modules that DAG files import open no connection, and load neither the

@@ -11,11 +11,8 @@ from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from airflow.models.xcom import XComModel
     from airflow.sdk import BaseHook, TriggerRule, get_current_context
     from airflow.sdk.configuration import conf
-    from airflow.sdk.definitions._internal.contextmanager import DagContext, TaskGroupContext
-    from airflow.sdk.definitions._internal.mixins import DependencyMixin
     from airflow.sdk.exceptions import (
         AirflowException,
         AirflowFailException,
@@ -28,7 +25,6 @@ if TYPE_CHECKING:
     )
     from airflow.sdk.plugins_manager import AirflowPlugin
     from airflow.triggers.shared_stream import AdvanceItem, SharedStreamProducer
-    from airflow.utils.session import create_session
 
 __all__ = [
     "AIRFLOW",
@@ -44,15 +40,10 @@ __all__ = [
     "AirflowSkipException",
     "AirflowTaskTimeout",
     "BaseHook",
-    "DagContext",
-    "DependencyMixin",
-    "TaskGroupContext",
     "TriggerRule",
-    "XComModel",
     "SharedStreamProducer",
     "TaskDeferred",
     "conf",
-    "create_session",
     "get_current_context",
     "require_operators",
 ]
@@ -86,15 +77,10 @@ _MODULES_BY_NAME = {
     "AirflowSensorTimeout": _EXCEPTION_MODULES,
     "AirflowSkipException": _EXCEPTION_MODULES,
     "AirflowTaskTimeout": _EXCEPTION_MODULES,
-    "DagContext": ("airflow.sdk.definitions._internal.contextmanager",),
-    "DependencyMixin": ("airflow.sdk.definitions._internal.mixins",),
-    "TaskGroupContext": ("airflow.sdk.definitions._internal.contextmanager",),
     "TriggerRule": ("airflow.sdk",),
-    "XComModel": ("airflow.models.xcom",),
     "BaseHook": ("airflow.sdk", "airflow.hooks.base"),
     "TaskDeferred": _EXCEPTION_MODULES,
     "conf": ("airflow.sdk.configuration", "airflow.configuration"),
-    "create_session": ("airflow.utils.session",),
     "get_current_context": ("airflow.sdk", "airflow.operators.python"),
 }
 

@@ -17,6 +17,7 @@ from typing import Any, Literal, TypeVar
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowException, get_current_context
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
+from coord_airflow.internals import is_a
 from coord_airflow.session import Seconds, duration, label_of, one_of
 from coord_airflow.templates import path_template, template, text
 from coord_core.text import escape_log
@@ -28,9 +29,9 @@ escape_log(__name__)
 #: The parameter in which a function gets its lock.
 _HELD_PARAMETER = "held"
 #: Supported operators, including their subclasses: they do all the work of a task inside the decorated function.
-_SUPPORTED_OPERATORS = {"PythonOperator", "PythonSensor"}
-#: Subclasses of this operator are not supported: they send the function's source text to another process.
-_SUBPROCESS_OPERATOR = "_BasePythonVirtualenvOperator"
+_SUPPORTED_OPERATORS = ("PythonOperator", "PythonSensor")
+#: These subclasses are not supported: they send the function's source text to another process.
+_SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
 
 
 class NoLock:
@@ -188,8 +189,7 @@ class _OperatorCheckingSignature(inspect.Signature):
 
 
 def _require_supported_operator(operator: type) -> None:
-    kinds = {kind.__name__ for kind in operator.__mro__}
-    if kinds & _SUPPORTED_OPERATORS and _SUBPROCESS_OPERATOR not in kinds:
+    if is_a(operator, *_SUPPORTED_OPERATORS) and not is_a(operator, *_SUBPROCESS_OPERATORS):
         return
     name = getattr(operator, "custom_operator_name", operator.__name__)
     raise TypeError(

@@ -11,9 +11,9 @@ from airflow.sdk import BaseOperator
 
 from coord_airflow.holding import handle_of, name_of, token_of
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.session import output
+from coord_airflow.session import is_foreign, output
 from coord_airflow.templates import template
-from coord_core.errors import LeadershipLost
+from coord_core.errors import LeadershipLost, LockLost
 
 if TYPE_CHECKING:
     from airflow.sdk import Context
@@ -37,6 +37,9 @@ class Fence:
 
     def __init__(self, held: Mapping[str, Any]) -> None:
         held = output(held, "a fence", has="coord_conn_id")
+        if held.get("session") and is_foreign(label := held["session"]["label"]):
+            lost = LeadershipLost if "election" in held else LockLost
+            raise lost(f"this is the output of another deployment's task ({label}): clear that task here")
         self._held = held
         self.path = name_of(held)
         #: The fencing token or epoch: greater than that of every earlier holder or leader.

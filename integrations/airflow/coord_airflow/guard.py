@@ -1,8 +1,7 @@
 """`SectionGuard`: lets a task of a section work only while its run has the lock.
 
 Airflow can start such a task when its run does not have the lock.  For example, a user clears only the failed tasks of the run, or
-the task starts after a long time.  Then the task first takes the lock again for the run, and waits if another run has it
-(`coord_airflow.runs.run_lock`).  The run keeps the lock for the next tasks, until its release.
+the task starts after a long time.  Then the task first takes the lock for the run (`coord_airflow.runs.run_lock`).
 
 While the task works, its `Watchdog` renews the lock, and stops the task if it is lost.  While it is deferred, its trigger does
 that.
@@ -25,15 +24,16 @@ from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import locks_of_task, name_of, presence
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.interception import before_deferral, run_around, run_first, starts_other_run
+from coord_airflow.internals import before_deferral, is_a, next_method, run_around, run_first, start_again
+from coord_airflow.runs.deadlock import OtherLocks
 from coord_airflow.runs.lease import Lease, is_usable
-from coord_airflow.runs.run_lock import RunLock, locks_of, other_locks, retry_during_outage
+from coord_airflow.runs.run_lock import RunLock, RunLocks, retry_during_outage
 from coord_airflow.runs.shape import Section
 from coord_airflow.runs.slots import Slot, waiting_since
 from coord_airflow.runs.states import ENDED
 from coord_airflow.runs.watchdog import Watchdog, handling_termination
 from coord_airflow.sensors.holding import HoldingSensor, Wait
-from coord_airflow.session import TTL_S, TaskSession, label_of
+from coord_airflow.session import TTL_S, label_of
 from coord_core.errors import CoordError, LeadershipLost, LockLost, TimedOut
 from coord_core.text import escape_log
 
@@ -74,13 +74,12 @@ class SectionGuard:
         #: Whether the task's work goes on after this process, under the same leases.
         self._continues_in_trigger = False
         self._exit_stack = contextlib.ExitStack()
-        server = ti._ti_context_from_server
-        method, _, since = ((server and server.next_method) or "").partition(" ")
+        method, _, since = next_method(ti).partition(" ")
         #: `_has_waited` is true if the task has waited for a lock in the triggerer.  `_since_s` is the Unix time at which the wait
         #: began.
         self._has_waited, self._since_s = method == _START_METHOD, float(since) if method == _START_METHOD and since else None
         if self._has_waited:
-            server.next_method = server.next_kwargs = None
+            start_again(ti)
         #: Whether the task resumes after a deferral by its own code.  If so, the task waits for locks in its worker: a second
         #: deferral would overwrite the method at which it has to resume.
         self._resumes_after_deferral = bool(method) and not self._has_waited
@@ -91,14 +90,19 @@ class SectionGuard:
     def enter(self, context: "Context") -> None:
         """Return when the run has all locks that the task needs."""
         self._slot = Slot(context, must_stay=self._resumes_after_deferral)
-        needed = [lock for section in self._sections for lock in locks_of(section, context)]
+        run = RunLocks(context)
+        needed = [lock for section in self._sections for lock in run.of(section)]
+        needed = [lock for lock in needed if (lock.output and lock.output["session"] if lock.is_leadership else lock.is_needed())]
         locks = [lock for lock in needed if not lock.is_leadership]
         with handling_termination(_exit_on_signal):  # the task's `on_kill` expects no call before the task has started
             # Each iteration checks all locks, because the run may lose one while the task waits for another.
             while missing := self._find_missing_locks(needed):
-                self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor._wanted())), locks, context)
+                self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor._wanted())).owner, locks, context)
+        outdated = [(lock, held) for lock, held in self._held_locks() if lock.output != held]
+        for lock, held in outdated:
+            lock.publish(held)
         # Another task may have reacquired a lock after this task's arguments were rendered.
-        if self._since_s is not None or any(lock.is_retaken(held) for lock, held in self._held_locks()):
+        if outdated or self._since_s is not None or any(lock.is_retaken(held) for lock, held in self._held_locks()):
             _render_templates_again(self._ti, context)
         if (limit := self._execution_timeout()) and self._since_s is not None:
             self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
@@ -119,7 +123,7 @@ class SectionGuard:
         # and so have left the release to this process.
         for lock, held in self._held_locks() if self._watchdog and self._ti.state in ENDED else ():
             try:
-                lock.release_if_idle(held)
+                lock.owner.release_if_idle(held)
             except CoordError as error:  # the lock is freed later in any case
                 logger.warning("%s", error)
 
@@ -130,24 +134,15 @@ class SectionGuard:
 
     def _find_missing_locks(self, locks: list[RunLock]) -> list[RunLock]:
         """Return the locks that the task needs, and that the run does not have.  If there are none, the task may work."""
-        self._leases = {lock: lease for lock in locks if (lease := lock.lease())}
-        lost = [lock for lock, lease in self._leases.items() if not self._is_usable(lease.held)]
-        for held in (self._leases[lock].held for lock in lost if lock.is_leadership):
-            raise LeadershipLost(
-                f"{self._ti.task_id} works only while its run leads {name_of(held)}, but epoch {held['epoch']} has ended or is"
-                " ending: clear the LeaderSensor together with the tasks after it",
-                epoch=held["epoch"],
-            )
-        missing = [lock for lock in locks if (lock in lost or lock not in self._leases) and lock.is_needed()]
-        # Extend only if no lock is missing.  Keeping some locks while waiting for another could deadlock
-        # (`coord_airflow.runs.deadlock`).
-        if missing:
+        found = {lock: retry_during_outage(partial(self._find, lock), self._slot) for lock in locks}
+        # Extend only if no lock is missing.  Keeping some locks while waiting for another could deadlock.
+        if missing := [lock for lock, held in found.items() if held is None]:
             return missing
-        self._leases = {lock: lease for lock, lease in self._leases.items() if lock not in lost}
+        self._leases = {lock: lock.lease(held) for lock, held in found.items() if held}
         for lease in self._leases.values():
             self._take_presence_lock(lease.held)
             try:
-                retry_during_outage(partial(lease.extend, self._get_client(lease.held)), self._slot)
+                retry_during_outage(partial(lease.extend, self._get_client(lease.hook.coord_conn_id)), self._slot)
             except LockLost:
                 return self._find_missing_locks(locks)
         return []
@@ -161,17 +156,26 @@ class SectionGuard:
         starts_section = any(not task.upstream_task_ids & section.members for section in self._sections)
         return None if starts_section and self._ti.try_number == 1 else task.execution_timeout
 
-    def _is_usable(self, held: Mapping[str, Any]) -> bool:
-        return retry_during_outage(partial(is_usable, self._get_client(held), held), self._slot)
+    def _find(self, lock: RunLock) -> Mapping[str, Any] | None:
+        """Return what the run has, or None.  Raises if that is a leadership, because only the sensor can enter the election."""
+        if not lock.is_leadership:
+            return lock.find(self._get_client(lock.sensor.coord_conn_id))
+        held: Any = lock.output
+        if not is_usable(self._get_client(held["coord_conn_id"]), held):
+            raise LeadershipLost(
+                f"{self._ti.task_id} works only while its run leads {name_of(held)}, but epoch {held['epoch']} has ended or is"
+                " ending: clear the LeaderSensor together with the tasks after it",
+                epoch=held["epoch"],
+            )
+        return lock.output
 
     def _take_presence_lock(self, began: Mapping[str, Any]) -> None:
-        working = presence(self._get_client(began), began)
+        working = presence(self._get_client(began["coord_conn_id"]), began)
         while working.path not in self._presence_paths:
             if retry_during_outage(partial(working.read().acquire, _PRESENCE_TIMEOUT_S), self._slot):
                 self._presence_paths.add(working.path)
 
-    def _get_client(self, began: Mapping[str, Any]) -> "Client":
-        name = began["coord_conn_id"]
+    def _get_client(self, name: str) -> "Client":
         if name not in self._clients:
             self._clients[name] = CoordHook(name).open(ttl=TTL_S, label=label_of(self._ti))
         return self._clients[name]
@@ -182,7 +186,7 @@ class SectionGuard:
         sensor: HoldingSensor = lock.sensor
         what = f"{task.task_id} works only under {name_of(sensor._wanted())}, but its run does not have it"
         # A human-in-the-loop task has done no work while it was deferred.
-        if self._resumes_after_deferral and not any(kind.__name__ == "HITLOperator" for kind in type(task).__mro__):
+        if self._resumes_after_deferral and not is_a(type(task), "HITLOperator"):
             raise LockLost(f"{what} any more: another run may have worked while this task was deferred")
         logger.info("::endgroup::")  # Airflow's web interface hides what a task logs before its code.
         logger.info("%s: taking it", what)
@@ -190,17 +194,17 @@ class SectionGuard:
             self._since_s = time.time() if getattr(task, "reschedule", False) else waiting_since(context)
         # The lock's `timeout` is meant for the first acquisition.  If the run has lost the lock only because this task started
         # late, allow much more time to reacquire it.
-        timeout_s = max(sensor.timeout, _FIRST_TRY_TIMEOUT_S) if self._ti.try_number == 1 and lock.output() else sensor.timeout
+        timeout_s = max(sensor.timeout, _FIRST_TRY_TIMEOUT_S) if self._ti.try_number == 1 and lock.output else sensor.timeout
         limit_s = limit.total_seconds() if (limit := self._execution_timeout()) else timeout_s
         # Do not defer: Airflow counts a deferred task as active, so it could keep the DAG run that holds the lock from running the
         # same task.
         if task.max_active_tis_per_dag:
             sensor.deferrable = False
-        others = other_locks((each for each in locks if each is not lock), sensor.coord_conn_id)
+        others = OtherLocks((each for each in locks if each is not lock), sensor.coord_conn_id)
         slot = Slot(context, must_stay=self._resumes_after_deferral, is_brief=bool(sensor.deferrable))
-        wait = Wait(context, slot, others, lock.session_name(), self._has_waited, lock.publish)
+        wait = Wait(context, slot, others, lock, is_taker=False, had_turn=self._has_waited)
         try:
-            held = sensor._obtain(TaskSession.of(context, lock.taker_name()), self._since_s + min(limit_s, timeout_s), wait)
+            held = sensor._obtain(lock.session(), self._since_s + min(limit_s, timeout_s), wait)
         except TaskDeferred as deferral:
             deferral.method_name = f"{_START_METHOD} {self._since_s}"
             raise
@@ -224,7 +228,7 @@ class SectionGuard:
             self._renew_in_trigger(deferral)
             raise
         except BaseException as error:
-            if starts_other_run(error):  # Keep renewing the locks while the task waits for the DAG run that it triggers.
+            if is_a(type(error), "DagRunTriggerException"):  # Keep renewing while the task waits for the DAG run that it triggers.
                 # If the lock is lost during that wait, raise `LockLost`, because Airflow would not handle `SystemExit` there.
                 self._exit_stack.enter_context(self._watchdog.watching(LockLost))
                 self._exit_stack.enter_context(before_deferral(self._renew_in_trigger))
@@ -238,7 +242,7 @@ class SectionGuard:
         for lease in self._leases.values():
             lease.hold = max(lease.hold, lease.ttl)
             with contextlib.suppress(CoordError):  # If this renewal fails, the trigger tries again.
-                lease.extend(self._get_client(lease.held))
+                lease.extend(self._get_client(lease.hook.coord_conn_id))
         deferral.trigger = RenewingTrigger.around(deferral.trigger, list(self._leases.values()))
         self._continues_in_trigger = True
 

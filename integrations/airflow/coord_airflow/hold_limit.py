@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from airflow.sdk import BaseOperator
 
 from coord_airflow.compat import AirflowRescheduleException
+from coord_airflow.internals import listen
 from coord_airflow.session import QUARANTINE_S
 from coord_core.aliases import released_names
 
@@ -44,6 +45,10 @@ class HoldLimit(BaseOperator):
     #: The task instance if a scheduler will start the next tasks; None in a test run.
     _scheduled: Any = None
     _is_dag_test = False
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        listen()
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)

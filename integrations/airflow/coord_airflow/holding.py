@@ -6,16 +6,18 @@ The output of such a task describes the resource, with the arguments of the clie
     {"semaphore": path, "limit": 3, "permits": 1, ...}
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from copy import copy
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 if TYPE_CHECKING:
     from coord_core import Client, DistributedLock, DistributedSemaphore, ReadWriteLock
+    from coord_core.protocol.locks import ListedDetached
 
 
-#: Keys of the XComs that record a run's locks and its waiting sessions, for `coord_airflow.runs.run_end`.
-HELD, WAITS = "coord_held", "coord_waits"
+#: The keys of the XComs with a run's locks, waiting sessions and claims start with these.  `coord_airflow.runs.run_end` reads them.
+HELD, WAITS, CLAIM = "coord_held", "coord_waits", "coord_claim"
 
 #: The locks of the locked section that this process's task runs in, as (connection id, path without outer slashes).
 locks_of_task: set[tuple[str, str]] = set()
@@ -33,6 +35,26 @@ def holder_of(client: Any, held: Mapping[str, Any]) -> Any:
     if "semaphore" in held:
         return client.semaphore(held["semaphore"], held["limit"]).holder(held["token"])
     return client.election(held["election"]).leader() if "election" in held else client.lock(held["lock"]).holder()
+
+
+def holders_of(client: "Client", wanted: Mapping[str, Any], hint: Mapping[str, Any] | None = None) -> Iterator[Any]:
+    """Yield the holders of a lock or semaphore.  The cluster lists only 500, so the one in the output `hint` comes first."""
+    if "semaphore" not in wanted:
+        yield from filter(None, [holder_of(client, wanted)])
+        return
+    if hint is not None and "token" in hint:
+        yield from filter(None, [holder_of(client, {**wanted, "token": hint["token"]})])
+    yield from client.semaphore(wanted["semaphore"], wanted["limit"]).holders(500)
+
+
+def session_of(client: "Client", number: int) -> "ListedDetached | None":
+    """Return a detached session; None if it is another kind, or has ended."""
+    return next((row.detached for row in client.list_sessions(limit=1, after=number - 1).rows if row.session == number), None)
+
+
+def hint_key(held: Mapping[str, Any]) -> str:
+    """Return the key of the XCom for this lock.  After a deploy, one task can have hints for several."""
+    return f"{HELD}/{crc32(held['session']['name'].encode()):x}"
 
 
 def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":

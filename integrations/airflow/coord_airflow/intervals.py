@@ -13,11 +13,14 @@ Rule: a name must not depend on the moment at which a scheduler created the run.
 The names have the form of run ids, so a claim that was stored under a run id still counts.
 """
 
+import contextlib
 import logging
+import math
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from coord_airflow.compat import AirflowFailException
+from coord_airflow.internals import is_a, setting_of
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -25,6 +28,8 @@ escape_log(__name__)
 
 _SCHEDULED_PREFIX = "scheduled__"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+#: A DAG that needs more claims gets a warning.  This is 1% of the values that a cluster can have.
+_MANY_CLAIMS = 10_000
 
 
 def claim_name(claim: str | bool, dag: Any, run: Any) -> str | None:
@@ -37,33 +42,68 @@ def claim_name(claim: str | bool, dag: Any, run: Any) -> str | None:
         # already run.
         run_id = run.run_id.replace(_SCHEDULED_PREFIX, "backfill__", 1) if run.run_type == "backfill" else run.run_id
         return claim if isinstance(claim, str) else f"{dag.dag_id}/{run_id}"
-    timetable = getattr(dag.timetable, "timetable", dag.timetable)  # `AssetOrTimeSchedule` wraps another timetable
-    kinds = {kind.__name__ for kind in type(timetable).__mro__}
-    if "ContinuousTimetable" in kinds:
+    timetable = _timetable(dag)
+    kind = type(timetable)
+    if is_a(kind, "ContinuousTimetable"):
         logger.warning("a claim does not protect a @continuous DAG: after a take-over, data intervals can overlap")
         return claim if isinstance(claim, str) else None
     due: datetime = run.run_after.astimezone(UTC)
     if isinstance(claim, str):
-        if not kinds & {"DeltaMixin", "OnceTimetable", "CronPartitionTimetable"} or run.run_id not in claim:
-            if "EventsTimetable" not in kinds and _contains_wall_clock_time(claim, run):
+        if not is_a(kind, "DeltaMixin", "OnceTimetable", "CronPartitionTimetable") or run.run_id not in claim:
+            if not is_a(kind, "EventsTimetable") and _contains_wall_clock_time(claim, run):
                 raise _unstable_name_error(
                     f"the claim {claim} has the moment at which this deployment scheduled the run", "claim=True"
                 )
             return claim
-        return claim.replace(run.run_id, _interval_name(dag, timetable, kinds, due))
-    return f"{dag.dag_id}/{_interval_name(dag, timetable, kinds, due)}"
+        return claim.replace(run.run_id, _interval_name(dag, timetable, due))
+    return f"{dag.dag_id}/{_interval_name(dag, timetable, due)}"
 
 
-def _interval_name(dag: Any, timetable: Any, kinds: set[str], due: datetime) -> str:
-    if "DeltaMixin" in kinds:
-        delta = getattr(timetable, "delta", None) or timetable._delta  # Airflow 3.1 has only `_delta`
-        # With catchup, runs are due at `start_date` plus multiples of `delta`.  Without catchup, `start_date` does not affect the
-        # due times.
-        origin = datetime.fromtimestamp(dag.start_date.timestamp(), UTC) if dag.catchup and dag.start_date else _EPOCH
-        due = _period_start(datetime.fromtimestamp(due.timestamp(), UTC), delta, origin)
-    elif due.microsecond and "OnceTimetable" in kinds:
+def due_time(dag: Any, run: Any) -> float:
+    """Return the earliest Unix time at which any deployment schedules the interval of this run."""
+    timetable, due = _timetable(dag), run.run_after.astimezone(UTC)
+    if is_a(type(timetable), "DeltaMixin"):
+        with contextlib.suppress(AirflowFailException):  # The DAG has its own name for such intervals.
+            due = _period_of(dag, timetable, due)
+    return 0.0 if due.microsecond and is_a(type(timetable), "OnceTimetable") else float(due.timestamp())
+
+
+def warn_of_many_claims(dag: Any, ttl_s: float) -> None:
+    """Log a warning if a DAG that claims each interval needs much of the cluster's limit on values."""
+    timetable, per_day = _timetable(dag), 0.0
+    if is_a(type(timetable), "DeltaMixin"):
+        per_day = timedelta(days=1) / max(_EPOCH + setting_of(timetable, "delta") - _EPOCH, timedelta(seconds=1))
+    elif isinstance(expression := setting_of(timetable, "expression"), str):
+        from croniter import croniter  # type: ignore[import-untyped]
+
+        fields = croniter.expand(expression)[0]
+        counts = [size if field == ["*"] else len(field) for field, size in zip(fields, (60, 24, 31, 12, 7, 60), strict=False)]
+        per_day = math.prod(counts) / (31 * 12 * 7)
+    if (claims := per_day * ttl_s / 86_400) > _MANY_CLAIMS:
+        logger.warning(
+            "the DAG %s needs about %d claims, and all DAGs stop when a cluster has 1,000,000 values: give it a shorter claim_ttl",
+            dag.dag_id,
+            claims,
+        )
+
+
+def _timetable(dag: Any) -> Any:
+    return getattr(dag.timetable, "timetable", dag.timetable)  # `AssetOrTimeSchedule` wraps another timetable
+
+
+def _period_of(dag: Any, timetable: Any, due: datetime) -> datetime:
+    # With catchup, runs are due at `start_date` plus multiples of `delta`.  Without catchup, `start_date` does not affect the due
+    # times.
+    origin = datetime.fromtimestamp(dag.start_date.timestamp(), UTC) if dag.catchup and dag.start_date else _EPOCH
+    return _period_start(datetime.fromtimestamp(due.timestamp(), UTC), setting_of(timetable, "delta"), origin)
+
+
+def _interval_name(dag: Any, timetable: Any, due: datetime) -> str:
+    if is_a(type(timetable), "DeltaMixin"):
+        due = _period_of(dag, timetable, due)
+    elif due.microsecond and is_a(type(timetable), "OnceTimetable"):
         return f"{_SCHEDULED_PREFIX}once"
-    elif due.microsecond and "EventsTimetable" not in kinds:
+    elif due.microsecond and not is_a(type(timetable), "EventsTimetable"):
         raise _unstable_name_error(
             f"{type(timetable).__name__} takes the times of its runs from the clock", 'a claim such as "{{ ds }}"'
         )

@@ -3,15 +3,19 @@
 Rule: a run is left to another deployment only if a linearizable read names that deployment as the leader.  If the leader's lease is
 about to end, it may be dead and counts as no leader.  Without a leader, all runs wait.  Otherwise each deployment might leave the
 same interval to the other one, and none would run it.
+
+Rule: Airflow counts a skipped run as a success.  So a run that another deployment has claimed is skipped only after its success.
 """
 
+import json
 import shlex
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from coord_core import AsyncClient
+    from coord_core import AsyncClient, Client
     from coord_core.protocol.elections import Candidate
 
 CLAIMS = "/airflow/claims/"
@@ -27,6 +31,10 @@ class MustNotRun:
     why: str
     #: Why the run must stop.  True: another DAG run has claimed its schedule interval.  False: another candidate is the leader.
     is_claimed: bool = False
+    #: Whether the run must fail, because the work has failed elsewhere, or its outcome is unknown.
+    fails: bool = False
+    #: Whether the run that has the claim has yet to end.
+    is_pending: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +55,7 @@ class LeaderCheck:
     min_remaining: float
     #: Path of the value that records which DAG run owns the schedule interval.  None: intervals are not claimed.
     claim: str | None
-    #: The content that the value at `claim` has if this run owns the interval.
+    #: The deployment, the DAG and this run, as a JSON list.  Release 0.4.0 stores only this in a claim.
     claimant: str
 
     async def evaluate(self, client: "AsyncClient", report: Callable[[str], None]) -> "Candidate | MustNotRun | None":
@@ -57,8 +65,9 @@ class LeaderCheck:
         `stands` is set.  Raises `Unavailable`.
         """
         claimed = await client.value(self.claim).get() if self.claim else None
-        if claimed is not None and claimed.value.decode() != self.claimant:
-            return self._interval_taken_error(claimed.value)
+        if claimed is not None and not _is_claim_of(self.claimant, claimed.value):
+            taken = self._interval_taken_error(claimed.value)
+            return await self._without_outcome(client, taken, report) if taken.is_pending and not self.stands else taken
         leader, is_ours = await (self._enter_election(client) if self.stands else self._read_leader(client, report))
         if leader is None or is_ours:
             return leader
@@ -72,14 +81,33 @@ class LeaderCheck:
         """Claim the interval.  Return None if this run owns it, also from an earlier try.  Raises the errors of every write."""
         if self.claim is None:
             return None
-        value = client.value(self.claim)
-        while (claimed := await value.get()) is None:
-            await value.compare_and_set(0, self.claimant.encode(), ttl_s)
-        return None if claimed.value.decode() == self.claimant else self._interval_taken_error(claimed.value)
+        value, running = client.value(self.claim), _with_outcome(self.claimant, "running")
+        while (claimed := await value.get()) is None or _is_claim_of(self.claimant, claimed.value):
+            version = 0 if claimed is None else claimed.version
+            # A run that a user has cleared has no outcome any more.
+            if (claimed is not None and claimed.value == running) or await value.compare_and_set(version, running, ttl_s):
+                return None
+        return self._interval_taken_error(claimed.value)
 
     async def owns_claim(self, client: "AsyncClient") -> bool:
         claimed = await client.value(self.claim).get() if self.claim else None
-        return claimed is not None and claimed.value.decode() == self.claimant
+        return claimed is not None and _is_claim_of(self.claimant, claimed.value)
+
+    async def check_start(self, client: "AsyncClient", leader: "Candidate", due: float | None) -> MustNotRun | None:
+        """Refuse an interval that was `due` (Unix time) before runs had claims, unless this deployment has led first."""
+        from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
+
+        def begin(start: ClaimsStart | None) -> ClaimsStart:
+            start = start or ClaimsStart(self.member)
+            since = time.time() - (0 if start.first == self.member else leader.since_ms / 1000)
+            return replace(start, since=start.since or since)
+
+        start: Any = await record_start(client, self.election, begin)
+        if due is None or due >= start.since or start.first == self.member or await self.owns_claim(client):
+            return None
+        why = f"this interval is from before runs had claims, so {start.first} may have done it"
+        advice = "If it has, mark this run as a success.  If not, clear it"
+        return MustNotRun(f"{why}.  {advice}; see also `coord airflow-claims first --help`", is_claimed=True, fails=True)
 
     def plain(self) -> dict[str, Any]:
         return asdict(self)
@@ -114,10 +142,39 @@ class LeaderCheck:
         leader = await election.leader()
         return leader, leader is not None and leader.candidate == candidacy.candidate
 
-    def _interval_taken_error(self, by: bytes) -> MustNotRun:
-        why = f"another DAG run has claimed this interval: {self.claim} belongs to {by.decode()}"
-        name = str(self.claim).removeprefix(CLAIMS)
-        return MustNotRun(f"{why}; to repeat it, use `coord airflow-claims free {shlex.quote(name)}`", is_claimed=True)
+    async def _without_outcome(self, client: "AsyncClient", taken: MustNotRun, report: Callable[[str], None]) -> MustNotRun | None:
+        """Decide for a run whose interval another deployment has begun.  A leader does not wait for one that may be dead."""
+        leader, is_ours = await self._read_leader(client, report)
+        if not is_ours:
+            return None if leader is None else taken
+        why = f"{self.member} has taken over, and the other deployment may still finish this run: clear it here when that has ended"
+        return MustNotRun(f"{why}.  {taken.why}", is_claimed=True, fails=True)
+
+    def _interval_taken_error(self, value: bytes) -> MustNotRun:
+        from coord_core.client.operators.airflow_claims import claim_of
+
+        claim = claim_of(str(self.claim).removeprefix(CLAIMS), value)
+        outcome = "" if claim.deployment == self.member else claim.outcome
+        owner = f"{claim.deployment}: {claim.dag_id} {claim.run_id}" if claim.deployment else value.decode(errors="replace")
+        state = {"running": ", which has not ended", "failed": ", which has failed"}.get(outcome, "")
+        why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{state}"
+        why += f"; to repeat it, use `coord airflow-claims free {shlex.quote(claim.name)}`"
+        return MustNotRun(why, is_claimed=True, fails=outcome == "failed", is_pending=outcome == "running")
+
+
+def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: bool) -> None:
+    """Store the outcome of a run in its claim, unless a user has freed that.  `hint`: the sensor's XCom."""
+    value, ended = client.value(hint["claim"]), _with_outcome(hint["claimant"], "success" if has_succeeded else "failed")
+    while (claimed := value.get()) is not None and _is_claim_of(hint["claimant"], claimed.value) and claimed.value != ended:
+        value.compare_and_set(claimed.version, ended, hint["ttl"])
+
+
+def _is_claim_of(claimant: str, value: bytes) -> bool:
+    return value.startswith(claimant.removesuffix("]").encode())
+
+
+def _with_outcome(claimant: str, outcome: str) -> bytes:
+    return json.dumps([*json.loads(claimant), outcome]).encode()
 
 
 async def _read_session_ttl_s(client: "AsyncClient", session: int) -> float | None:

@@ -4,6 +4,8 @@ from typing import Any
 
 from airflow.sdk import BaseOperator
 
+from coord_airflow.hold_limit import HoldLimit
+from coord_airflow.internals import listen
 from coord_airflow.templates import path_template
 
 
@@ -11,6 +13,8 @@ def partial_with_path(argument: str) -> Any:
     """Return the method `partial` for an operator whose `argument` is a path: `partial = partial_with_path("lock")`."""
 
     def partial(cls: type[BaseOperator], /, **kwargs: Any) -> _PathCheckingPartial:
+        if issubclass(cls, HoldLimit):
+            listen()
         return _PathCheckingPartial(BaseOperator.partial.__func__(cls, **kwargs), argument)  # type: ignore[attr-defined]
 
     return classmethod(partial)

@@ -3,14 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
+from coord_airflow.default_args import inheriting_little
+
 #: The id of the sensor that the policy adds.
 TASK_ID = "coord_leader"
 
 #: With these defaults, a waiting sensor needs neither a worker slot nor a triggerer.
 _DEFAULTS = {"claim": True, "on_unavailable": "wait", "mode": "reschedule", "deferrable": False, "poke_interval": 30, "retries": 3}
-#: The sensor inherits only these `default_args`, which select where a task runs.  Other `default_args` could change the conditions
-#: under which the sensor passes, or make it call the DAG's callbacks.
-_INHERITED_ARGUMENTS = ("queue", "executor", "executor_config")
 
 
 def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
@@ -26,6 +25,7 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
 
     def dag_policy(dag: Any) -> None:
         # Imported late, because Airflow reads its local settings while it is still being imported itself.
+        from coord_airflow.hooks.coord import CoordHook
         from coord_airflow.sensors.leader import LeaderSensor
 
         def is_gate(task: Any) -> bool:
@@ -34,10 +34,11 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
         roots = [task for task in dag.roots if not is_gate(task)]
         if not roots:
             return
-        inherited = {name: dag.default_args[name] for name in _INHERITED_ARGUMENTS if name in dag.default_args}
-        arguments: dict[str, Any] = {"task_id": TASK_ID, "owner": roots[0].owner, **inherited, **_DEFAULTS, **options}
-        sensor = LeaderSensor(election=election, **arguments)
-        dag.add_task(sensor)  # with the argument `dag=dag`, the sensor would get all `default_args`
+        # The election is the deployment's, so it does not follow the DAG to another connection.
+        own = {"task_id": TASK_ID, "owner": roots[0].owner, "coord_conn_id": CoordHook.default_conn_name}
+        with inheriting_little(dag):
+            sensor = LeaderSensor(election=election, dag=dag, **{**own, **_DEFAULTS, **options})
+        sensor.prepare_template()  # Airflow has called this for the DAG's own tasks.
         for root in roots:
             if not root.is_teardown:
                 # The task's own trigger rule had no effect so far, because the task had no upstream tasks.

@@ -25,7 +25,7 @@ from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import end_leases
 from coord_airflow.runs.shape import sections
 from coord_airflow.runs.states import States, states_beside
-from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration
+from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration, is_foreign
 from coord_core.aliases import released_names
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 
@@ -80,6 +80,9 @@ class SectionEnd(BaseOperator):
 
     def _end_with_retries(self, began: Mapping[str, Any], states: States, *, is_patient: bool = True) -> None:
         session, hook = TaskSession(**began["session"]), CoordHook(began["coord_conn_id"])
+        if is_foreign(session.label):
+            self.log.warning("nothing to release: %s belongs to another deployment", session.label)
+            return None
         while True:
             try:
                 with hook.open(label=session.label) as observer:

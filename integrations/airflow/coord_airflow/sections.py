@@ -9,9 +9,11 @@ Rule: the edges that it adds change no task's outcome.  Where an edge could, it 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from itertools import count, pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from coord_airflow.compat import DagContext, DependencyMixin, TaskGroupContext, TriggerRule, conf
+from coord_airflow.compat import TriggerRule
+from coord_airflow.default_args import inheriting_little
+from coord_airflow.internals import lookup
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
 from coord_airflow.runs.shape import can_skip_others, takes
@@ -21,23 +23,13 @@ from coord_core.errors import InvalidRequest
 
 __all__ = ["LockedSection", "locked_section"]
 
-#: Default arguments of the tasks that acquire the locks.  They override the DAG's `default_args`, which are meant for the user's
-#: tasks.
-_DEFAULTS = {
-    "deferrable": None,
-    "depends_on_past": False,
-    "wait_for_downstream": False,
-    "execution_timeout": None,
-    # Sensor options from the DAG's `default_args` could skip the section when the lock is busy.
-    "mode": "poke",
-    "timeout": conf.getfloat("sensors", "default_timeout"),
-    "soft_fail": False,
-    "never_fail": False,
-    "silent_fail": False,
-    # Airflow fails a task whose trigger fires before the scheduler knows that the task was deferred.
-    "retries": 2,
-    "retry_delay": timedelta(seconds=5),
-}
+#: Airflow fails a task whose trigger fires, or that is rescheduled, before the scheduler knows that its process has ended.
+_RETRIES: dict[str, Any] = {"retries": 2, "retry_delay": timedelta(seconds=5)}
+
+if TYPE_CHECKING:
+    from airflow.sdk.definitions._internal.mixins import DependencyMixin
+else:
+    DependencyMixin = lookup("DependencyMixin")
 
 
 def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
@@ -64,20 +56,22 @@ class LockedSection(DependencyMixin):
     """The result of `with locked_section(...) as section`.  It can be chained like a task group: `a >> section >> b`."""
 
     def __init__(self, paths: Sequence[Any], limit: int | None, quarantine: Seconds, options: dict[str, Any]) -> None:
-        self._dag: Any = DagContext.get_current()
+        self._dag: Any = lookup("DagContext").get_current()
         if self._dag is None:
             raise InvalidRequest(
                 "locked_section must stand in a DAG, around tasks; within a task, use CoordHook().lock", field="dag"
             )
         if not paths:
             raise InvalidRequest('locked_section needs the path of a lock, such as "/warehouse/orders"', field="paths")
+        if "permits" in options and limit is None:
+            raise InvalidRequest("locked_section takes permits only with a limit, such as limit=3", field="permits")
         # The lock paths are sorted, so that all DAGs acquire them in the same order.
         self._paths = [
             *sorted({path for path in paths if isinstance(path, str)}),
             *(path for path in paths if not isinstance(path, str)),
         ]
         self._first_path = paths[0]
-        self._limit, self._quarantine, self._options = limit, quarantine, _DEFAULTS | options
+        self._limit, self._quarantine, self._options = limit, quarantine, {"deferrable": None, **_RETRIES, **options}
         #: The tasks that take the locks, in the order in which they run, and those that release them.
         self._locks: list[Any] = []
         self._unlocks: list[Any] = []
@@ -98,8 +92,10 @@ class LockedSection(DependencyMixin):
     def __enter__(self) -> "LockedSection":
         if self._locks:
             raise InvalidRequest("a section can have only one `with` block: call locked_section again", field="paths")
-        for path, suffix in zip(self._paths, self._unused_task_id_suffixes(), strict=False):
-            self._add_lock(path, suffix)
+        group = lookup("TaskGroupContext").get_current(self._dag) or self._dag.task_group
+        with inheriting_little(self._dag, group):
+            for path, suffix in zip(self._paths, _unused_task_id_suffixes(group), strict=False):
+                self._add_lock(path, suffix)
         for earlier, later in pairwise(self._locks):
             earlier >> later
         self._earlier_task_ids = set(self._dag.task_dict)
@@ -112,7 +108,9 @@ class LockedSection(DependencyMixin):
         self._tasks = [task for task in created if not _is_section_lock(task)]
         if not self._tasks:
             raise InvalidRequest(
-                "locked_section protects the tasks that its `with` block creates, and this one creates none", field="paths"
+                "locked_section protects the tasks that its `with` block creates, and this one creates none: create them in the"
+                " block; with Cosmos, use a DbtTaskGroup there instead of a DbtDag",
+                field="paths",
             )
         # A `LeaderSensor` at the start runs before the lock is acquired, so that a standby deployment takes no lock.
         gates = [task for task in _root_tasks(created) if takes(task) == "election"]
@@ -167,15 +165,9 @@ class LockedSection(DependencyMixin):
         else:
             lock, release = AcquireSemaphoreOperator(semaphore=path, limit=self._limit, **taking), ReleaseSemaphoreOperator
         lock.trigger_rule = TriggerRule.ALL_SUCCESS
-        releasing = {"task_id": f"unlock{suffix}", "task_display_name": name and f"unlock {name}", "execution_timeout": None}
+        releasing = {"task_id": f"unlock{suffix}", "task_display_name": name and f"unlock {name}", **_RETRIES}
         self._locks.append(lock)
         self._unlocks.append(release(held=lock.output, quarantine=self._quarantine, **releasing).as_teardown(setups=lock))
-
-    def _unused_task_id_suffixes(self) -> Iterator[str]:
-        group = TaskGroupContext.get_current(self._dag) or self._dag.task_group
-        for suffix in (f"__{number}" if number else "" for number in count()):
-            if not {group.child_id(f"lock{suffix}"), group.child_id(f"unlock{suffix}")} & group.used_group_ids:
-                yield suffix
 
     def _place_first_lock(self) -> None:
         """Wire the first lock so that the run requests it when the section can start.
@@ -210,6 +202,12 @@ class LockedSection(DependencyMixin):
                 return
             first.trigger_rule = TriggerRule.ALL_DONE  # If a setup does not succeed, Airflow starts no task after it.
         first.set_upstream(list(tasks))
+
+
+def _unused_task_id_suffixes(group: Any) -> Iterator[str]:
+    for suffix in (f"__{number}" if number else "" for number in count()):
+        if not {group.child_id(f"lock{suffix}"), group.child_id(f"unlock{suffix}")} & group.used_group_ids:
+            yield suffix
 
 
 def _nearest_upstream_tasks(tasks: Any) -> set[Any]:

@@ -78,6 +78,12 @@ def deployment_name() -> str:
     return name
 
 
+def is_foreign(label: str) -> bool:
+    """Return whether a label is that of another deployment's task, as in a copy of that deployment's database."""
+    deployment: str = conf.get("coord", "deployment", fallback="")
+    return bool(deployment) and ": " in label and not label.startswith(f"{deployment}: ")
+
+
 def label_of(ti: Any) -> str:
     """Return the text that commands and web pages show for a task that holds a lock.  The deployment may have no name."""
     deployment: str = conf.get("coord", "deployment", fallback="")
@@ -97,25 +103,22 @@ class TaskSession:
     label: str = ""
 
     @classmethod
-    def of(cls, context: "Context", lock_task: str = "") -> "TaskSession":
-        """Return the session of the running task.  Raises `InvalidConfig` if the deployment has no name.
-
-        `lock_task`: return the session in which the running task reacquires the lock that the task `lock_task` took for the run.
-        """
+    def of(cls, context: "Context") -> "TaskSession":
+        """Return the session of the running task.  Raises `InvalidConfig` if the deployment has no name."""
         ti = context["ti"]
-        name = cls.name_of(ti, ti.task_id, -1 if ti.map_index is None else ti.map_index, lock_task)
+        name = cls.name_of(ti, ti.task_id, -1 if ti.map_index is None else ti.map_index)
         return cls(name, ti.try_number, str(ti.id), label_of(ti))
 
     @classmethod
-    def name_of(cls, ti: Any, task_id: str, map_index: int, lock_task: str = "") -> str:
+    def name_of(cls, ti: Any, task_id: str, map_index: int, *more: str) -> str:
         """Return the name of the session of another task in the DAG run of `ti`."""
-        return _session_name([deployment_name(), ti.dag_id, ti.run_id, task_id, map_index, *([lock_task] if lock_task else [])])
+        return hashed_path(deployment_name(), ti.dag_id, ti.run_id, task_id, map_index, *more)
 
     @classmethod
     def of_run(cls, context: "Context", purpose: str) -> "TaskSession":
         """Return a session that all tasks and tries of a DAG run share.  One process has it at a time."""
         ti, deployment = context["ti"], deployment_name()
-        name = _session_name([deployment, ti.dag_id, ti.run_id, purpose])
+        name = hashed_path(deployment, ti.dag_id, ti.run_id, purpose)
         return cls(name, 1, "", f"{deployment}: {ti.dag_id} {ti.run_id}")
 
     def detached(self) -> "coord_core.Detached":
@@ -125,5 +128,5 @@ class TaskSession:
         return asdict(self)
 
 
-def _session_name(owner: list[Any]) -> str:
+def hashed_path(*owner: Any) -> str:
     return f"/airflow/{hashlib.sha256(json.dumps(owner).encode()).hexdigest()[:40]}"

@@ -1,13 +1,14 @@
 """Keeps the tasks after a `LeaderSensor` from working in a run that has not passed it.
 
 Airflow starts such a task if its trigger rule allows that, or if a user clears it or marks the sensor.  So the task first checks
-each sensor before it (`coord_airflow.plugins.standby` arranges that):
+each sensor before it (`coord_airflow.plugins.sections` arranges that):
 
     the sensor has passed                      the task works, also after a take-over
     it has skipped the run                     the task is skipped
     it has failed                              the task fails; if it were skipped, the run could end as a success
     it has not ended                           the task waits, without a slot
     it was marked, or Airflow did not run it   the task queries the cluster in its place
+    another deployment has passed it           the same: Airflow's database is a copy
 
 A task that works can start other runs, through an asset or a `TriggerDagRunOperator`.  Only this deployment has those, so the task
 writes a marker to the cluster that lets them pass their sensors after a take-over.
@@ -20,15 +21,17 @@ import hashlib
 import json
 import logging
 from collections.abc import Iterator, Mapping
-from functools import partial
-from importlib import import_module
+from functools import cache, partial
 from typing import Any
 
 from coord_airflow.compat import AirflowFailException, AirflowSkipException
+from coord_airflow.hold_limit import is_task_test
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.interception import run_around, run_first, starts_other_run
+from coord_airflow.internals import ask_supervisor, is_a, run_around, run_first
+from coord_airflow.runs.shape import takes
 from coord_airflow.runs.slots import Slot
-from coord_airflow.runs.states import ENDED, States, states_of
+from coord_airflow.runs.states import ENDED, States, context_of, states_of
+from coord_airflow.session import is_foreign
 from coord_core.errors import CoordError
 from coord_core.text import escape_log
 
@@ -41,14 +44,17 @@ STARTED = "coord_started"
 _MARKER_TTL_S = 7 * 86_400.0
 
 
+def sensors_before(ti: Any) -> list[Any]:
+    """Return the sensors that a task checks.  `airflow tasks test` runs only one task, so no sensor has run there."""
+    sensors = [] if is_task_test(ti) else [task for task in ti.task.get_flat_relatives(upstream=True) if takes(task) == "election"]
+    return [sensor for sensor in sensors if not _is_teardown_of_earlier_setup(sensor, ti.task)]
+
+
 def guard(ti: Any, sensors: list[Any]) -> None:
-    """Let the task of this process check those of the DAG's `sensors` that are before it."""
-    earlier = ti.task.get_flat_relative_ids(upstream=True)
-    before = [sensor for sensor in sensors if sensor.task_id in earlier and not _is_teardown_of_earlier_setup(sensor, ti.task)]
-    if before:
-        passed: list[Mapping[str, Any]] = []
-        run_around(ti.task, partial(_marking_started_runs, passed))
-        run_first(ti.task, lambda context: passed.extend(_check_sensors(before, context)))
+    """Let the task of this process check these sensors."""
+    passed: list[Mapping[str, Any]] = []
+    run_around(ti.task, partial(_marking_started_runs, passed))
+    run_first(ti.task, lambda context: passed.extend(_check_sensors(sensors, context)))
 
 
 def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
@@ -72,8 +78,7 @@ def skip_guarded(ti: Any, *, only_without_process: bool) -> None:
         if state in (None, "scheduled")
     ]
     if instances:
-        runner = import_module("airflow.sdk.execution_time.task_runner")
-        runner.SUPERVISOR_COMMS.send(runner.SkipDownstreamTasks(tasks=instances))
+        ask_supervisor("SkipDownstreamTasks", tasks=instances)
 
 
 def marker_paths(election: str, member: str, run: Any) -> list[str]:
@@ -123,13 +128,20 @@ def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
             Slot(context).leave()
     passed = []
     for sensor, index, state in found:
-        output = ti.xcom_pull(sensor.task_id, map_indexes=index) if state == "success" else None
-        if isinstance(output, Mapping) and "epoch" in output:
+        output: Any = ti.xcom_pull(sensor.task_id, map_indexes=index) if state == "success" else None
+        has_passed = isinstance(output, Mapping) and "epoch" in output
+        rendered = cache(partial(context_of, ti, sensor, index))
+        # Without the argument `member`, the output has the deployment's name.
+        member = rendered()["task"].member if has_passed and (sensor.is_mapped or sensor.member) else None
+        if has_passed and (output["member"] == str(member) if member else not is_foreign(f"{output['member']}: ")):
             passed.append(output)
-        elif not sensor.is_mapped:
-            sensor.prepare_for_execution()._check_leadership_for_later_task(context, state)
-        elif sensor.partial_kwargs.get("scope", "deployment") == "deployment":
+        elif (sensor.partial_kwargs.get("scope", "deployment") if sensor.is_mapped else sensor.scope) != "deployment":
+            if has_passed:  # Otherwise the run is not a candidate, so there is nothing to check.
+                raise AirflowFailException(f"{sensor.task_id} has passed in {output['member']}, not here: clear it, too")
+        elif sensor.is_mapped and not has_passed:
             raise AirflowFailException(f"{ti.task_id} cannot check in place of the mapped sensor {sensor.task_id}: let that run")
+        else:
+            rendered()["task"]._check_leadership_for_later_task(context, state)
     return passed
 
 
@@ -141,7 +153,7 @@ def _marking_started_runs(passed: list[Mapping[str, Any]], context: Any) -> Iter
     try:
         yield
     except BaseException as error:
-        if starts_other_run(error):
+        if is_a(type(error), "DagRunTriggerException"):
             trigger: Any = error
             _mark_triggered_runs(passed, (trigger.trigger_dag_id, trigger.dag_run_id))
         raise

@@ -4,6 +4,7 @@ import threading
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from airflow.models.serialized_dag import SerializedDagModel
@@ -16,7 +17,7 @@ from coord_airflow.decorators import locked
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks
 from coord_airflow.runs.lease import Lease
-from coord_airflow.runs.shape import section_from
+from coord_airflow.runs.shape import sections
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import blocked_by_past
 from coord_airflow.sections import locked_section
@@ -129,7 +130,7 @@ def test_run_that_is_blocked_by_depends_on_past_does_not_request_the_lock(
     states = {"r": {"load": None}, "monday": {"load": state}}
     context = task_context(get_previous_dagrun=lambda: monday, get_task_states=lambda **_: states)
     context |= {"dag": dag, "dag_run": SimpleNamespace(run_type="scheduled")}
-    assert bool(blocked_by_past(context, section_from(section.locks[0]), certainly=True)) is is_blocked
+    assert bool(blocked_by_past(context, sections(section.locks[0].dag)[0], certainly=True)) is is_blocked
 
 
 @pytest.mark.more
@@ -138,7 +139,7 @@ def test_run_with_catchup_ignores_manual_runs_for_depends_on_past(client: coord_
 
     @task
     def probe(**context: Any) -> None:
-        blocked.append(blocked_by_past(context, section_from(section.locks[0]), certainly=True))
+        blocked.append(blocked_by_past(context, sections(section.locks[0].dag)[0], certainly=True))
         raise AirflowSkipException
 
     with DAG("caught_up", schedule="@daily", start_date=datetime(2026, 1, 1, tzinfo=UTC), catchup=True) as dag:
@@ -187,9 +188,14 @@ def test_run_releases_its_lock_while_it_depends_on_an_earlier_run_that_was_clear
     assert seen[0] < seen[1]
 
 
+def other_lock(held: dict[str, Any]) -> OtherLocks:
+    lease = Lease(held, LIMIT.hold, LIMIT.ttl)
+    return OtherLocks([Mock(wanted=None, find=lambda _: held, lease=lambda *_, **__: lease, has_worked=lambda: False)])
+
+
 def run_with_lock(client: coord_core.Client, run_id: str, path: str, hold: float) -> OtherLocks:
     held = LockSensor(task_id="t", lock=path, hold=hold).execute(task_context(run_id=run_id))
-    return OtherLocks({held["session"]["name"]: LIMIT})
+    return other_lock(held)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -244,7 +250,7 @@ def test_waiting_for_a_permit_that_another_client_can_free_is_not_a_deadlock(cli
     wanted = {"semaphore": "/loads", "limit": 2, "permits": 1}
     held = SemaphoreSensor(task_id="t", semaphore="/loads", limit=2).execute(task_context())
     Lease(held, 1000, 60).extend(client)
-    own = OtherLocks({held["session"]["name"]: LIMIT})
+    own = other_lock(held)
     with client.semaphore("/loads", 2):
         own.check(client, wanted)
         with pytest.raises(Deadlock):
@@ -252,7 +258,7 @@ def test_waiting_for_a_permit_that_another_client_can_free_is_not_a_deadlock(cli
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("shape", ["nested", "mapped"])
+@pytest.mark.parametrize("shape", ["nested permits", "mapped"])
 def test_task_that_needs_one_lock_twice_fails_at_once(client: coord_core.Client, run: Any, shape: str):
     @task_group
     def item(path: Any) -> None:
@@ -260,8 +266,8 @@ def test_task_that_needs_one_lock_twice_fails_at_once(client: coord_core.Client,
         lock >> merge >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
 
     with DAG("twice", schedule=None) as dag:
-        if shape == "nested":
-            with locked_section("/orders"), locked_section("/orders"):
+        if shape == "nested permits":
+            with locked_section("/loads", limit=1), locked_section("/loads", limit=1):
                 BaseOperator(task_id="merge")
         else:
             merge = BaseOperator(task_id="merge")

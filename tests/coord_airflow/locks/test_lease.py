@@ -54,12 +54,12 @@ def test_released_permit_is_not_renewed_during_its_safety_delay(client: coord_co
 
 def test_lock_is_freed_if_its_release_races_with_the_end_of_the_run(client: coord_core.Client, monkeypatch: pytest.MonkeyPatch):
     """A task that has taken the lock again releases it after Airflow has stored its success, and so does the scheduler."""
-    from coord_airflow.runs.run_end import _release_run_locks
+    from coord_airflow.runs.run_end import _follow_hints
 
     held = take_lock(hold=100)
     unlock = ReleaseLockOperator(task_id="unlock", held=held)
     monkeypatch.setattr("coord_airflow.runs.run_end.remember_end", lambda *_: unlock.execute(task_context()))
-    _release_run_locks([held])
+    _follow_hints([held], True)
     assert not client.lock("/orders").holder()
     closure = client.lock("/orders").closure()
     assert closure is None or closure.left_ms <= QUARANTINE_S * 1000
@@ -69,7 +69,7 @@ def test_safety_delay_applies_if_the_scheduler_closes_a_session_during_a_release
     client: coord_core.Client, monkeypatch: pytest.MonkeyPatch
 ):
     """The run has recorded the session as waiting, and that session has got the lock since then."""
-    from coord_airflow.runs.run_end import _release_run_locks
+    from coord_airflow.runs.run_end import _follow_hints
 
     held = take_lock(hold=100)
 
@@ -79,7 +79,7 @@ def test_safety_delay_applies_if_the_scheduler_closes_a_session_during_a_release
 
     wait_connected = coord_core.Client.wait_connected
     monkeypatch.setattr(coord_core.Client, "wait_connected", release_when_connected)
-    _release_run_locks([{key: held[key] for key in ("session", "coord_conn_id")}])
+    _follow_hints([{key: held[key] for key in ("session", "coord_conn_id")}], True)
     assert 0 < client.lock("/orders").closure().left_ms <= QUARANTINE_S * 1000
 
 

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 import time
 from types import SimpleNamespace
 from typing import Any
@@ -155,14 +154,6 @@ def test_cleared_section_starts_after_the_processes_of_its_earlier_tasks_have_en
 def test_listener_does_not_fail_when_the_api_server_marks_a_task():
     """In the API server, Airflow calls listeners with a row of its database."""
     SectionListener().on_task_instance_success(object())
-
-
-def test_task_without_a_lock_does_not_load_the_provider(monkeypatch: pytest.MonkeyPatch):
-    """Airflow calls the listener in the process of every task of the deployment."""
-    monkeypatch.delitem(sys.modules, "coord_airflow.section_end")
-    SectionListener().on_task_instance_running(object())
-    SectionListener().on_task_instance_success(object())
-    assert "coord_airflow.section_end" not in sys.modules
 
 
 def test_task_is_killed_together_with_its_supervisor():

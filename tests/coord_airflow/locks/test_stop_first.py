@@ -21,7 +21,7 @@ from coord_airflow.operators.leader import ResignOperator
 from coord_airflow.operators.lock import LockKeeperOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import ReleaseSemaphoreOperator
 from coord_airflow.runs.lease import Lease
-from coord_airflow.runs.run_end import _release_run_locks
+from coord_airflow.runs.run_end import _follow_hints
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.sections import locked_section
 from coord_airflow.sensors.leader import LeaderSensor
@@ -188,7 +188,7 @@ def test_task_does_not_start_under_what_is_being_taken_away(
             row.resource, ttl=600, timeout=0, on_success_callback=lambda _: Rival(client, row.resource).take_away(row.way)
         )
         first >> task(lambda: started.append(True), task_id="load")() >> end(row.resource, first.output)
-    monkeypatch.setattr("coord_airflow.runs.run_end.release_locks", lambda _: None)
+    monkeypatch.setattr("coord_airflow.runs.run_end.finish_run", lambda _: None)
     states = run(dag).states
     assert (states["begin"], states["load"], started) == ("success", "failed", [])
 
@@ -277,7 +277,7 @@ def test_release_during_an_operators_command_leaves_a_task_the_quarantine_to_sto
 @pytest.mark.parametrize("resource", ["lock", "permits"])
 def test_end_of_the_run_does_not_wait_for_the_lease_of_a_killed_task(client: coord_core.Client, resource: str):
     lease, rival = lease_of_a_task(resource), Rival(client, resource)
-    _release_run_locks([lease.held])
+    _follow_hints([lease.held], True)
     assert rival.promised_s() <= QUARANTINE_S
 
 

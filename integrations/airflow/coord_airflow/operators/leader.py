@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from coord_airflow.runs.agreement import is_end_remembered, remember_end
+from coord_airflow.runs.lease import is_end_remembered, remember_end
 from coord_airflow.section_end import SectionEnd
 from coord_airflow.session import QUARANTINE_S, Seconds, output
 from coord_airflow.templates import template

@@ -96,8 +96,11 @@ def _render_body(overview: Overview) -> str:
         body += _render_table(title, ("Name", who, number, "State", "For", "Expires in"), rows)
         if kind in overview.incomplete:
             body += "<p>This list is not complete: <code>coord locks ls</code> shows all.</p>"
-    rows = [_render_row((_escape_text(claim.name), _render_link(_run_label(claim), links))) for claim in overview.claims]
-    body += _render_table("Claims", ("Name", "DAG run"), rows)
+    rows = [
+        _render_row((_escape_text(claim.name), _render_link(_run_label(claim), links), _escape_text(claim.outcome)))
+        for claim in overview.claims
+    ]
+    body += _render_table("Claims", ("Name", "DAG run", "Outcome"), rows)
     if "value" in overview.incomplete:
         body += f"<p>At most the last {CLAIMS_PER_FOLDER} of each DAG: <code>coord airflow-claims ls</code> shows all.</p>"
     return body

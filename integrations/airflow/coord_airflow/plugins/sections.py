@@ -1,8 +1,7 @@
-"""Lets each task of a section work only under its lock, and releases the locks of DAG runs that have ended.
+"""Puts the guards around each protected task (`coord_airflow.guard`, `coord_airflow.standby`), and finishes DAG runs.
 
-See `coord_airflow.guard` and `coord_airflow.runs.run_end`.
-
-Rule: Airflow calls this in the process of each task, also in DAGs without a lock.  It must be quick there.
+Rule: a process that parses DAGs has no registered listener, because Airflow would refuse each DAG with `end_from_trigger`.  It gets
+Airflow's calls only if one of its DAGs uses coord (`internals.listen`).
 """
 
 import logging
@@ -12,71 +11,83 @@ from typing import Any
 
 from airflow.listeners import hookimpl
 
+from coord_airflow import internals
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
-from coord_airflow.interception import failing_task
-from coord_airflow.plugins.standby import StandbyListener
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
 
-class SectionListener:
+class _RunListener:
+    """For the scheduler and the API server, which end runs: see `coord_airflow.runs.run_end`."""
+
+    @hookimpl(specname="on_starting")
+    def leave_task_process(self, component: Any) -> None:
+        """The LocalExecutor forks the processes of tasks from the scheduler."""
+        if internals.is_a(type(component), "TaskRunnerMarker"):
+            internals.stop_listening(self)
+
+    @hookimpl
+    def on_dag_run_success(self, dag_run: Any) -> None:
+        try:
+            from coord_airflow.runs.run_end import finish_run
+
+            finish_run(dag_run)
+        except Exception as error:  # noqa: BLE001 -- no error here may stop Airflow
+            logger.warning("locks and claims of %s %s, if it has any, stay as they are: %r", dag_run.dag_id, dag_run.run_id, error)
+
+    on_dag_run_failed = on_dag_run_success
+
+
+class SectionListener(_RunListener):
     #: Process ids of the task and of its supervisor.
     _processes = (0, 0)
     #: The `SectionGuard` of the task that runs in this process.
     _guard: Any = None
 
-    @hookimpl
     def on_starting(self) -> None:
-        """Airflow calls this in each of its processes, but not where `dag.test()` runs tasks without a supervisor."""
+        """Not called where `dag.test()` runs tasks without a supervisor."""
         self._processes = os.getpid(), os.getppid()
 
-    @hookimpl
     def on_task_instance_running(self, task_instance: Any) -> None:
-        if "coord_airflow.section_end" not in sys.modules:
-            return  # The DAG's file has not imported `section_end`, so the DAG has no locked section.
-        with failing_task(task_instance, "its lock"):
-            from coord_airflow import section_end
-            from coord_airflow.guard import SectionGuard
-            from coord_airflow.runs import shape
+        ti = task_instance
+        try:
+            from coord_airflow import guard, section_end, standby
+            from coord_airflow.runs.shape import sections_of, takes
 
-            if shape.takes(task_instance.task):
-                task_instance.task._is_guarded = True
-            if sections := shape.sections_of(task_instance.task):
-                pid, supervisor = self._processes
-                if pid == os.getpid():
-                    section_end.die_with_parent(supervisor)
-                self._guard = SectionGuard(task_instance, sections)
+            sections, sensors = sections_of(ti.task), standby.sensors_before(ti)
+            if sections or sensors or takes(ti.task):
+                internals.require_all(ti)
+            if takes(ti.task):
+                ti.task._is_guarded = True
+            if sections:
+                if self._processes[0] == os.getpid():
+                    section_end.die_with_parent(self._processes[1])
+                self._guard = guard.SectionGuard(ti, sections)
+            if sensors:  # This check runs first, so that a standby deployment takes no lock.
+                standby.guard(ti, sensors)
+        except Exception as error:
+            message = f"{ti.task_id} does not start, because coord cannot check its locks and its LeaderSensor: {error!r}"
+            logger.exception("%s", message)
+            raise SystemExit(message) from error  # Airflow would only log an ordinary exception, and run the task anyway.
 
-    @hookimpl
     def before_stopping(self) -> None:
-        """Airflow calls this last in the process of a task, and also in its other processes."""
+        """Airflow calls this last in the process of a task."""
         guard, self._guard = self._guard, None
         if guard is not None:
             guard.leave()
 
-    @hookimpl
     def on_task_instance_success(self, task_instance: Any) -> None:
-        """Close the guard now, before other listeners can delay that: the release of the lock waits for it."""
+        """Close the guard now, before listeners can delay that: the release of the lock waits for it."""
         self.before_stopping()
 
     on_task_instance_skipped = on_task_instance_success
 
-    @hookimpl
-    def on_dag_run_success(self, dag_run: Any) -> None:
-        try:
-            from coord_airflow.runs.run_end import release_locks
 
-            release_locks(dag_run)
-        except Exception as error:  # noqa: BLE001 -- no error here may stop Airflow
-            logger.warning(
-                "locks of %s %s, if it has any, stay held until their leases end: %r", dag_run.dag_id, dag_run.run_id, error
-            )
-
-    on_dag_run_failed = on_dag_run_success
+LISTENER = SectionListener()
 
 
 class SectionsPlugin(AirflowPlugin):
     name = "coord_sections"
-    listeners = [SectionListener(), StandbyListener()] if AIRFLOW >= OPERATORS else []
+    listeners = [_RunListener()] if AIRFLOW >= OPERATORS and sys.argv[1:2] in (["scheduler"], ["api-server"]) else []

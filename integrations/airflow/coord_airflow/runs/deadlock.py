@@ -10,13 +10,13 @@ Rules, for a task that waits for one lock while its run has others that the same
 
 import contextlib
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coord_airflow.compat import AirflowFailException
-from coord_airflow.holding import holder_of, name_of
-from coord_airflow.runs.agreement import Agreement
+from coord_airflow.holding import holder_of, holders_of, name_of, session_of
 from coord_airflow.runs.lease import Lease
+from coord_airflow.runs.run_lock import RunLock
 from coord_core.errors import CoordError, LimitExceeded, LockLost
 
 if TYPE_CHECKING:
@@ -34,25 +34,22 @@ class Deadlock(AirflowFailException):
 
 
 class OtherLocks:
-    """The other locks of a waiting task's run.  `limits`: the `HoldLimit` of each task that takes one, by session name.
+    """The other locks of a waiting task's run."""
 
-    `has_worked`: returns for such a name whether a task under that lock has ended.  A task that still works is recognized by its
-    long lease.
-    """
-
-    def __init__(self, limits: Mapping[str, Any], has_worked: Callable[[str], bool] = lambda _: False) -> None:
-        self._limits, self._has_worked = limits, has_worked
+    def __init__(self, locks: Iterable[RunLock] = (), coord_conn_id: str = "") -> None:
+        self._locks = [lock for lock in locks if lock.wanted is None or lock.sensor.coord_conn_id == coord_conn_id]
 
     def __bool__(self) -> bool:
-        return bool(self._limits)
+        return bool(self._locks)
 
     def check(self, client: "Client", wanted: Mapping[str, Any]) -> None:
         """Renew the other locks and detect deadlocks.  Call this periodically while waiting for `wanted`.  Raises `Deadlock`."""
         used: dict[int, Lease] = {}
         unused: dict[int, Lease] = {}
-        for name, session, lease in self._read_leases(client):
-            short_s = max(lease.ttl, UNUSED_S)
-            if _kept_s(client, session) > short_s or self._has_worked(name):
+        for lock, session, lease in self._read_leases(client):
+            short_s, row = max(lease.ttl, UNUSED_S), session_of(client, session)
+            # A task that still works is recognized by its long lease.
+            if (row is not None and (row.held_ms or 0) > short_s * 1000) or lock.has_worked():
                 used[session] = lease
                 with contextlib.suppress(LimitExceeded):
                     _wait_record(client, session).set(json.dumps(wanted).encode(), ttl=_RECORD_TTL_S)
@@ -76,27 +73,18 @@ class OtherLocks:
             for _, session, _ in self._read_leases(client):
                 _wait_record(client, session).delete()
 
-    def _read_leases(self, client: "Client") -> Iterator[tuple[str, int, Lease]]:
-        """Yield each lock that the run has, with the name of its task's session and the number of the session that holds it."""
-        for name, limit in self._limits.items():
-            held = Agreement(client, name).recorded()
-            if held is not None and (holder := holder_of(client, held)) is not None and holder.token == held["token"]:
-                yield name, holder.session, Lease(held, limit.hold, limit.ttl, limit._times_out)
-
-
-def _kept_s(client: "Client", session: int) -> float:
-    """Return for how long the cluster keeps a session that is handed off, or 0."""
-    rows = client.list_sessions(limit=1, after=session - 1).rows
-    return next(((row.detached.held_ms or 0) / 1000 for row in rows if row.session == session and row.detached), 0.0)
+    def _read_leases(self, client: "Client") -> Iterator[tuple[RunLock, int, Lease]]:
+        """Yield each lock that the run has, with the number of the session that holds it."""
+        for lock in self._locks:
+            if (held := lock.find(client)) and (holder := holder_of(client, held)) and holder.token == held["token"]:
+                yield lock, holder.session, lock.lease(held, works=False)
 
 
 def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collection[int], seen: frozenset[int]) -> list[str]:
     """Return the locks of the wait cycle back to one of the `own` sessions, if `wanted` cannot become free before these end."""
     cycle: list[str] = []
     stuck = 0
-    limit = wanted.get("limit")
-    holders = client.semaphore(wanted["semaphore"], limit).holders(min(limit, 1_000)) if limit else [holder_of(client, wanted)]
-    for party in filter(None, holders):
+    for party in holders_of(client, wanted):
         way = [f"{name_of(wanted)}, held by {'this run' if party.session in own else party.owner.label}"]
         if party.session not in own:
             record = None if party.session in seen else _wait_record(client, party.session).get()
@@ -105,7 +93,7 @@ def _find_wait_cycle(client: "Client", wanted: Mapping[str, Any], own: Collectio
                 continue
             way += rest
         cycle, stuck = way, stuck + getattr(party, "permits", 1)
-    return cycle if stuck + wanted.get("permits", 1) > (limit or 1) else []
+    return cycle if stuck + wanted.get("permits", 1) > wanted.get("limit", 1) else []
 
 
 def _wait_record(client: "Client", session: int) -> "DistributedValue":

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 from coord_airflow.hold_limit import remaining_hold_s
 from coord_airflow.holding import holder_of, name_of, token_of
 from coord_airflow.hooks.coord import CoordHook
-from coord_core.errors import CoordError, LockLost, UnsupportedVersion
+from coord_airflow.session import is_foreign
+from coord_core.errors import CoordError, LimitExceeded, LockLost, UnsupportedVersion
 from coord_core.system.clocks import clock_ms
 from coord_core.text import escape_log
 
@@ -35,6 +36,8 @@ _INTERVAL_S, _RETRY_DELAY_S = 3.0, 1.0
 HOLD_S_MIN = 10.0
 #: Work goes on for this fraction of a lease.  The rest is its time to stop.
 _WORK_FRACTION = 0.8
+#: Seconds for which the cluster keeps the record that a DAG run has released a lock.
+_RECORD_TTL_S = 24 * 3600.0
 
 
 @dataclass
@@ -125,9 +128,23 @@ def end_leases(client: "Client", held: Mapping[str, Any], within_s: float) -> No
         _open(client, held, holder_of(client, held)).end(everyone=True, within=within_s, final=True)
 
 
+def remember_end(client: "Client", began: Mapping[str, Any]) -> None:
+    """Record in the cluster that the section still held its lock or leadership at its end."""
+    with contextlib.suppress(LimitExceeded):  # The release must not fail because the cluster has too many values.
+        client.value(end_record_path(began["session"]["name"], token_of(began))).set(b"", ttl=_RECORD_TTL_S)
+
+
+def is_end_remembered(client: "Client", began: Mapping[str, Any]) -> bool:
+    return client.value(end_record_path(began["session"]["name"], token_of(began))).get() is not None
+
+
+def end_record_path(session_name: str, token: int) -> str:
+    return f"{session_name}/ended/{token}"
+
+
 def _open(client: Any, held: Mapping[str, Any], holder: Any, name: str | None = None) -> Any:
     """Return a `DetachedLease`, or its async form.  `holder`: from `holder_of`."""
     path, token = name_of(held), token_of(held)
-    if holder is None or (holder.epoch if "election" in held else holder.token) != token:
+    if holder is None or (holder.epoch if "election" in held else holder.token) != token or is_foreign(holder.owner.label):
         raise LockLost(f"the run has lost {path}: another one may have it now", token=token)
     return client.detached_lease(path, token, holder.session, name=name or "")

@@ -1,28 +1,26 @@
-"""Releases the locks of a DAG run that has ended, however it ended.
+"""Releases the locks of a DAG run that has ended, however it ended, and records the outcome in its claims.
 
 Usually a teardown has released them.  But Airflow starts none after a `dagrun_timeout`, a user can mark it, and a branch can skip
-it.  Tasks store their run's locks and waiting sessions in XComs, and the process that ends the run reads these.
+it.  Tasks leave hints at their run's locks, waiting sessions and claims in XComs, and the process that ends the run reads these.
 
 Rule: this runs in the scheduler, within its transaction.  There it only reads one table; a thread talks to the cluster.  If that
-fails, the locks are free when their leases end.
+fails, the locks are free when their leases end, and the outcome stays unknown.
 """
 
-import contextlib
-import json
 import logging
 import threading
 import time
 from collections.abc import Mapping
-from types import SimpleNamespace
 from typing import Any
 
 import coord_core
 from coord_airflow.hold_limit import is_dag_test
-from coord_airflow.holding import HELD, WAITS, handle_of, name_of
+from coord_airflow.holding import CLAIM, HELD, WAITS, handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.runs.agreement import is_end_remembered, remember_end
-from coord_airflow.runs.lease import end_leases
-from coord_airflow.session import QUARANTINE_S, TaskSession
+from coord_airflow.internals import decode_xcom, stored_xcoms
+from coord_airflow.leader_check import record_outcome
+from coord_airflow.runs.lease import end_leases, is_end_remembered, remember_end
+from coord_airflow.session import QUARANTINE_S, TaskSession, is_foreign
 from coord_core.errors import LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log
 
@@ -30,41 +28,37 @@ logger = logging.getLogger(__name__)
 escape_log(__name__)
 
 #: Number of tries while the cluster does not answer, and the seconds between them.
-_TRIES, _RETRY_DELAY_S = 10, 2.0
+_TRIES, _RETRY_DELAY_S = 30, 2.0
 
 
-def release_locks(run: Any) -> None:
-    """Release the locks of `run`, a `DagRun` row of Airflow's database."""
-    from sqlalchemy import select
-    from sqlalchemy.orm import object_session
-
-    from coord_airflow.compat import XComModel, create_session
-
-    if run.state not in ("success", "failed"):  # A run whose state a user has set by hand still runs its teardown tasks.
-        return
-    is_ours = XComModel.key.startswith(HELD, autoescape=True) | (XComModel.key == WAITS)
-    own = object_session(run)  # In `dag.test()`, the run has no SQLAlchemy session, so this is None.
-    with create_session(scoped=False) if own is None else contextlib.nullcontext(own) as database:
-        values = list(database.scalars(select(XComModel.value).where(XComModel.dag_run_id == run.id, is_ours)))
+def finish_run(run: Any) -> None:
+    """`run`: a `DagRun` row of Airflow's database."""
+    # A run whose state a user has set by hand still runs its teardown tasks.
+    values = stored_xcoms(run, HELD, WAITS, CLAIM) if run.state in ("success", "failed") else []
     if values and is_dag_test(run):  # the process of `dag.test()` exits next, so a thread would not finish
-        _release_run_locks(values)
+        _follow_hints(values, run.state == "success")
     elif values:
         # Trigger the lazy import before the thread starts, because the scheduler may fork while the thread runs.
         _ = coord_core.Client
-        threading.Thread(target=_release_run_locks, args=(values,), name="coord-run-end", daemon=True).start()
+        threading.Thread(target=_follow_hints, args=(values, run.state == "success"), name="coord-run-end", daemon=True).start()
 
 
-def _release_run_locks(values: list[Any]) -> None:
-    named = [_decode_xcom(value) for value in values]
-    holders = {held["session"]["name"] for held in named if "token" in held}
-    for held in (each for each in named if "token" in each or each["session"]["name"] not in holders):
+def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
+    hints = [hint for hint in map(decode_xcom, values) if not is_foreign(hint.get("session", hint)["label"])]
+    holders = {held["session"]["name"] for held in hints if "token" in held}
+    for hint in (each for each in hints if "claim" in each or "token" in each or each["session"]["name"] not in holders):
         for left in reversed(range(_TRIES)):
             try:
-                _release_or_leave_queue(held)
+                if "claim" in hint:
+                    with CoordHook(hint["coord_conn_id"]).open() as client:
+                        record_outcome(client, hint, has_succeeded)
+                else:
+                    _release_or_leave_queue(hint)
                 break
-            except Exception as error:  # noqa: BLE001 -- the other locks are still to be released
+            except Exception as error:  # noqa: BLE001 -- the other hints still count
                 if not left or not isinstance(error, RetryableError | OutcomeUnknown | LostError):
-                    logger.warning("a lock of a DAG run that has ended stays held until its lease ends: %r", error)
+                    what = f"{hint['claim']} gets no outcome" if "claim" in hint else "a lock stays held until its lease ends"
+                    logger.warning("a DAG run has ended, but %s: %r", what, error)
                     break
                 time.sleep(_RETRY_DELAY_S)
 
@@ -93,12 +87,3 @@ def _release_or_leave_queue(held: Mapping[str, Any]) -> None:
             client.abandon()
     logger.info("%s has ended without releasing %s: it is free in %g s", session.label, name_of(held), QUARANTINE_S)
     return None
-
-
-def _decode_xcom(value: Any) -> Any:
-    """Return the value of an XCom.  Its backend may store it elsewhere."""
-    from airflow.sdk.execution_time.xcom import XCom
-
-    if isinstance(value, str) and value.startswith(("{", '"')):
-        value = json.loads(value)
-    return value if isinstance(value, Mapping) else XCom.deserialize_value(SimpleNamespace(value=value))

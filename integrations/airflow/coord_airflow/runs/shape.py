@@ -14,6 +14,7 @@ from typing import Any
 from airflow.sdk import XComArg
 
 from coord_airflow.hold_limit import HoldLimit
+from coord_airflow.internals import is_a
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,9 @@ class Section:
     def is_wrapped(self, task_id: str) -> bool:
         """Return whether the task is inside a `with locked_section`.  Then it needs the lock, regardless of the DAG's edges."""
         return task_id in _wrapped_task_ids(self.begin)
+
+    def is_same_block(self, other: "Section") -> bool:
+        return bool(_wrapped_task_ids(self.begin)) and _wrapped_task_ids(self.begin) == _wrapped_task_ids(other.begin)
 
     def others(self) -> "list[tuple[Section, bool]]":
         """Return the sections whose locks the run may have while `begin` waits, and keeps until `begin` has succeeded.
@@ -70,12 +74,6 @@ def sections_of(task: Any) -> list[Section]:
     return [section for section in sections(task.dag) if task.task_id in section.members]
 
 
-def section_from(begin: Any) -> Section | None:
-    """Return the section whose lock the task `begin` takes."""
-    found = sections(begin.dag) if begin.has_dag() else []
-    return next((section for section in found if section.begin.task_id == begin.task_id), None)
-
-
 def takes(task: Any) -> str | None:
     """Return "lock", "semaphore" or "election" if the task takes one for the tasks after it."""
     return getattr(task.operator_class, "_takes", None) if issubclass(task.operator_class, HoldLimit) else None
@@ -88,7 +86,7 @@ def releases(task: Any) -> str | None:
 
 def can_skip_others(task: Any) -> bool:
     """Return whether a task is a branch or a short circuit."""
-    return any(kind.__name__ == "SkipMixin" for kind in task.operator_class.__mro__)
+    return is_a(task.operator_class, "SkipMixin")
 
 
 def mapped_group(task: Any) -> str | None:

@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 from coord_airflow.compat import AirflowRescheduleException, conf
 from coord_airflow.hold_limit import START_AGAIN_AFTER_S, is_dag_test, is_task_test
-from coord_airflow.holding import presence
+from coord_airflow.holding import presence, session_of
 from coord_core.errors import CoordError
 from coord_core.text import escape_log
 
@@ -97,14 +97,10 @@ def yielding_slot(context: Any, client: "Client", lock: "DistributedLock") -> It
 
 def _is_holder_idle(client: "Client", lock: "DistributedLock") -> bool:
     holder = lock.holder()
-    if holder is None:
+    session = None if holder is None else session_of(client, holder.session)
+    if session is None or session.held_ms is None:
         return False
-    rows = client.list_sessions(limit=1, after=holder.session - 1).rows
-    detached = next((row.detached for row in rows if row.session == holder.session), None)
-    if detached is None or detached.held_ms is None:
-        return False
-    name = "/".join(["", *detached.name.split("/")[-2:]])  # Remove the namespace from the session's name.
-    return not presence(client, {"session": {"name": name}}).state().holders_total
+    return not presence(client, {"session": {"name": session.name.removeprefix(client.namespace)}}).state().holders_total
 
 
 def waiting_since(context: Any) -> float:

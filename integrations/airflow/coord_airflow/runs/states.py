@@ -4,9 +4,9 @@ Rule: the number of requests does not depend on the number of tasks.
 """
 
 from collections.abc import Collection
-from importlib import import_module
 from typing import Any, TypeAlias
 
+from coord_airflow.internals import ask_supervisor, render_as
 from coord_airflow.runs.shape import Section, can_skip_others, is_in, mapped_group
 
 #: Task states by task id and map index (or -1).
@@ -59,6 +59,16 @@ def count(ti: Any, task: Any) -> int:
     return int(ti.get_ti_count(dag_id=ti.dag_id, task_ids=[task.task_id], run_ids=[ti.run_id]))
 
 
+def context_of(ti: Any, task: Any, index: int) -> Any:
+    """Return the context that another task of the run has in its own process.  Its "task" has rendered arguments."""
+
+    def upstream_indexes(before: Any) -> int | list[int] | None:
+        group = mapped_group(before)
+        return None if group is None else index if group == mapped_group(task) else list(range(count(ti, before)))
+
+    return render_as(ti, task, index, upstream_indexes)
+
+
 def blocked_by_past(context: Any, section: Section, *, certainly: bool) -> str | None:
     """Return why Airflow will not start a member of the section for now: `depends_on_past`, or `wait_for_downstream`.
 
@@ -86,8 +96,5 @@ def _previous_run(ti: Any, dag: Any) -> Any:
     """Return the run on which `depends_on_past` depends.  With `catchup`, Airflow leaves out those that were started by hand."""
     previous = ti.get_previous_dagrun()
     while previous is not None and dag.catchup and previous.run_type == "manual":
-        runner = import_module("airflow.sdk.execution_time.task_runner")
-        previous = runner.SUPERVISOR_COMMS.send(
-            runner.GetPreviousDagRun(dag_id=dag.dag_id, logical_date=previous.logical_date)
-        ).dag_run
+        previous = ask_supervisor("GetPreviousDagRun", dag_id=dag.dag_id, logical_date=previous.logical_date).dag_run
     return previous

@@ -25,21 +25,19 @@ from airflow.sdk import PokeReturnValue
 
 from coord_airflow.compat import AirflowFailException, AirflowRescheduleException, AirflowSkipException, AirflowTaskTimeout, conf
 from coord_airflow.hold_limit import HOLD_S, HoldLimit
-from coord_airflow.holding import HELD, WAITS, name_of, render_order
+from coord_airflow.holding import WAITS, hint_key, name_of, render_order
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.links import show_links
-from coord_airflow.runs.agreement import Agreement, can_be_overtaken
 from coord_airflow.runs.deadlock import UNUSED_S, Deadlock, OtherLocks
-from coord_airflow.runs.lease import HOLD_S_MIN, end_leases, is_usable
-from coord_airflow.runs.run_lock import locks_beside, other_locks
-from coord_airflow.runs.shape import Section, section_from
+from coord_airflow.runs.lease import HOLD_S_MIN, end_leases
+from coord_airflow.runs.run_lock import RunLock, RunLocks, turn_path
 from coord_airflow.runs.slots import Slot, has_triggerer, waiting_since
-from coord_airflow.runs.states import blocked_by_past, states_beside
+from coord_airflow.runs.states import blocked_by_past
 from coord_airflow.sensors.base import Interruptible, defer_until, timed_out
 from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, duration, one_of
 from coord_airflow.templates import template
 from coord_core.aliases import released_names
-from coord_core.errors import CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
+from coord_core.errors import CoordError, InvalidRequest, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.text import escape_log, escaped
 
 if TYPE_CHECKING:
@@ -52,7 +50,7 @@ logger = logging.getLogger(__name__)
 escape_log(__name__)
 
 #: Seconds for which a task waits for another task of its run that is taking the lock, before it checks again.
-_AGREEMENT_TIMEOUT_S = 5.0
+_TURN_TIMEOUT_S = 5.0
 #: Seconds between two tries while the cluster does not answer, and between two polls of the queue.
 _RETRY_DELAY_S = 1.0
 #: Seconds between two checks for a deadlock.
@@ -67,13 +65,20 @@ class Wait:
 
     context: Any = None
     slot: Slot = field(default_factory=lambda: Slot({}))
-    others: OtherLocks = field(default_factory=lambda: OtherLocks({}))
-    #: If a later task waits for the lock in place of the task that usually acquires it: the session name of that usual task.
-    instead_of: str | None = None
+    others: OtherLocks = field(default_factory=OtherLocks)
+    #: None: no task releases the lock, so it has no section.
+    lock: RunLock | None = None
+    #: False: a task of the section waits in place of the taker.
+    is_taker: bool = True
     #: Whether the trigger got the lock, but no worker continued the task in time.
     had_turn: bool = False
-    #: Callback that stores the task's output.  It runs before any other task of the DAG run may try to acquire the lock.
-    publish: Callable[[dict[str, Any]], None] = lambda _: None
+
+    def publish(self, held: dict[str, Any]) -> None:
+        """Store the lock in Airflow's database."""
+        if self.lock is not None and not self.is_taker:
+            self.lock.publish(held)
+        elif self.context is not None:
+            self.context["ti"].xcom_push(hint_key(held), held)
 
 
 class _ExceptionCarrier(BaseException):
@@ -97,15 +102,11 @@ class HoldingSensor(HoldLimit, Interruptible):
     _wraps: frozenset[str] = frozenset()
     #: Called when Airflow has read the whole file of the DAG.
     _on_parsed: Callable[[], None] | None = None
-    #: Whether Airflow has run the listener in `coord_airflow.plugins.sections` for this task.  Later tasks rely on that listener to
-    #: check the lock.
+    #: Whether `coord_airflow.plugins.sections` has heard of this task's start.  It guards the later tasks.
     _is_guarded = False
-    _section: Section | None = None
     _wait = Wait()
+    #: Whether this task's session has the turn: see `coord_airflow.runs.run_lock`.
     _has_turn = True
-    #: Path of the helper lock that lets only one task of the DAG run acquire the real lock.  Set only if this task's session keeps
-    #: the helper lock while the task is deferred.
-    _kept_turn: str | None = None
 
     def __init__(
         self,
@@ -156,16 +157,28 @@ class HoldingSensor(HoldLimit, Interruptible):
         if self._on_parsed is not None:
             self._on_parsed()
 
+    def update_relative(self, other: Any, upstream: bool = True, edge_modifier: Any = None) -> None:
+        if (
+            self._wraps
+            and not upstream
+            and getattr(other, "trigger_rule", "all_success") != "all_success"
+            and not other.is_teardown
+        ):
+            raise InvalidRequest(
+                f"{other.task_id} cannot follow {self.task_id}, a setup task that locked_section has added: instead of all tasks,"
+                f" use `[task for task in dag.tasks if not task.is_setup]`",
+                field="trigger_rule",
+            )
+
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
         self._rank = render_order(self, self.order, context)
-        self._section = section_from(self)
 
     def execute(self, context: "Context") -> Any:
-        if self._section is not None and not self._is_guarded:
+        if not self._is_guarded and self._find_own_lock(context) is not None:
             raise AirflowFailException(
-                f"the tasks after {self.task_id} would not check their lock, because Airflow has not called the plugin"
-                " coord_sections: see whether `airflow plugins` lists it, and whether coord supports this release of Airflow"
+                f"the tasks after {self.task_id} would not check their lock, because Airflow has not called its listeners:"
+                " see whether coord supports this release of Airflow"
             )
         show_links(self, context)
         with _unwrapping_exceptions():
@@ -216,13 +229,13 @@ class HoldingSensor(HoldLimit, Interruptible):
                     return None
                 slot.leave(slot.reschedule_count)
             self._will_defer = bool(may_defer and left_s and (self.deferrable or has_triggerer()))
-            self._has_turn, self._kept_turn = True, None
+            self._has_turn = True
             held = self._try_acquire_once(session, 0 if self._will_defer else left_s)
             if held is not None or deadline is None or time.time() >= deadline:
                 return held
             if self._will_defer and self._has_turn:
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
-                common |= {"had_turn": wait.had_turn, "agreement_lock": self._kept_turn}
+                common |= {"had_turn": wait.had_turn, "agreement_lock": wait.lock and turn_path(session)}
                 self._record_waiting_session(session)
                 defer_until(self, deadline, self._next_trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):
@@ -231,45 +244,48 @@ class HoldingSensor(HoldLimit, Interruptible):
 
     def _take(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
-        wait = self._wait
-        if self._section is not None:  # This changes nothing, but raises if the nodes are too old to keep the lock.
-            client.detached_lease(name_of(self._wanted()), token=1, session_id=1).end()
-        agreement = Agreement(client, wait.instead_of or session.name)
-        # `agreement.turn` is a helper lock that lets only one task of the run acquire the real lock.  This task may still hold the
-        # helper lock from before it was rescheduled.
-        needs_turn = bool(wait.instead_of) or agreement.turn.locked() or self._can_later_task_start_first()
-        self._has_turn = not needs_turn or agreement.turn.acquire(_AGREEMENT_TIMEOUT_S) is not None
-        # Check whether another task has acquired the lock for the run, even if this task did not get the helper lock: the other
-        # task may have been killed while it held the helper lock.
-        held = self._find_grant_of_other_task(agreement, session)
+        wait, turn = self._wait, client.lock(turn_path(session), takeover="fence")  # A retry has the turn of a killed try at once.
+        if wait.lock is not None:
+            client.detached_lease(
+                name_of(self._wanted()), token=1, session_id=1
+            ).end()  # This only raises if the nodes are too old.
+            self._has_turn = turn.acquire(_TURN_TIMEOUT_S) is not None
+            if wait.lock.find(client):
+                self._outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
+                if (held := wait.lock.find(client)) and held["session"]["name"] != session.name:
+                    logger.info(
+                        "%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"]
+                    )
+                    wait.publish(held)
+                    return held
+        self._report_holder(self._handle(client), session)
+        held = self._acquire_in_session(client, session, timeout) if self._has_turn else None
         if held is not None:
-            logger.info("%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"])
-            wait.publish(held)
-        elif not self._has_turn:
-            self._report_holder(self._handle(client), session)
-        elif (held := self._acquire_in_session(client, session, timeout)) is not None:
-            # If a user has marked this task as finished, a later task of the run may be waiting, too.  Leave the lock to that task.
-            if not needs_turn and agreement.turn.acquire(0) is None:
-                self._has_turn = False
-                return None
             wait.others.forget(client)
-            with agreement.sharing(held, self.ttl):
-                wait.publish(held)
-                agreement.turn.release()
-                client.hand_off(max(self._initial_lease_s(), HOLD_S_MIN if wait.instead_of else 0))
+            wait.publish(held)
+            if wait.lock is not None:
+                turn.release()
+            client.hand_off(max(self._initial_lease_s(), 0 if wait.is_taker else HOLD_S_MIN))
             logger.info("%s is held by this task and the next ones, with token %d", name_of(held), held["token"])
-        elif needs_turn and self._will_defer:
-            client.hand_off(self.handoff_ttl)
-            self._kept_turn = agreement.turn.path
+        elif wait.lock is not None and self._has_turn and self._will_defer:
+            client.hand_off(self.handoff_ttl)  # The trigger needs the turn.
         return held
 
+    def _find_own_lock(self, context: Any) -> RunLock | None:
+        """Return the lock of the section that this task starts."""
+        run = RunLocks(context) if "dag" in context else None
+        if run is None or self.task_id not in run.sections:
+            return None
+        lock = run.get(run.sections[self.task_id].begin, context["ti"].map_index)
+        lock.sensor = self
+        return lock
+
     def _acquire_for_this_task(self, context: Any, deadline: float | None, *, had_turn: bool = False) -> dict[str, Any] | None:
-        ti = context["ti"]
-        others = other_locks([] if self._section is None else locks_beside(self._section, context), self.coord_conn_id)
-        slot = Slot(context, is_brief=bool(self.deferrable))
-        wait = Wait(context, slot, others, had_turn=had_turn, publish=lambda held: ti.xcom_push(HELD, held))
+        lock, slot = self._find_own_lock(context), Slot(context, is_brief=bool(self.deferrable))
+        others = OtherLocks(lock.beside() if lock else (), self.coord_conn_id)
         with self._interruptible():
-            return self._obtain(TaskSession.of(context), deadline, wait)
+            session = lock.session() if lock else TaskSession.of(context)
+            return self._obtain(session, deadline, Wait(context, slot, others, lock, had_turn=had_turn))
 
     def _try_acquire_once(self, session: TaskSession, timeout: float) -> dict[str, Any] | None:
         """Try once.  Return None if the lock was not granted, the cluster did not answer, or the session was lost."""
@@ -290,15 +306,12 @@ class HoldingSensor(HoldLimit, Interruptible):
 
         If none does, end their leases, so that this try gets the lock at once, with a greater fencing token.
         """
-        section, wait = self._section, self._wait
+        lock, wait = self._wait.lock, self._wait
         with CoordHook(self.coord_conn_id).open(label=session.label) as observer:
-            held = Agreement(observer, wait.instead_of or session.name).recorded()
-            if section is None or held is None or held["session"]["name"] != session.name or not is_usable(observer, held):
+            if lock is None or (held := lock.find(observer)) is None or held["session"]["name"] != session.name:
                 return None
             self._outlast_cleared_tasks()
-            ti = wait.context["ti"]
-            states = () if wait.instead_of else states_beside(ti, section.members, section.begin, ti.map_index).values()
-            if wait.instead_of or any(state in _WORKING_STATES for state in states):
+            if not wait.is_taker or any(state in _WORKING_STATES for state in lock.other_states(lock.section.members).values()):
                 logger.info("the run still has %s, with token %d", name_of(held), held["token"])
                 wait.publish(held)
                 return held
@@ -308,7 +321,6 @@ class HoldingSensor(HoldLimit, Interruptible):
 
     def _acquire_in_session(self, client: "Client", session: TaskSession, timeout: float) -> dict[str, Any] | None:
         handle = self._handle(client)
-        self._report_holder(handle, session)
         if timeout and self.on_busy == "wait":
             grant = self._wait_in_queue(client, handle, session, timeout)
         elif (grant := handle.acquire(0)) is None and self.reschedule:
@@ -350,34 +362,19 @@ class HoldingSensor(HoldLimit, Interruptible):
 
     def _is_blocked_by_earlier_run(self) -> bool:
         """Return whether the run could not use the lock yet.  The run that it waits for may need the lock."""
-        if self._section is None or not self._wait.slot.can_leave or self.on_busy == "skip":
+        if self._wait.lock is None or not self._wait.slot.can_leave or self.on_busy == "skip":
             return False
-        why = blocked_by_past(self._wait.context, self._section, certainly=True)
+        why = blocked_by_past(self._wait.context, self._wait.lock.section, certainly=True)
         if why is not None:
             logger.info("not asking for %s yet: %s", name_of(self._wanted()), why)
         return why is not None
 
-    def _can_later_task_start_first(self) -> bool:
-        return (
-            self._section is not None
-            and self._wait.context is not None
-            and can_be_overtaken(self._section, self._wait.context["ti"])
-        )
-
     def _initial_lease_s(self) -> float:
         """Return for how long the run has the lock before one of its tasks renews it.  After that, the task reacquires it."""
-        section = self._section
+        section = None if self._wait.lock is None else self._wait.lock.section
         if section is None or not section.members or any(task.start_from_trigger for task in section.tasks()):
             return self._hold_s()  # Use the full hold time, because there may be no task process to renew the lock.
         return min(self._hold_s(), UNUSED_S if section.needs_more_locks() else max(self.ttl, UNUSED_S))
-
-    def _find_grant_of_other_task(self, agreement: Agreement, session: TaskSession) -> dict[str, Any] | None:
-        """Return the task's output if another task has already taken the same lock or permits for the run."""
-        if agreement.held_by_another(session) is None:
-            return None
-        self._outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
-        held = agreement.held_by_another(session)
-        return held if held is not None and (self._wait.instead_of or self._wanted().items() <= held.items()) else None
 
     def _report_holder(self, handle: Any, session: TaskSession) -> None:
         """If other tasks hold the lock or permits, log that, or raise `AirflowSkipException`."""

@@ -30,14 +30,15 @@ from coord_airflow.compat import (
     conf,
 )
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
+from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.intervals import claim_name
+from coord_airflow.intervals import claim_name, due_time, warn_of_many_claims
 from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
-from coord_airflow.runs.agreement import end_record_path
+from coord_airflow.runs.lease import end_record_path
 from coord_airflow.sensors.base import Interruptible, defer_until
-from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, one_of
+from coord_airflow.session import HANDOFF_TTL_S, TTL_S, Seconds, TaskSession, deployment_name, duration, label_of, one_of
 from coord_airflow.standby import STARTED, marker_paths, skip_guarded
 from coord_airflow.templates import optional_text, path_template, template, text
 from coord_core.aliases import released_names
@@ -79,6 +80,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for
     `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
+    In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -143,6 +145,14 @@ class LeaderSensor(HoldLimit, Interruptible):
         # The path from the argument `claim`, exactly as rendered.  Earlier releases recorded claimed schedule intervals under that
         # path.
         self._literal_claim: str | None = None
+        # When the run's interval was due, in Unix time.  None: a user has asked for this run, by starting or clearing it.
+        self._due: float | None = None
+        # Whether the sensor waits for the end of another deployment's run.
+        self._awaits_outcome = False
+
+    def prepare_template(self) -> None:
+        if self.claim is True:
+            warn_of_many_claims(self.dag, self.claim_ttl)
 
     def pre_execute(self, context: "Context") -> None:
         super().pre_execute(context)
@@ -158,6 +168,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         self.claim = None if claim is None else claim_name(claim, context["dag"], run)
         if self.claim is not None:
             self._literal_claim = CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
+            if run.run_type == "scheduled" and not run.clear_number:
+                self._due = due_time(context["dag"], run)
         if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` counts as a scheduled one
             self._unscheduled_run = run
             self._is_only_run = self.unscheduled_timeout is not None
@@ -185,9 +197,7 @@ class LeaderSensor(HoldLimit, Interruptible):
             return self._check_leadership_or_defer(context, self._started + self.timeout)
 
     def poke(self, context: "Context") -> PokeReturnValue:
-        passed = self._check_leadership(
-            self._create_leader_check(context), self._candidate_session(context), self.ttl + self.poke_interval
-        )
+        passed = self._check_leadership(context, self.ttl + self.poke_interval)
         return PokeReturnValue(passed is not None, passed)
 
     @contextlib.contextmanager
@@ -221,9 +231,9 @@ class LeaderSensor(HoldLimit, Interruptible):
             raise
 
     def _check_leadership_or_defer(self, context: "Context", deadline: float) -> dict[str, Any]:
-        check, session = self._create_leader_check(context), self._candidate_session(context)
-        passed = self._check_leadership(check, session, self.handoff_ttl)
+        passed = self._check_leadership(context, self.handoff_ttl)
         if passed is None:
+            check, session = self._create_leader_check(context), None if self._awaits_outcome else self._candidate_session(context)
             defer_until(self, deadline, self._create_trigger(check, session, deadline))
         return passed
 
@@ -262,7 +272,7 @@ class LeaderSensor(HoldLimit, Interruptible):
 
     def _standby_deadline(self) -> float:
         """Return the Unix time until which the sensor waits while another deployment leads."""
-        if not self._is_only_run:
+        if self._awaits_outcome or not self._is_only_run:
             return math.inf if self.on_not_leader == "wait" else 0.0
         # With `claim`, wait before skipping.  The leading deployment may still claim the interval, and that would prove that the
         # leading deployment has the same DAG run.
@@ -278,12 +288,12 @@ class LeaderSensor(HoldLimit, Interruptible):
                 return TaskSession.of_run(context, self.election)
         return None
 
-    def _check_leadership(self, check: LeaderCheck, session: TaskSession | None, keep_s: float) -> dict[str, Any] | None:
+    def _check_leadership(self, context: "Context", keep_s: float) -> dict[str, Any] | None:
         """Return the task's result, or None to wait.  Raises if the run must not continue, or if the cluster does not answer.
 
         `keep_s`: seconds for which a waiting candidate keeps its place until the next check.
         """
-        hook = CoordHook(self.coord_conn_id)
+        check, session, hook = self._create_leader_check(context), self._candidate_session(context), CoordHook(self.coord_conn_id)
         _ = hook._url  # read the connection now: Airflow must not be called from within our event loop
         try:
             answer = asyncio.run(self._check_in_cluster(hook, check, session, keep_s))
@@ -301,29 +311,38 @@ class LeaderSensor(HoldLimit, Interruptible):
             return None
         self._candidate = None if session is None or isinstance(answer, MustNotRun) else (hook, session)
         if not isinstance(answer, MustNotRun):
+            if answer is not None:
+                self._leave_claim_hint(context, check)
             if answer is not None and session is not None:
                 self._outlast_cleared_tasks()
                 self._candidate = None
             return answer
-        if session is None and not answer.is_claimed and time.time() < self._standby_deadline():
+        self._awaits_outcome = answer.is_pending and self.on_not_leader == "wait"
+        if self._awaits_outcome or (session is None and not answer.is_claimed and time.time() < self._standby_deadline()):
             self.log.info("%s; waiting", escaped(answer.why))
             return None
         raise self._must_not_run_error(answer)
 
+    def _leave_claim_hint(self, context: "Context", check: LeaderCheck) -> None:
+        """Let the end of the run record its outcome in the claim."""
+        if check.claim is not None:
+            hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
+            context["ti"].xcom_push(f"{CLAIM}/{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
+
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
+        # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
+        failure = LeadershipLost if self.on_not_leader == "fail" or self.soft_fail else AirflowFailException
+        if answer.fails:
+            return failure(escaped(answer.why))
         if self.scope == "deployment" and self._is_only_run and not answer.is_claimed:
-            # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
-            return (LeadershipLost if self.on_not_leader == "fail" or self.soft_fail else AirflowFailException)(
+            return failure(
                 f"{escaped(answer.why)}, and no other deployment is known to do this run.  Start it in the deployment that leads,"
                 " or run `coord elections transfer` and clear it here"
             )
         return (LeadershipLost if self.on_not_leader == "fail" else AirflowSkipException)(escaped(answer.why))
 
     def _check_leadership_for_later_task(self, context: "Context", state: str) -> None:
-        """Raise unless a later task may work, although this sensor got its `state` without running.  `context`: of that task."""
-        if self.scope != "deployment":
-            return  # the run is not a candidate, so there is nothing to check
-        self.render_template_fields(context)
+        """Raise unless a later task may work, although this sensor has not passed here.  `context`: of that task."""
         self._inspect_dag_run(context)
         hook = CoordHook(self.coord_conn_id)
         _ = hook._url
@@ -333,14 +352,17 @@ class LeaderSensor(HoldLimit, Interruptible):
                 check = await self._with_legacy_claim_path(client, check)
                 return 0 if await check.owns_claim(client) else await self._resolve_epoch(client, check, claims=state == "success")
 
-        answer = asyncio.run(query_cluster(self._create_leader_check(context)))
+        check, self._due = self._create_leader_check(context), None
+        answer = asyncio.run(query_cluster(check))
         if answer is None:
             raise LeadershipLost(f"{self.task_id} has not run, and no deployment surely leads {escaped(self.election)}")
         if isinstance(answer, MustNotRun):
             # Fail instead of skipping if a skip would hide an upstream failure, or drop a schedule interval that the sensor would
             # have waited for.
-            fails = state == "upstream_failed" or (state == "success" and self.on_not_leader == "wait" and not answer.is_claimed)
+            waits = self.on_not_leader == "wait" and (answer.is_pending or not answer.is_claimed)
+            fails = state == "upstream_failed" or (state == "success" and waits)
             raise LeadershipLost(escaped(answer.why)) if fails else self._must_not_run_error(answer)
+        self._leave_claim_hint(context, check)
 
     async def _with_legacy_claim_path(self, client: "AsyncClient", check: LeaderCheck) -> LeaderCheck:
         literal = self._literal_claim
@@ -353,6 +375,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
+            if claims and check.claim and not check.stands and (too_old := await check.check_start(client, answer, self._due)):
+                return too_old
             epoch: int | None = answer.epoch
         elif check.stands or (answer is not None and answer.is_claimed):
             return answer

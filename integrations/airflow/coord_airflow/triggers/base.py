@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession
+from coord_airflow.session import HANDOFF_TTL_S, TTL_S, TaskSession, is_foreign
 from coord_core import AsyncClient, CoordError, LostError, OutcomeUnknown, RetryableError, Superseded
 from coord_core.client.for_plugins import core_of
 from coord_core.text import escape_log
@@ -89,6 +89,9 @@ class SessionTrigger(BaseTrigger):
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
         session = TaskSession(**self.session)
+        if is_foreign(session.label):
+            yield TriggerEvent({"deadline": self.deadline, "lost": "the session belongs to another deployment"})
+            return
         client = self._client = await self.hook.aopen(ttl=self.ttl, label=session.label, detached=session.detached())
         # A separate asyncio task, because cancelling this one must not give up the place in the queue.
         self._waiting = asyncio.create_task(self._retry_until_answered(lambda: self.wait(client, self._remaining_s())))

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import sync_to_async
 
 from coord_airflow.holding import name_of
+from coord_airflow.internals import lookup
 from coord_airflow.session import TaskSession
 from coord_airflow.triggers.base import SessionTrigger
 from coord_core import AsyncClient, CoordError
@@ -33,7 +34,7 @@ class HoldingTrigger(SessionTrigger):
     from a lack of free slots.  So a task that `had_turn` keeps the lock for `handoff_ttl`: otherwise it might never get it.
 
     `order`: sorts the waiting tasks.
-    `agreement_lock`: the session had it when the task was deferred (`Agreement.turn`).  If the session has ended since
+    `agreement_lock`: the turn, which the session had when the task was deferred.  If the session has ended since
     then, the run may have got what the task waits for.  So the trigger sends its event at once, and the worker checks again.
     """
 
@@ -88,11 +89,9 @@ class HoldingTrigger(SessionTrigger):
 
 async def _is_not_yet_queued(ti: Any) -> bool:
     """Return whether Airflow has yet to queue a task."""
-    from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
-
     which = {"dag_id": ti.dag_id, "run_ids": [ti.run_id], "task_ids": [ti.task_id], "map_index": ti.map_index}
     try:
-        states = await sync_to_async(RuntimeTaskInstance.get_task_states)(**which)
+        states = await sync_to_async(lookup("RuntimeTaskInstance").get_task_states)(**which)
     except Exception as error:  # noqa: BLE001 -- Airflow has several errors for this, and a worker may continue the task
         logger.warning("could not ask Airflow for the state of %s: %s", ti.task_id, escaped(str(error)))
         return False

@@ -10,6 +10,7 @@ from airflow.triggers.base import TriggerEvent
 from asgiref.sync import sync_to_async
 
 from coord_airflow.hold_limit import remaining_hold_s
+from coord_airflow.internals import lookup
 from coord_airflow.runs.lease import Lease
 from coord_airflow.runs.states import ENDED
 from coord_airflow.session import QUARANTINE_S
@@ -105,12 +106,10 @@ class KeeperTrigger(SessionTrigger):
 
 def other_states(dag_id: str, run_id: str, task_ids: list[str]) -> list[str | None]:
     """Return the states of all tasks of a DAG run but these."""
-    from airflow.sdk.execution_time.task_runner import RuntimeTaskInstance
-
     # Airflow appends the map index to the name of a mapped task, so the names differ from the task ids.  A second request finds out
     # which names belong to the excluded tasks.
     states, without = (
-        RuntimeTaskInstance.get_task_states(dag_id=dag_id, run_ids=[run_id], task_ids=which).get(run_id, {})
+        lookup("RuntimeTaskInstance").get_task_states(dag_id=dag_id, run_ids=[run_id], task_ids=which).get(run_id, {})
         for which in (None, task_ids)
     )
     return [state for name, state in states.items() if name not in without]

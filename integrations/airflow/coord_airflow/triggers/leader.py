@@ -8,7 +8,7 @@ from typing import Any
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.leader_check import LeaderCheck
+from coord_airflow.leader_check import LeaderCheck, MustNotRun
 from coord_airflow.triggers.base import ChangeLogger, SessionTrigger
 from coord_core import AsyncClient, AsyncWatch, LostError, OutcomeUnknown, RetryableError
 
@@ -47,10 +47,14 @@ class LeaderTrigger(BaseTrigger):
 
     async def _has_leadership_result(self, check: LeaderCheck, client: AsyncClient, change_logger: ChangeLogger) -> bool:
         try:
-            return await check.evaluate(client, change_logger.report) is not None
+            answer = await check.evaluate(client, change_logger.report)
         except (RetryableError, OutcomeUnknown) as error:
             change_logger.report(str(error))
             return not self.outlasts
+        if isinstance(answer, MustNotRun) and answer.is_pending and check.patient:
+            change_logger.report(f"{answer.why}; waiting")
+            return False
+        return answer is not None
 
 
 async def _wait_for_leader_change(leaders: "AsyncWatch[Any]", timeout_s: float) -> None:

@@ -11,6 +11,8 @@ from typing import Any
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
 from coord_airflow.runs.lease import Lease, keep_all
+from coord_airflow.session import is_foreign
+from coord_core import LockLost
 
 #: Attributes that the triggerer sets on a trigger after it has created it.
 _SET_BY_AIRFLOW = ("task_instance", "trigger_id", "triggerer_job_id", "timeout_after")
@@ -39,6 +41,9 @@ class RenewingTrigger(BaseTrigger):
         return f"{type(self).__module__}.{type(self).__qualname__}", arguments
 
     async def run(self) -> AsyncIterator[TriggerEvent]:
+        for held in (each["held"] for each in self.leases if is_foreign(each["held"]["session"]["label"])):
+            # Do not start the task's trigger: killing it would stop the work of that deployment.
+            raise LockLost(f"this task was deferred in another deployment, under the lock of {held['session']['label']}")
         self._inner = resolve_name(self.classpath)(**self.arguments)
         for name in filter(lambda name: hasattr(self, name), _SET_BY_AIRFLOW):
             setattr(self._inner, name, getattr(self, name))
