@@ -128,7 +128,7 @@ def test_page_marks_data_that_exceeds_its_limits(client: coord_core.Client, brow
         client.value(f"/airflow/claims/sales/{day}").set(b"written by another program")
     rows = rows_of(browser)
     assert [row[:3] for row in rows[:2]] == [["/a", "load", "2 of 3"], ["/b", "others", "2 of 3"]]
-    assert rows[2:] == [[f"sales/{day}", "unknown"] for day in (6, 5, 4, 3, 2)]
+    assert rows[2:] == [[f"sales/{day}", "unknown", ""] for day in (6, 5, 4, 3, 2)]
     assert "the last 5 of each DAG" in browser.get("/coord/", headers=credentials("VIEWER")).text
 
 

@@ -246,11 +246,11 @@ def test_health_url_follows_the_settings_of_airflow() -> None:
 
 
 def test_airflow_claims_command_lists_and_frees_claims_of_dag_runs(cluster: Dev, client: Client) -> None:
-    client.value("/airflow/claims/nightly/monday").set(b'["eu", "nightly", "run"]')
+    client.value("/airflow/claims/nightly/monday").set(b'["eu", "nightly", "run", "failed"]')
     client.value("/airflow/claims/nightly/odd").set(b"\xff")
     words = ("--url", cluster.url, "-o", "json", "airflow-claims")
-    monday = {"name": "nightly/monday", "deployment": "eu", "dag_id": "nightly", "run_id": "run"}
-    odd = {"name": "nightly/odd", "deployment": "", "dag_id": "", "run_id": ""}
+    monday = {"name": "nightly/monday", "deployment": "eu", "dag_id": "nightly", "run_id": "run", "outcome": "failed"}
+    odd = {"name": "nightly/odd", "deployment": "", "dag_id": "", "run_id": "", "outcome": ""}
     assert json.loads(coord_in_process(*words, "ls", "nightly/").stdout)["claims"] == [monday, odd]
     assert json.loads(coord_in_process(*words, "free", "nightly/monday").stdout).items() >= monday.items()
     assert coord_in_process(*words, "free", "nightly/monday").returncode == Exit.NOT_FOUND

@@ -99,13 +99,8 @@ def _find_wrong_sensors(shape: Shape, dag: Any) -> Iterator[str]:
 
 def _tasks_guarded_by(sensor: Any) -> set[str]:
     """Return the tasks that get a check of the sensor when they start."""
-    found: set[str] = set()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(standby, "run_around", lambda *_: None)
-        patch.setattr(standby, "run_first", lambda task, _check: found.add(name_of(task.task_id)))
-        for task in sensor.dag.tasks:
-            standby.guard(SimpleNamespace(task=task), [sensor])
-    return found
+    instances = (SimpleNamespace(task=task, run_id="run") for task in sensor.dag.tasks)
+    return {name_of(ti.task.task_id) for ti in instances if sensor in standby.sensors_before(ti)}
 
 
 def _pick_failing_tasks(shape: Shape) -> list[list[str]]:

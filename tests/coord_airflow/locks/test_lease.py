@@ -164,8 +164,9 @@ def test_task_is_stopped_while_its_renewal_hangs(client: coord_core.Client, run:
 
     @task
     def load() -> None:
-        monkeypatch.setattr(coord_core.AsyncDetachedLease, "extend", hang)
-        is_over.wait(120)
+        with monkeypatch.context() as network:
+            network.setattr(coord_core.AsyncDetachedLease, "extend", hang)
+            is_over.wait(120)
         steps.append("wrote")
 
     monkeypatch.setattr("coord_airflow.runs.lease._WORK_FRACTION", 0)

@@ -55,18 +55,22 @@ class RunLocks:
         section = self.sections.get(taker.task_id) or Section(taker, [], frozenset(), frozenset())
         return self._locks.setdefault((taker.task_id, index), RunLock(self, section, index))
 
-    def of(self, section: Section, *, needs_all: bool = False) -> "list[RunLock]":
-        """Return the locks of a section that the task needs: that of its item in a mapped task group, or else all."""
+    def of(self, section: Section, asking: tuple[Any, int] | None = None, *, needs_all: bool = False) -> "list[RunLock]":
+        """Return the locks of a section that a task needs: that of its item in a mapped task group, or else all.
+
+        `asking`: the task and its map index, if it is not the running one.
+        """
         ti, taker = self.context["ti"], section.begin
+        task, own = asking or (taker.dag.task_dict[ti.task_id], ti.map_index)
         group = mapped_group(taker)
         if group is None and not taker.is_mapped:
             indexes = [-1]
-        elif needs_all or taker.is_mapped or not is_in(ti.task, group):
+        elif needs_all or taker.is_mapped or not is_in(task, group):
             indexes = sorted(index for (_, index), state in states_of(ti, {taker.task_id}).items() if state != "removed")
-        elif mapped_group(ti.task) == group and not ti.task.dag.task_dict[ti.task_id].is_mapped:
-            indexes = [ti.map_index]
+        elif mapped_group(task) == group and not task.is_mapped:
+            indexes = [own]
         else:  # a task or group within the mapped group is mapped, too
-            indexes = [ti.map_index * count(ti, taker) // count(ti, ti.task)]
+            indexes = [own * count(ti, taker) // count(ti, task)]
         return [self.get(taker, index) for index in indexes]
 
 
@@ -112,7 +116,7 @@ class RunLock:
             for other in self._run.sections.values()
             if members and other.members >= members and mapped_group(other.begin) in _groups_around(taker)
             if takes(taker) == takes(other.begin) == "lock" or other.is_same_block(self.section)
-            for lock in self._run.of(other)
+            for lock in self._run.of(other, (taker, self._index))
         ]
         around.sort(key=lambda lock: (-len(lock.section.members), order.index(lock._taker.task_id), lock._index))
         return next((lock for lock in around if lock is self or (self.wanted and self._has_same_path(lock))), self)

@@ -1,0 +1,143 @@
+"""What coord uses of Airflow beyond its public interface, and that this changes nothing for other tasks."""
+
+import ast
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from airflow.providers.standard.operators.hitl import ApprovalOperator
+from airflow.providers.standard.operators.python import BranchPythonOperator, ShortCircuitOperator
+from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
+from airflow.providers.standard.sensors.time_delta import TimeDeltaSensor
+from airflow.sdk import DAG, Asset, BaseOperator, TaskGroup, task
+from coord_airflow import internals
+from coord_airflow.policy import TASK_ID, leader_only
+from coord_airflow.sections import locked_section
+
+import coord_core
+from tests.coord_airflow.conftest import serialize
+from tests.support.tiers import more
+
+PACKAGE = Path(internals.__file__).parent
+MODULES = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
+
+
+def arguments_of(function: str) -> set[str]:
+    """Return the texts that the package passes to a function."""
+    calls = [node for tree in MODULES.values() for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    own = [call for call in calls if ast.unparse(call.func).rpartition(".")[2] == function]
+    return {argument.value for call in own for argument in call.args if isinstance(argument, ast.Constant)}
+
+
+def test_each_internal_name_in_use_is_listed():
+    used = arguments_of("is_a") | arguments_of("lookup") | arguments_of("ask_supervisor")
+    assert len(used) > 15
+    assert used - {"CronPartitionTimetable"} <= {*internals.NAMES, *internals.OPERATORS}
+
+
+def test_no_other_module_compares_class_names_or_imports_internals():
+    for path, tree in MODULES.items():
+        runs = [node for node in tree.body if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")]
+        source = "\n".join(map(ast.unparse, runs))
+        words = ["__mro__", "execution_time", "._internal", *(name.rpartition(".")[2] for name in internals.ATTRIBUTES[1:])]
+        assert path.name == "internals.py" or not [word for word in words if word in source.replace("execution_timeout", "")], path
+
+
+@pytest.mark.parametrize("name", sorted({*internals.NAMES, *internals.OPERATORS} - {"SUPERVISOR_COMMS"}))
+def test_this_airflow_has_each_listed_name(name: str):
+    found = getattr(import_module((internals.NAMES | internals.OPERATORS)[name]), name)
+    assert not isinstance(found, type) or internals.is_a(found, name)
+
+
+def test_classes_that_users_get_match_by_their_names():
+    schedules = {"DeltaMixin": timedelta(days=1), "OnceTimetable": "@once", "ContinuousTimetable": "@continuous"}
+    pairs = [(type(DAG("d", schedule=given, max_active_runs=1).timetable), name) for name, given in schedules.items()]
+    pairs += [(BranchPythonOperator, "SkipMixin"), (ShortCircuitOperator, "SkipMixin"), (ApprovalOperator, "HITLOperator")]
+    with pytest.raises(BaseException) as trigger:  # noqa: PT011 -- its class is the subject
+        TriggerDagRunOperator(task_id="start", trigger_dag_id="other").execute({"ti": Mock(), "task_instance": Mock()})
+    pairs += [(task.branch(lambda: None).operator_class, "SkipMixin"), (trigger.type, "DagRunTriggerException")]
+    assert [name for kind, name in pairs if not internals.is_a(kind, name)] == []
+
+
+@pytest.mark.parametrize("missing", ["renamed", more("ti.renamed")])
+def test_only_protected_tasks_fail_if_airflow_lacks_a_name(client: coord_core.Client, run: Any, monkeypatch: Any, missing: str):
+    errors = []
+    with DAG("future", schedule=None) as dag:
+        task(lambda: None, task_id="plain")()
+        with locked_section("/orders", retries=0, on_failure_callback=lambda context: errors.append(str(context["exception"]))):
+            task(lambda: None, task_id="load")()
+    if missing == "renamed":
+        monkeypatch.setitem(internals.NAMES, "renamed", "airflow.sdk")
+    else:
+        monkeypatch.setattr(internals, "ATTRIBUTES", ("renamed",))
+    states = run(dag).states
+    assert (states["plain"], states["lock"], states["load"]) == ("success", "failed", "upstream_failed")
+    assert f"{missing}: upgrade coord" in errors[0]
+
+
+def test_task_that_ends_from_its_trigger_is_accepted_beside_and_under_coord():
+    with DAG("ends_early", schedule=None) as dag, locked_section("/orders"):
+        TimeDeltaSensor(task_id="wait", delta=timedelta(minutes=1), deferrable=True, end_from_trigger=True)
+    leader_only("/leader")(dag)
+    serialize(dag)
+    assert dag.get_task("wait").end_from_trigger
+
+
+LISTENERS_SCRIPT = """
+import sys
+from airflow.listeners.listener import get_listener_manager
+from coord_airflow import internals
+
+before = get_listener_manager().has_listeners
+internals.lookup("get_listener_manager")().hook.on_starting(component=internals.lookup("TaskRunnerMarker")())
+print(before, get_listener_manager().has_listeners)
+"""
+
+
+@pytest.mark.parametrize(("command", "listens"), [more("scheduler", True), more("dag-processor", False)])
+def test_only_servers_have_a_listener_and_their_tasks_drop_it(command: str, listens: bool):
+    done = subprocess.run([sys.executable, "-c", LISTENERS_SCRIPT, command], check=True, capture_output=True, text=True)
+    assert done.stdout.splitlines()[-1] == f"{listens} False"
+
+
+def test_added_tasks_inherit_only_what_they_need_to_run():
+    end = datetime(2027, 1, 1, tzinfo=UTC)
+    needed = {"queue": "etl", "run_as_user": "etl", "end_date": end}
+    defaults = {"pool": "one", "outlets": [Asset("orders")], "on_success_callback": print, "email": "a@example.com", "retries": 9}
+    defaults |= {"do_xcom_push": False, "trigger_rule": "all_done", "coord_conn_id": "other", "hold": 77, **needed}
+    dag = DAG("defaults", schedule=None, default_args=defaults)
+    with dag, TaskGroup("group", default_args={"pre_execute": print}), locked_section("/orders") as section:
+        load = BaseOperator(task_id="load")
+    leader_only("/leader")(dag)
+    sensor = dag.get_task(TASK_ID)
+    for added in (*section.locks, *section.unlocks, sensor):
+        assert {name: getattr(added, name) for name in needed} == needed
+        assert (added.pool, added.outlets, added.on_success_callback, added.email) == ("default_pool", [], [], None)
+        assert (added.do_xcom_push, added._pre_execute_hook, added.retries < 9) == (True, None, True)
+    assert (section.locks[0].coord_conn_id, section.locks[0].hold, sensor.coord_conn_id) == ("other", 77, "coord_default")
+    assert (load.pool, load._pre_execute_hook, dag.default_args.keys()) == ("one", print, defaults.keys())
+
+
+def test_watcher_of_all_tasks_gets_an_error_whose_advice_works():
+    with DAG("watched", schedule=None) as dag:
+        with locked_section("/orders"):
+            BaseOperator(task_id="load")
+        tasks, watcher = list(dag.tasks), BaseOperator(task_id="watcher", trigger_rule="one_failed")
+        with pytest.raises(coord_core.InvalidRequest, match=r"locked_section has added.*not task.is_setup"):
+            tasks >> watcher
+        [task for task in tasks if not task.is_setup] >> watcher
+    dag.validate()
+
+
+def test_permits_need_a_limit():
+    with DAG("permits", schedule=None):
+        with pytest.raises(coord_core.InvalidRequest, match="only with a limit"):
+            locked_section("/loads", permits=2)
+        with locked_section("/loads", limit=3, permits=2) as section:
+            BaseOperator(task_id="load")
+    assert section.locks[0].permits == 2
