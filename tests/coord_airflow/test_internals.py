@@ -51,14 +51,14 @@ def test_no_other_module_compares_class_names_or_imports_internals():
 @pytest.mark.parametrize("name", sorted({*internals.NAMES, *internals.OPERATORS} - {"SUPERVISOR_COMMS"}))
 def test_this_airflow_has_each_listed_name(name: str):
     found = getattr(import_module((internals.NAMES | internals.OPERATORS)[name]), name)
-    assert not isinstance(found, type) or internals.is_a(found, name)
+    assert name == "XCom" or found.__name__ == name  # XCom is the configured backend
 
 
 def test_classes_that_users_get_match_by_their_names():
     schedules = {"DeltaMixin": timedelta(days=1), "OnceTimetable": "@once", "ContinuousTimetable": "@continuous"}
     pairs = [(type(DAG("d", schedule=given, max_active_runs=1).timetable), name) for name, given in schedules.items()]
     pairs += [(BranchPythonOperator, "SkipMixin"), (ShortCircuitOperator, "SkipMixin"), (ApprovalOperator, "HITLOperator")]
-    with pytest.raises(BaseException) as trigger:  # noqa: PT011 -- its class is the subject
+    with pytest.raises(BaseException) as trigger:
         TriggerDagRunOperator(task_id="start", trigger_dag_id="other").execute({"ti": Mock(), "task_instance": Mock()})
     pairs += [(task.branch(lambda: None).operator_class, "SkipMixin"), (trigger.type, "DagRunTriggerException")]
     assert [name for kind, name in pairs if not internals.is_a(kind, name)] == []
