@@ -128,7 +128,7 @@ def test_watcher_of_all_tasks_gets_an_error_whose_advice_works():
         with locked_section("/orders"):
             BaseOperator(task_id="load")
         tasks, watcher = list(dag.tasks), BaseOperator(task_id="watcher", trigger_rule="one_failed")
-        with pytest.raises(coord_core.InvalidRequest, match=r"locked_section has added.*not task.is_setup"):
+        with pytest.raises(coord_core.InvalidRequest, match=r"locked_section adds.*not each.is_setup"):
             tasks >> watcher
         [task for task in tasks if not task.is_setup] >> watcher
     dag.validate()

@@ -158,15 +158,11 @@ class HoldingSensor(HoldLimit, Interruptible):
             self._on_parsed()
 
     def update_relative(self, other: Any, upstream: bool = True, edge_modifier: Any = None) -> None:
-        if (
-            self._wraps
-            and not upstream
-            and getattr(other, "trigger_rule", "all_success") != "all_success"
-            and not other.is_teardown
-        ):
+        """Refuse a watcher, `list(dag.tasks) >> watcher()`.  Airflow's own error would name no task."""
+        if self.is_setup and not upstream and getattr(other, "trigger_rule", None) in ("one_failed", "all_failed"):
             raise InvalidRequest(
-                f"{other.task_id} cannot follow {self.task_id}, a setup task that locked_section has added: instead of all tasks,"
-                f" use `[task for task in dag.tasks if not task.is_setup]`",
+                f"{other.task_id} cannot follow {self.task_id}, which is a setup task, as locked_section adds them: instead of all"
+                " tasks, use `[each for each in dag.tasks if not each.is_setup]`",
                 field="trigger_rule",
             )
 
