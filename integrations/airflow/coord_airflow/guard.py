@@ -67,8 +67,8 @@ class SectionGuard:
         self._leases: dict[RunLock, Lease] = {}
         #: Clients by connection id.  They hold the `presence` locks, which show that this process is running.
         self._clients: dict[str, Client] = {}
-        #: Paths of the locks that this process holds only to show that it is running.
-        self._presence_paths: set[str] = set()
+        #: The sessions whose `presence` lock this process holds.
+        self._present_in: set[str] = set()
         self._slot = Slot({})
         self._watchdog: Watchdog | None = None
         #: Whether the task's work goes on after this process, under the same leases.
@@ -140,9 +140,12 @@ class SectionGuard:
             return missing
         self._leases = {lock: lock.lease(held) for lock, held in found.items() if held}
         for lease in self._leases.values():
-            self._take_presence_lock(lease.held)
+            client, session = self._get_client(lease.hook.coord_conn_id), lease.held["session"]["name"]
+            while session not in self._present_in:
+                if retry_during_outage(partial(presence(client, session).read().acquire, _PRESENCE_TIMEOUT_S), self._slot):
+                    self._present_in.add(session)
             try:
-                retry_during_outage(partial(lease.extend, self._get_client(lease.hook.coord_conn_id)), self._slot)
+                retry_during_outage(partial(lease.extend, client), self._slot)
             except LockLost:
                 return self._find_missing_locks(locks)
         return []
@@ -168,12 +171,6 @@ class SectionGuard:
                 epoch=held["epoch"],
             )
         return lock.output
-
-    def _take_presence_lock(self, began: Mapping[str, Any]) -> None:
-        working = presence(self._get_client(began["coord_conn_id"]), began)
-        while working.path not in self._presence_paths:
-            if retry_during_outage(partial(working.read().acquire, _PRESENCE_TIMEOUT_S), self._slot):
-                self._presence_paths.add(working.path)
 
     def _get_client(self, name: str) -> "Client":
         if name not in self._clients:

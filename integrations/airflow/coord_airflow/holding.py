@@ -57,9 +57,9 @@ def hint_key(held: Mapping[str, Any]) -> str:
     return f"{HELD}/{crc32(held['session']['name'].encode()):x}"
 
 
-def presence(client: "Client", began: Mapping[str, Any]) -> "ReadWriteLock":
+def presence(client: "Client", session_name: str) -> "ReadWriteLock":
     """Return the read-write lock on which the process of each task in a section holds a read lock while it runs."""
-    return client.read_write_lock(f"{began['session']['name']}/working")
+    return client.read_write_lock(f"{session_name}/working")
 
 
 def name_of(held: Mapping[str, Any]) -> str:

@@ -23,7 +23,7 @@ from airflow.sdk import BaseOperator
 from coord_airflow.holding import presence
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import end_leases
-from coord_airflow.runs.shape import sections
+from coord_airflow.runs.shape import Section, sections
 from coord_airflow.runs.states import States, states_beside
 from coord_airflow.session import QUARANTINE_S, TTL_S, Seconds, TaskSession, duration, is_foreign
 from coord_core.aliases import released_names
@@ -61,24 +61,18 @@ class SectionEnd(BaseOperator):
         `remember_end` before it releases anything.  If nothing is held, and `is_end_remembered`, an earlier call has released it.
         """
 
-    def _end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
-        """Call `_end`, and retry until the cluster answers unless `is_patient` is false.
+    def _own_sections(self) -> list[Section]:
+        found = [] if self.get_dag() is None else sections(self.dag)
+        return [section for section in found if self.task_id in {end.task_id for end in section.ends}]
 
-        `began`: the output of the task that started the section.
-        """
-        self._end_with_retries(began, self._section_states(context), is_patient=is_patient)
-
-    def _section_states(self, context: "Context") -> States:
+    def _section_states(self, context: Any) -> States:
         """Return the states of the section's tasks, without those that come after this task."""
-        dag = self.get_dag()
-        own = [] if dag is None else [each for each in sections(dag) if self.task_id in {end.task_id for end in each.ends}]
-        if not own:
-            return {}
-        names = {name for section in own for name in section.members} - self.get_flat_relative_ids()
-        ti: Any = context["ti"]
-        return states_beside(ti, names, self, ti.map_index)
+        names = {name for section in self._own_sections() for name in section.members}
+        return states_beside(context["ti"], names - self.get_flat_relative_ids(), self, context["ti"].map_index) if names else {}
 
-    def _end_with_retries(self, began: Mapping[str, Any], states: States, *, is_patient: bool = True) -> None:
+    def _end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
+        """Call `_end`, and retry until the cluster answers unless `is_patient` is false.  `began`: the output of the taker."""
+        states = self._section_states(context)
         session, hook = TaskSession(**began["session"]), CoordHook(began["coord_conn_id"])
         if is_foreign(session.label):
             self.log.warning("nothing to release: %s belongs to another deployment", session.label)
@@ -108,7 +102,7 @@ class SectionEnd(BaseOperator):
     def _quarantine_s(self, observer: "Client", began: Mapping[str, Any], states: States) -> float:
         """Return for how long the next holder has to wait.  If that is 0, no task starts to work until `observer` is closed."""
         failed = next((name for (name, _), state in states.items() if state == "failed"), None)
-        if failed is None and presence(observer, began).write().acquire(min(_EXIT_GRACE_S, self.quarantine)):
+        if failed is None and presence(observer, began["session"]["name"]).write().acquire(min(_EXIT_GRACE_S, self.quarantine)):
             return 0
         self.log.info(
             "the process of %s may still be running, so the next holder waits for %g s", failed or "a task", self.quarantine

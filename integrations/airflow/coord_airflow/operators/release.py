@@ -2,14 +2,14 @@
 
 import time
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord_airflow.holding import handle_of, name_of
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.runs.lease import is_end_remembered, remember_end
-from coord_airflow.runs.run_lock import RunLock, RunLocks, retry_during_outage
+from coord_airflow.runs.run_lock import RunLocks, retry_during_outage
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States
 from coord_airflow.section_end import SectionEnd
@@ -43,34 +43,23 @@ class ReleaseOperator(SectionEnd):
         """Release the lock or permits, so that they are free in `quarantine` seconds."""
 
     def execute(self, context: "Context") -> None:
-        lock = self._find_lock(context)
-        if lock is not None:
+        own = [section for section in self._own_sections() if not section.begin.is_mapped]
+        locks = RunLocks(context).of(own[0]) if len(own) == 1 and "dag" in context else []
+        if len(locks) == 1 and (lock := locks[0]).wanted:  # After a deploy, `held` may be the lock of another section.
             with CoordHook(lock.sensor.coord_conn_id).open() as client:
-                found = retry_during_outage(partial(lock.find, client), Slot(context))
-            if lock.owner is not lock or (found is None and self.held and not _describes(self.held, lock)):
+                self.held = retry_during_outage(partial(lock.find, client), Slot(context)) or self.held
+            if lock.owner is not lock or name_of(output(self.held, "held", has=self._kind)) != name_of(lock.wanted):
                 self.log.info("nothing to release: an outer section has the lock, or the run has not taken it under this name")
                 return
-            self.held = found or self.held
         output(self.held, "held", has=self._kind)
         states = self._wait_for_tasks_under_lock(context)
         try:
-            self._end_with_retries(self.held, states)
+            self._end_section(context, self.held)
         except LockLost:
             worked = [name for (name, _), state in states.items() if state not in ("skipped", "upstream_failed", "removed")]
             if not states or not all(self.dag.task_dict[name].inherits_from_empty_operator for name in worked):
                 raise
             self.log.info("no task has worked under %s, and it is free already", name_of(self.held))
-
-    def _find_lock(self, context: "Context") -> RunLock | None:
-        """Return the lock that this task releases.  After a deploy, `held` may be that of another section."""
-        if "dag" not in context:
-            return None
-        run = RunLocks(context)
-        own = [section for section in run.sections.values() if self.task_id in {end.task_id for end in section.ends}]
-        locks = [lock for section in own for lock in run.of(section) if lock.wanted]
-        if len(own) == 1 and not own[0].begin.is_mapped and len(locks) == 1:
-            return locks[0]
-        return None
 
     def _wait_for_tasks_under_lock(self, context: "Context") -> States:
         """Wait until the tasks of the section have ended, or the lock is lost.  Return their states.
@@ -107,7 +96,3 @@ class ReleaseOperator(SectionEnd):
                 " another task may have run at the same time",
                 token=token,
             )
-
-
-def _describes(held: Any, lock: RunLock) -> bool:
-    return not isinstance(held, Mapping) or name_of(held) == name_of(lock.sensor._wanted())

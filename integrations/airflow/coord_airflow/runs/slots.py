@@ -100,7 +100,7 @@ def _is_holder_idle(client: "Client", lock: "DistributedLock") -> bool:
     session = None if holder is None else session_of(client, holder.session)
     if session is None or session.held_ms is None:
         return False
-    return not presence(client, {"session": {"name": session.name.removeprefix(client.namespace)}}).state().holders_total
+    return not presence(client, session.name.removeprefix(client.namespace)).state().holders_total
 
 
 def waiting_since(context: Any) -> float:

@@ -85,7 +85,7 @@ class _ExceptionCarrier(BaseException):
     """Carries an exception through Airflow's sensor, which would turn it into a skip with `soft_fail` or `never_fail`."""
 
 
-@released_names("busy handle is_guarded next_trigger obtain on_parsed rank take takes trigger wanted will_defer wraps")
+@released_names("busy handle is_guarded obtain on_parsed rank take takes trigger wanted will_defer wraps", next_trigger="_trigger")
 class HoldingSensor(HoldLimit, Interruptible):
     """Takes the lock or permits that `_handle` returns.
 
@@ -147,10 +147,6 @@ class HoldingSensor(HoldLimit, Interruptible):
     def _trigger(self, **common: Any) -> "SessionTrigger":
         """Return the trigger that waits for the same lock or permits; `common` are the arguments that all these triggers have."""
 
-    def _next_trigger(self, **common: Any) -> "SessionTrigger":
-        """Return the trigger that continues the wait after `_take` has returned None."""
-        return self._trigger(**common)
-
     # --- methods that Airflow calls -----------------------------------------------------------------------------------------------
 
     def prepare_template(self) -> None:
@@ -192,12 +188,10 @@ class HoldingSensor(HoldLimit, Interruptible):
                 since_s = waiting_since(context)
                 limit_s = self.execution_timeout.total_seconds() if self.execution_timeout and not self.deferrable else self.timeout
                 held = self._acquire_for_this_task(context, since_s + min(self.timeout, limit_s))
+                if held is None and limit_s < self.timeout:
+                    raise AirflowTaskTimeout("the task has waited for its execution_timeout")
                 if held is None:
-                    raise (
-                        AirflowTaskTimeout("the task has waited for its execution_timeout")
-                        if limit_s < self.timeout
-                        else timed_out(self)
-                    )
+                    raise timed_out(self)
         return PokeReturnValue(held is not None, held)
 
     def execute_complete(self, context: "Context", event: dict[str, Any]) -> Any:
@@ -233,7 +227,7 @@ class HoldingSensor(HoldLimit, Interruptible):
                 common = {name: getattr(self, name) for name in ("coord_conn_id", "ttl", "handoff_ttl")}
                 common |= {"had_turn": wait.had_turn, "agreement_lock": wait.lock and turn_path(session)}
                 self._record_waiting_session(session)
-                defer_until(self, deadline, self._next_trigger(session=session.plain(), deadline=deadline, **common))
+                defer_until(self, deadline, self._trigger(session=session.plain(), deadline=deadline, **common))
             if slot.is_due(1):
                 slot.leave(slot.reschedule_count)
             time.sleep(min(_RETRY_DELAY_S, left_s))
@@ -242,16 +236,12 @@ class HoldingSensor(HoldLimit, Interruptible):
         """Return the task's output and hand the session off, or return None if the lock is not free within `timeout` seconds."""
         wait, turn = self._wait, client.lock(turn_path(session), takeover="fence")  # A retry has the turn of a killed try at once.
         if wait.lock is not None:
-            client.detached_lease(
-                name_of(self._wanted()), token=1, session_id=1
-            ).end()  # This only raises if the nodes are too old.
+            client.detached_lease(name_of(self._wanted()), token=1, session_id=1).end()  # It only raises if the nodes are too old.
             self._has_turn = turn.acquire(_TURN_TIMEOUT_S) is not None
             if wait.lock.find(client):
                 self._outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
                 if (held := wait.lock.find(client)) and held["session"]["name"] != session.name:
-                    logger.info(
-                        "%s has taken %s for this run, with token %d", held["session"]["label"], name_of(held), held["token"]
-                    )
+                    logger.info("%s has taken %s, with token %d", held["session"]["label"], name_of(held), held["token"])
                     wait.publish(held)
                     return held
         self._report_holder(self._handle(client), session)
