@@ -43,6 +43,7 @@ RUNNING = {
 OTHERS = {
     *(
         "airflow-agent",
+        "airflow-claims first",
         "airflow-claims free",
         "airflow-claims ls",
         "backup save",

@@ -6,6 +6,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -15,7 +16,7 @@ from airflow.providers.standard.operators.python import BranchPythonOperator, Sh
 from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
 from airflow.providers.standard.sensors.time_delta import TimeDeltaSensor
 from airflow.sdk import DAG, Asset, BaseOperator, TaskGroup, task
-from coord_airflow import internals
+from coord_airflow import decorators, internals
 from coord_airflow.policy import TASK_ID, leader_only
 from coord_airflow.sections import locked_section
 
@@ -23,6 +24,12 @@ import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.support.tiers import more
 
+#: Public operators that coord knows by their names.
+OPERATORS = {
+    "HITLOperator": "airflow.providers.standard.operators.hitl",
+    "PythonSensor": "airflow.providers.standard.sensors.python",
+    **dict.fromkeys((*decorators._SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),
+}
 PACKAGE = Path(internals.__file__).parent
 MODULES = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}
 
@@ -37,7 +44,7 @@ def arguments_of(function: str) -> set[str]:
 def test_each_internal_name_in_use_is_listed():
     used = arguments_of("is_a") | arguments_of("lookup") | arguments_of("ask_supervisor")
     assert len(used) > 15
-    assert used - {"CronPartitionTimetable"} <= {*internals.NAMES, *internals.OPERATORS}
+    assert used - {"CronPartitionTimetable"} <= {*internals.NAMES, *OPERATORS}
 
 
 def test_no_other_module_compares_class_names_or_imports_internals():
@@ -48,9 +55,9 @@ def test_no_other_module_compares_class_names_or_imports_internals():
         assert path.name == "internals.py" or not [word for word in words if word in source.replace("execution_timeout", "")], path
 
 
-@pytest.mark.parametrize("name", sorted({*internals.NAMES, *internals.OPERATORS} - {"SUPERVISOR_COMMS"}))
+@pytest.mark.parametrize("name", sorted({*internals.NAMES, *OPERATORS} - {"SUPERVISOR_COMMS"}))
 def test_this_airflow_has_each_listed_name(name: str):
-    found = getattr(import_module((internals.NAMES | internals.OPERATORS)[name]), name)
+    found = getattr(import_module((internals.NAMES | OPERATORS)[name]), name)
     assert name == "XCom" or found.__name__ == name  # XCom is the configured backend
 
 
@@ -91,7 +98,7 @@ def test_task_that_ends_from_its_trigger_is_accepted_beside_and_under_coord():
 LISTENERS_SCRIPT = """
 import sys
 from airflow.listeners.listener import get_listener_manager
-from coord_airflow import internals
+from coord_airflow import decorators, internals
 
 before = get_listener_manager().has_listeners
 internals.lookup("get_listener_manager")().hook.on_starting(component=internals.lookup("TaskRunnerMarker")())
@@ -111,7 +118,11 @@ def test_added_tasks_inherit_only_what_they_need_to_run():
     defaults = {"pool": "one", "outlets": [Asset("orders")], "on_success_callback": print, "email": "a@example.com", "retries": 9}
     defaults |= {"do_xcom_push": False, "trigger_rule": "all_done", "coord_conn_id": "other", "hold": 77, **needed}
     dag = DAG("defaults", schedule=None, default_args=defaults)
-    with dag, TaskGroup("group", default_args={"pre_execute": print}), locked_section("/orders") as section:
+    with (
+        dag,
+        TaskGroup("group", default_args={"pre_execute": print, "params": {"table": "orders"}}),
+        locked_section("/orders") as section,
+    ):
         load = BaseOperator(task_id="load")
     leader_only("/leader")(dag)
     sensor = dag.get_task(TASK_ID)
@@ -120,7 +131,16 @@ def test_added_tasks_inherit_only_what_they_need_to_run():
         assert (added.pool, added.outlets, added.on_success_callback, added.email) == ("default_pool", [], [], None)
         assert (added.do_xcom_push, added._pre_execute_hook, added.retries < 9) == (True, None, True)
     assert (section.locks[0].coord_conn_id, section.locks[0].hold, sensor.coord_conn_id) == ("other", 77, "coord_default")
+    assert section.locks[0].params["table"] == "orders"
     assert (load.pool, load._pre_execute_hook, dag.default_args.keys()) == ("one", print, defaults.keys())
+
+
+def test_policy_accepts_default_arguments_and_timetables_that_only_look_like_those_of_coord():
+    with DAG("foreign", schedule=None, default_args={"ttl": "7d", "hold": True}) as dag:
+        BaseOperator(task_id="load")
+    vars(dag)["timetable"] = SimpleNamespace(expression="FREQ=DAILY")
+    leader_only("/leader")(dag)
+    assert dag.get_task(TASK_ID).ttl == 120
 
 
 def test_watcher_of_all_tasks_gets_an_error_whose_advice_works():

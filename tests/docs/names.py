@@ -55,6 +55,7 @@ ELSEWHERE = {
     "idle_in_transaction_session_timeout",
     "idle_transaction_timeout",
     "lock.is_still_owner",  # a method of tooz
+    *("ExternalTaskSensor", "allowed_states", "failed_states"),  # a sensor of Airflow
     "include_deferred",  # an attribute of Airflow's pools
     "lock.output",  # an attribute of Airflow's operators
     "logging_level",  # a setting of Airflow

@@ -4,20 +4,19 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-#: The added tasks inherit only what says where and when a task can run, and the arguments of coord's own locks.
-INHERITED = {
-    *("owner", "queue", "executor", "executor_config", "run_as_user", "start_date", "end_date"),
-    *("coord_conn_id", "hold", "ttl", "handoff_ttl", "on_busy", "order"),
-}
+#: All added tasks inherit what says where and when a task can run.
+TO_RUN = ("owner", "queue", "executor", "executor_config", "run_as_user", "start_date", "end_date", "params")
+#: Those of a section also inherit the arguments of coord's locks.  The policy's sensor is in DAGs that know nothing of coord.
+FOR_SECTIONS = (*TO_RUN, "coord_conn_id", "hold", "ttl", "handoff_ttl", "on_busy", "order", "permits")
 
 
 @contextlib.contextmanager
-def inheriting_little(*parents: Any) -> Iterator[None]:
-    """Within the `with` statement, these DAGs and task groups have only the `INHERITED` arguments."""
+def inheriting_little(*parents: Any, names: tuple[str, ...]) -> Iterator[None]:
+    """Within the `with` statement, these DAGs and task groups have only the arguments with these names."""
     before = [parent.default_args for parent in parents]
     try:
         for parent in parents:
-            parent.default_args = {name: value for name, value in parent.default_args.items() if name in INHERITED}
+            parent.default_args = {name: value for name, value in parent.default_args.items() if name in names}
         yield
     finally:
         for parent, arguments in zip(parents, before, strict=True):

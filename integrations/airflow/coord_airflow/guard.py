@@ -100,6 +100,8 @@ class SectionGuard:
                 self._reacquire_lock(min(missing, key=lambda lock: name_of(lock.sensor._wanted())).owner, locks, context)
         outdated = [(lock, held) for lock, held in self._held_locks() if lock.output != held]
         for lock, held in outdated:
+            if lock.output and name_of(lock.output) != name_of(held):
+                logger.warning("the section now has the lock %s; it was %s", name_of(held), name_of(lock.output))
             lock.publish(held)
         # Another task may have reacquired a lock after this task's arguments were rendered.
         if outdated or self._since_s is not None or any(lock.is_retaken(held) for lock, held in self._held_locks()):

@@ -1,7 +1,7 @@
 """The only module that uses what Airflow does not document: private names, and classes that are known by their names.
 
 Rule: if Airflow lacks one of them, a protected task fails.  It must not work unchecked.  So each one is in the lists below, which
-`require_all` checks when such a task starts.
+`require_all` checks when such a task starts.  Public operators are left to a test: if one is renamed, coord refuses its tasks.
 """
 
 import contextlib
@@ -38,14 +38,6 @@ NAMES = {
     "SkipMixin": _SKIPMIXIN,
     "XCom": "airflow.sdk.execution_time.xcom",
     "get_listener_manager": _LISTENERS,
-}
-#: Classes of the standard provider.  If it renames one, the tasks of that class are refused, so only a test checks these.
-OPERATORS = {
-    "HITLOperator": "airflow.providers.standard.operators.hitl",
-    **dict.fromkeys(
-        ("PythonOperator", "PythonVirtualenvOperator", "ExternalPythonOperator"), "airflow.providers.standard.operators.python"
-    ),
-    "PythonSensor": "airflow.providers.standard.sensors.python",
 }
 #: The attributes of a running task instance that a protected task needs.
 ATTRIBUTES = ("_ti_context_from_server.next_method", "_cached_template_context", "task._pre_execute_hook")

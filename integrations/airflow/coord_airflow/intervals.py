@@ -76,7 +76,7 @@ def warn_of_many_claims(dag: Any, ttl_s: float) -> None:
     elif isinstance(expression := setting_of(timetable, "expression"), str):
         from croniter import croniter  # type: ignore[import-untyped]
 
-        fields = croniter.expand(expression)[0]
+        fields = croniter.expand(expression)[0] if croniter.is_valid(expression) else []
         counts = [size if field == ["*"] else len(field) for field, size in zip(fields, (60, 24, 31, 12, 7, 60), strict=False)]
         per_day = math.prod(counts) / (31 * 12 * 7)
     if (claims := per_day * ttl_s / 86_400) > _MANY_CLAIMS:

@@ -93,19 +93,22 @@ class LeaderCheck:
         claimed = await client.value(self.claim).get() if self.claim else None
         return claimed is not None and _is_claim_of(self.claimant, claimed.value)
 
-    async def check_start(self, client: "AsyncClient", leader: "Candidate", due: float | None) -> MustNotRun | None:
-        """Refuse an interval that was `due` (Unix time) before runs had claims, unless this deployment has led first."""
+    async def check_start(self, client: "AsyncClient", leader: "Candidate", due: float | None, ttl_s: float) -> MustNotRun | None:
+        """Refuse an interval that was `due` (Unix time) before the oldest claims, unless this deployment has led first."""
         from coord_core.client.operators.airflow_claims import ClaimsStart, record_start
+
+        now = time.time()
+        elected = now - leader.since_ms / 1000
 
         def begin(start: ClaimsStart | None) -> ClaimsStart:
             start = start or ClaimsStart(self.member)
-            since = time.time() - (0 if start.first == self.member else leader.since_ms / 1000)
-            return replace(start, since=start.since or since)
+            return replace(start, since=start.since or (now if start.first == self.member else elected))
 
         start: Any = await record_start(client, self.election, begin)
-        if due is None or due >= start.since or start.first == self.member or await self.owns_claim(client):
+        known_since = max(start.since, min(now - ttl_s, elected))  # Earlier claims have expired.
+        if due is None or due >= known_since or start.first == self.member or await self.owns_claim(client):
             return None
-        why = f"this interval is from before runs had claims, so {start.first} may have done it"
+        why = f"this interval is older than the claims, so {start.first} may have done it"
         advice = "If it has, mark this run as a success.  If not, clear it"
         return MustNotRun(f"{why}.  {advice}; see also `coord airflow-claims first --help`", is_claimed=True, fails=True)
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from coord_airflow.default_args import inheriting_little
+from coord_airflow.default_args import TO_RUN, inheriting_little
 
 #: The id of the sensor that the policy adds.
 TASK_ID = "coord_leader"
@@ -25,7 +25,6 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
 
     def dag_policy(dag: Any) -> None:
         # Imported late, because Airflow reads its local settings while it is still being imported itself.
-        from coord_airflow.hooks.coord import CoordHook
         from coord_airflow.sensors.leader import LeaderSensor
 
         def is_gate(task: Any) -> bool:
@@ -34,9 +33,8 @@ def leader_only(election: str, **options: Any) -> Callable[[Any], None]:
         roots = [task for task in dag.roots if not is_gate(task)]
         if not roots:
             return
-        # The election is the deployment's, so it does not follow the DAG to another connection.
-        own = {"task_id": TASK_ID, "owner": roots[0].owner, "coord_conn_id": CoordHook.default_conn_name}
-        with inheriting_little(dag):
+        own = {"task_id": TASK_ID, "owner": roots[0].owner}
+        with inheriting_little(dag, names=TO_RUN):
             sensor = LeaderSensor(election=election, dag=dag, **{**own, **_DEFAULTS, **options})
         sensor.prepare_template()  # Airflow has called this for the DAG's own tasks.
         for root in roots:

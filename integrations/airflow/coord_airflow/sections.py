@@ -9,10 +9,10 @@ Rule: the edges that it adds change no task's outcome.  Where an edge could, it 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from itertools import count, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coord_airflow.compat import TriggerRule
-from coord_airflow.default_args import inheriting_little
+from coord_airflow.default_args import FOR_SECTIONS, inheriting_little
 from coord_airflow.internals import lookup
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
 from coord_airflow.operators.semaphore import AcquireSemaphoreOperator, ReleaseSemaphoreOperator
@@ -25,11 +25,6 @@ __all__ = ["LockedSection", "locked_section"]
 
 #: Airflow fails a task whose trigger fires, or that is rescheduled, before the scheduler knows that its process has ended.
 _RETRIES: dict[str, Any] = {"retries": 2, "retry_delay": timedelta(seconds=5)}
-
-if TYPE_CHECKING:
-    from airflow.sdk.definitions._internal.mixins import DependencyMixin
-else:
-    DependencyMixin = lookup("DependencyMixin")
 
 
 def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
@@ -52,7 +47,7 @@ def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = 
 
 
 @released_names("locks unlocks")
-class LockedSection(DependencyMixin):
+class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
     """The result of `with locked_section(...) as section`.  It can be chained like a task group: `a >> section >> b`."""
 
     def __init__(self, paths: Sequence[Any], limit: int | None, quarantine: Seconds, options: dict[str, Any]) -> None:
@@ -93,7 +88,7 @@ class LockedSection(DependencyMixin):
         if self._locks:
             raise InvalidRequest("a section can have only one `with` block: call locked_section again", field="paths")
         group = lookup("TaskGroupContext").get_current(self._dag) or self._dag.task_group
-        with inheriting_little(self._dag, group):
+        with inheriting_little(self._dag, group, names=FOR_SECTIONS):
             for path, suffix in zip(self._paths, _unused_task_id_suffixes(group), strict=False):
                 self._add_lock(path, suffix)
         for earlier, later in pairwise(self._locks):

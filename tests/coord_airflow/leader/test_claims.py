@@ -201,6 +201,13 @@ def test_leader_that_is_the_first_to_claim_runs_only_intervals_of_its_own_leader
     assert Scheduled("new").check() == "passes"
 
 
+def test_interval_whose_claim_may_have_expired_fails_after_a_takeover(client: coord_core.Client, campaign: Any):
+    client.value("/airflow/claims-start/leader").set(b'["old", 86400]')
+    campaign("new")
+    today = pendulum.today("UTC")
+    assert [Scheduled("new", today.subtract(days=days)).check() for days in (100, 80)] == ["fails", "passes"]
+
+
 @pytest.mark.parametrize(
     ("schedule", "options", "claims"),
     [

@@ -118,6 +118,35 @@ def test_sections_of_one_run_with_the_same_path_exclude_each_other(client: coord
     assert len(set(seen)) == len(seen) == 2
 
 
+@pytest.mark.parametrize("other", [more({"limit": 3, "permits": 2}), slow({"limit": 4})], ids=["permits", "limit"])
+def test_section_does_not_use_the_permit_of_one_with_other_numbers(client: coord_core.Client, run: Any, other: dict[str, int]):
+    seen = []
+    with DAG("numbers", schedule=None) as dag:
+        with locked_section("/loads", limit=3, **BRIEFLY):
+            first, last = step("first"), step("last")
+        with locked_section("/loads", **other, **BRIEFLY) as section:
+            step("between", lambda: seen.extend(holder.permits for holder in client.semaphore("/loads", 3).holders()))
+        first >> section >> last
+    assert set(run(dag).states.values()) == {"success"}
+    assert seen == [1, other.get("permits", 1)]
+
+
+@pytest.mark.more
+def test_subclass_can_choose_its_path_when_it_runs(client: coord_core.Client, run: Any):
+    class RegionLock(LockSensor):
+        def execute(self, context: Any) -> Any:
+            self.lock += "/eu"
+            return super().execute(context)
+
+    seen = []
+    with DAG("subclass", schedule=None) as dag:
+        lock = RegionLock(task_id="lock", lock="/orders")
+        load = step("load", lambda: seen.extend(client.lock(path).locked() for path in ("/orders", "/orders/eu")))
+        lock >> load >> ReleaseLockOperator(task_id="unlock", held=lock.output)
+    assert run(dag).state == "success"
+    assert (seen, client.lock("/orders/eu").locked()) == ([False, True], False)
+
+
 @pytest.mark.usefixtures("impatient")
 @LOCKS_AND_PERMITS
 def test_copy_of_the_database_neither_uses_nor_releases_the_lock(

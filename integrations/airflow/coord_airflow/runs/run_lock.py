@@ -114,12 +114,13 @@ class RunLock:
         around = [
             lock
             for other in self._run.sections.values()
-            if members and other.members >= members and mapped_group(other.begin) in _groups_around(taker)
+            if members and other.members >= members and is_in(taker, mapped_group(other.begin))
             if takes(taker) == takes(other.begin) == "lock" or other.is_same_block(self.section)
             for lock in self._run.of(other, (taker, self._index))
         ]
         around.sort(key=lambda lock: (-len(lock.section.members), order.index(lock._taker.task_id), lock._index))
-        return next((lock for lock in around if lock is self or (self.wanted and self._has_same_path(lock))), self)
+        same = (lock for lock in around if self.wanted and lock.wanted == self.wanted)
+        return next((lock for lock in same if lock.sensor.coord_conn_id == self.sensor.coord_conn_id), self)
 
     def _is_for_section(self, client: "Client", session: TaskSession, number: int) -> bool:
         if session.name.startswith(self._folder()):
@@ -139,10 +140,7 @@ class RunLock:
         # The lock is that of another section, unless a deploy has removed that taker or given it another path.
         taker = self._taker.dag.task_dict.get(task_id)
         other = self._run.get(taker, index) if taker and takes(taker) == takes(self._taker) else None
-        return other is None or other.owner is self or (other.wanted is not None and not self._has_same_path(other))
-
-    def _has_same_path(self, other: "RunLock") -> bool:
-        return other.wanted == self.wanted and other.sensor.coord_conn_id == self.sensor.coord_conn_id
+        return other is None or other.owner is self or (other.wanted is not None and other._folder() != self._folder())
 
     def _folder(self) -> str:
         return hashed_path(deployment_name(), self._ti.dag_id, self._ti.run_id, takes(self._taker), name_of(self.sensor._wanted()))
@@ -162,6 +160,8 @@ class RunLock:
         context = context_of(self._ti, self._taker, self._index)
         sensor = context["task"]
         HoldLimit.pre_execute(sensor, context) if self.is_leadership else sensor.pre_execute(context)
+        if self.output and not self.is_leadership and not type(sensor).__module__.startswith("coord_airflow."):
+            setattr(sensor, sensor._takes, name_of(self.output))  # A user's subclass may choose its path when it runs.
         sensor.on_busy = "wait"  # `on_busy="skip"` no longer applies once tasks have run under the lock.
         return sensor
 
@@ -258,10 +258,6 @@ class RunLock:
 
 def turn_path(session: TaskSession) -> str:
     return session.name.rpartition("/")[0]
-
-
-def _groups_around(task: Any) -> set[str | None]:
-    return {None, *(group.group_id for group in task.iter_mapped_task_groups())}
 
 
 def _split_index(name: str) -> tuple[str, int]:

@@ -49,7 +49,7 @@ class Section:
                 continue
             shared = (other.members & self.members) | (other.inner_begins & {self.begin.task_id})
             group, tasks = mapped_group(other.begin), self.begin.dag.task_dict
-            needs_all = other.begin.is_mapped or (group is not None and not all(is_in(tasks[name], group) for name in shared))
+            needs_all = other.begin.is_mapped or not all(is_in(tasks[name], group) for name in shared)
             if shared and (needs_all or other.begin.task_id != self.begin.task_id):
                 found.append((other, needs_all))
         return found
@@ -96,8 +96,8 @@ def mapped_group(task: Any) -> str | None:
 
 
 def is_in(task: Any, group: str | None) -> bool:
-    """Return whether a task is in this mapped task group, also within another one."""
-    return any(each.group_id == group for each in task.iter_mapped_task_groups())
+    """Return whether a task is in this mapped task group, also within another one.  None stands for the whole DAG."""
+    return group is None or any(each.group_id == group for each in task.iter_mapped_task_groups())
 
 
 def _build_section(begin: Any, ends: list[Any]) -> Section:

@@ -375,7 +375,8 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Return the epoch in which the run continues, `MustNotRun`, or None if no candidate is known to lead."""
         answer = await check.evaluate(client, lambda why: self.log.info(escaped(why)))
         if answer is not None and not isinstance(answer, MustNotRun):
-            if claims and check.claim and not check.stands and (too_old := await check.check_start(client, answer, self._due)):
+            is_claiming = claims and check.claim and not check.stands
+            if is_claiming and (too_old := await check.check_start(client, answer, self._due, self.claim_ttl)):
                 return too_old
             epoch: int | None = answer.epoch
         elif check.stands or (answer is not None and answer.is_claimed):
