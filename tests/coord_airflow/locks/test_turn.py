@@ -29,7 +29,7 @@ def sensor_before(state: str | None = "running", rule: str = "all_success", **op
     with DAG("d", schedule=None) as dag:
         sensor = LockSensor(task_id="t", lock="/orders", **options)
         sensor >> BaseOperator(task_id="load", trigger_rule=rule) >> ReleaseLockOperator(task_id="unlock", held=sensor.output)
-    context = task_context(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}}, xcom_pull=lambda **_: None)
+    context = task_context(get_task_states=lambda **_: {"r": {"t": "running", "load_0": state}}, xcom_pull=lambda *_, **__: None)
     context |= {"dag": dag, "dag_run": task_context(start_date=None)["ti"]}
     sensor.pre_execute(context)
     sensor.is_guarded = True
@@ -65,6 +65,21 @@ async def test_trigger_stops_waiting_for_the_lock_when_its_session_has_ended(cli
     await first.stop(by_user=True)  # ends the trigger's session, as an expired lease would
     async with asyncio.timeout(90):
         assert await Triggerer(deferral.value.trigger).event()
+
+
+async def test_deferred_task_gives_back_the_lock_of_a_section_that_a_deploy_has_moved(client: coord_core.Client):
+    sensor, context = sensor_before(deferrable=True)
+    xcoms: dict[str, Any] = {}
+    vars(context["ti"]).update(xcom_push=xcoms.__setitem__, xcom_pull=lambda *_, key="", **__: xcoms.get(key))
+    blocker = client.lock("/orders")
+    await asyncio.to_thread(blocker.acquire)
+    with pytest.raises(TaskDeferred) as deferral:
+        await asyncio.to_thread(sensor.execute, context)
+    await asyncio.to_thread(blocker.release)
+    event = await Triggerer(deferral.value.trigger).event()
+    sensor.lock = "/returns"
+    assert (await asyncio.to_thread(sensor.execute_complete, context, event))["lock"] == "/returns"
+    assert await asyncio.to_thread(blocker.acquire, 0)
 
 
 def test_deferred_task_holds_the_runs_helper_lock_until_it_times_out(client: coord_core.Client):

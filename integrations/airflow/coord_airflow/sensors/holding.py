@@ -237,6 +237,8 @@ class HoldingSensor(HoldLimit, Interruptible):
         wait, turn = self._wait, client.lock(turn_path(session), takeover="fence")  # A retry has the turn of a killed try at once.
         if wait.lock is not None:
             client.detached_lease(name_of(self._wanted()), token=1, session_id=1).end()  # It only raises if the nodes are too old.
+            if wait.had_turn:
+                self._close_outdated_session(client, session)
             self._has_turn = turn.acquire(_TURN_TIMEOUT_S) is not None
             if wait.lock.find(client):
                 self._outlast_cleared_tasks()  # The process of a cleared task may release the lock when it exits.
@@ -345,6 +347,19 @@ class HoldingSensor(HoldLimit, Interruptible):
     def _record_waiting_session(self, session: TaskSession) -> None:
         """Record the session in an XCom, so that the end of the run closes it: it may get the lock while the task has no worker."""
         self._wait.context["ti"].xcom_push(WAITS, {"session": session.plain(), "coord_conn_id": self.coord_conn_id})
+
+    def _close_outdated_session(self, client: "Client", session: TaskSession) -> None:
+        """Give back what the trigger got in another session than this one: a deploy has moved the section in the meantime."""
+        ti = self._wait.context["ti"]
+        hint = ti.xcom_pull(ti.task_id, key=WAITS, map_indexes=ti.map_index)
+        earlier = TaskSession(**hint["session"]) if hint else session
+        if (
+            earlier.name != session.name
+            and (turn := client.lock(turn_path(earlier)).holder())
+            and turn.owner.label == session.label
+        ):
+            with CoordHook(self.coord_conn_id).open(ttl=self.ttl, label=earlier.label, detached=earlier.detached()) as closing:
+                closing.wait_connected()
 
     def _is_blocked_by_earlier_run(self) -> bool:
         """Return whether the run could not use the lock yet.  The run that it waits for may need the lock."""
