@@ -72,11 +72,11 @@ def test_classes_that_users_get_match_by_their_names():
 
 
 @pytest.mark.parametrize("missing", ["renamed", more("ti.renamed")])
-def test_only_protected_tasks_fail_if_airflow_lacks_a_name(client: coord_core.Client, run: Any, monkeypatch: Any, missing: str):
-    errors = []
+@pytest.mark.usefixtures("client")
+def test_only_protected_tasks_fail_if_airflow_lacks_a_name(run: Any, monkeypatch: Any, caplog: Any, missing: str):
     with DAG("future", schedule=None) as dag:
         task(lambda: None, task_id="plain")()
-        with locked_section("/orders", retries=0, on_failure_callback=lambda context: errors.append(str(context["exception"]))):
+        with locked_section("/orders", retries=0):
             task(lambda: None, task_id="load")()
     if missing == "renamed":
         monkeypatch.setitem(internals.NAMES, "renamed", "airflow.sdk")
@@ -84,7 +84,7 @@ def test_only_protected_tasks_fail_if_airflow_lacks_a_name(client: coord_core.Cl
         monkeypatch.setattr(internals, "ATTRIBUTES", ("renamed",))
     states = run(dag).states
     assert (states["plain"], states["lock"], states["load"]) == ("success", "failed", "upstream_failed")
-    assert f"{missing}: upgrade coord" in errors[0]
+    assert f"{missing}: upgrade coord" in caplog.text
 
 
 def test_task_that_ends_from_its_trigger_is_accepted_beside_and_under_coord():

@@ -40,7 +40,7 @@ NAMES = {
     "get_listener_manager": _LISTENERS,
 }
 #: The attributes of a running task instance that a protected task needs.
-ATTRIBUTES = ("_ti_context_from_server.next_method", "_cached_template_context", "task._pre_execute_hook")
+ATTRIBUTES = ("_ti_context_from_server.next_method", "task._pre_execute_hook")
 
 #: Gets the calls for listeners in a process whose DAGs use coord.  It is imported late, because it needs all other modules.
 _LISTENER = "coord_airflow.plugins.sections:LISTENER"
@@ -194,8 +194,10 @@ def render_as(ti: Any, task: Any, index: int, upstream_indexes: Callable[[Any], 
     `upstream_indexes`: returns the map indexes of an upstream task whose outputs the task receives.
     """
     other = ti.model_copy(update={"task": task.prepare_for_execution(), "task_id": task.task_id, "map_index": index})
-    other._cached_template_context = None
+    other._cached_template_context = None  # Airflow 3.1.0 has no such cache, so this is checked by its effect.
     context = other.get_template_context()
+    if context["ti"] is not other:
+        raise RuntimeError(f"coord cannot render {task.task_id} with this release of Airflow: upgrade coord")
     # Airflow 3.1 knows the upstream map indexes only for the task of this process.
     if getattr(other, "_upstream_map_indexes", None) is not None:
         other._upstream_map_indexes = {before.task_id: upstream_indexes(before) for before in task.upstream_list}
