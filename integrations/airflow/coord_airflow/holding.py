@@ -54,7 +54,7 @@ def session_of(client: "Client", number: int) -> "ListedDetached | None":
 
 def hint_key(held: Mapping[str, Any]) -> str:
     """Return the key of the XCom for this lock.  After a deploy, one task can have hints for several."""
-    return f"{HELD}/{crc32(held['session']['name'].encode()):x}"
+    return f"{HELD}_{crc32(held['session']['name'].encode()):x}"
 
 
 def presence(client: "Client", session_name: str) -> "ReadWriteLock":

@@ -327,7 +327,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Let the end of the run record its outcome in the claim."""
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
-            context["ti"].xcom_push(f"{CLAIM}/{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
+            context["ti"].xcom_push(f"{CLAIM}_{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
 
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
         # Fail without retries, unless `soft_fail` is set: it would turn `AirflowFailException` into a skip.
