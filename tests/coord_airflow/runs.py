@@ -29,12 +29,14 @@ class Run:
     def tasks(self) -> list[dict[str, Any]]:
         return self._api.call("GET", f"{self._dag}/dagRuns/{self.run_id}/taskInstances")["task_instances"]
 
+    def state(self) -> str:
+        return self._api.call("GET", f"{self._dag}/dagRuns/{self.run_id}")["state"]
+
     def wait(self, state: str = "success") -> None:
-        run = f"{self._dag}/dagRuns/{self.run_id}"
         try:
-            poll_slowly(lambda: self._api.call("GET", run)["state"] == state, f"the run is a {state}")
+            poll_slowly(lambda: self.state() == state, f"the run of {self.dag_id} is a {state}")
         except AssertionError as error:
-            error.add_note(f"it is {self._api.call('GET', run)['state']}, with the tasks {self.states()}")
+            error.add_note(f"it is {self.state()}, with the tasks {self.states()}")
             raise
 
     def clear(self, task_id: str) -> None:
@@ -44,6 +46,10 @@ class Run:
     def clear_tasks(self, **which: Any) -> None:
         """Clear the tasks that Airflow's API selects with these arguments."""
         self._api.call("POST", f"{self._dag}/clearTaskInstances", {"dag_run_id": self.run_id, **which, "dry_run": False})
+
+    def clear_all(self) -> None:
+        """Clear the whole run."""
+        self._api.call("POST", f"{self._dag}/dagRuns/{self.run_id}/clear", {"dry_run": False})
 
     def mark(self, task_id: str, state: str) -> None:
         self._api.call("PATCH", f"{self._dag}/dagRuns/{self.run_id}/taskInstances/{task_id}", {"new_state": state})
@@ -70,6 +76,13 @@ class Api:
         body = {"logical_date": None, "conf": conf}
         return Run(self, dag_id, self.call("POST", f"/api/v2/dags/{dag_id}/dagRuns", body)["dag_run_id"])
 
+    def scheduled_run(self, dag_id: str) -> Run:
+        """Wait for the only run of a DAG."""
+        path = f"/api/v2/dags/{dag_id}/dagRuns"
+        poll_slowly(lambda: self.has_parsed(dag_id) and self.call("GET", path)["dag_runs"], f"{dag_id} has a run")
+        [run] = self.call("GET", path)["dag_runs"]
+        return Run(self, dag_id, run["dag_run_id"])
+
     def call(self, method: str, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         with urlopen(Request(self._url + path, data, self._headers, method=method), timeout=60) as answer:
@@ -78,6 +91,14 @@ class Api:
 
     def pause(self, dag_id: str, is_paused: bool = True) -> None:
         self.call("PATCH", f"/api/v2/dags/{dag_id}", {"is_paused": is_paused})
+
+    def parse_again(self, dag_id: str) -> None:
+        """Ask Airflow to parse the DAG's file soon."""
+        self.call("PUT", f"/api/v2/parseDagFile/{self.call('GET', f'/api/v2/dags/{dag_id}')['file_token']}")
+
+    def task_ids(self, dag_id: str) -> set[str]:
+        """Return the tasks of the DAG's latest version."""
+        return {task["task_id"] for task in self.call("GET", f"/api/v2/dags/{dag_id}/tasks")["tasks"]}
 
     def has_parsed(self, dag_id: str) -> bool:
         try:

@@ -18,10 +18,12 @@ from urllib.request import urlopen
 
 from coord_core.server.ports import reserve
 from examples.airflow.servers import WORKER, Servers
+from tests.support.databases.processes import program
 from tests.support.databases.servers import postgresql
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
 _AIRFLOW = (sys.executable, "-m", "airflow")
+COORD = str(Path(sys.executable).with_name("coord"))
 _STARTUP_TIMEOUT_S = 180.0
 
 
@@ -91,11 +93,12 @@ class Stack:
 
     def start(self, name: str) -> None:
         """Start a component; its output goes to `home`/NAME.log."""
-        words = WORKER if name == "worker" else (name,)
-        with (self._home / f"{name}.log").open("ab") as log:
-            self._running[name] = subprocess.Popen(
-                [*_AIRFLOW, *words], env=self.environment, stdout=log, stderr=log, start_new_session=True
-            )
+        self._spawn(name, *_AIRFLOW, *(WORKER if name == "worker" else (name,)))
+
+    def start_agent(self, *options: str) -> None:
+        """Start `coord airflow-agent` as the component "agent"."""
+        self._spawn("agent", COORD, "airflow-agent", *options)
+        self._cleanup.callback(self.kill, "agent")
 
     def kill(self, name: str) -> None:
         """Kill a component and all its processes with SIGKILL."""
@@ -134,6 +137,25 @@ class Stack:
             for name in others:
                 self.start(name)
 
+    @contextlib.contextmanager
+    def down(self) -> Iterator[None]:
+        """Kill all of Airflow's components; then start them again."""
+        with self.only_api():
+            self.kill("api-server")
+            try:
+                yield
+            finally:
+                self.start("api-server")
+        self._wait_healthy()
+
+    def snapshot(self) -> bytes:
+        """Return a dump of Airflow's database."""
+        return self._run_database_client("pg_dump", "--clean")
+
+    def restore(self, snapshot: bytes) -> None:
+        """Replace Airflow's database with a snapshot.  Call it while Airflow is `down`."""
+        self._run_database_client("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", stdin=snapshot)
+
     def has_processed_deferral(self, task: dict[str, Any]) -> bool:
         """Return whether the scheduler is done with the end of a deferred task's process.  `task`: as Airflow's API lists it.
 
@@ -147,6 +169,15 @@ class Stack:
         queued = datetime.fromisoformat(task["queued_when"])
         heartbeat = datetime.fromisoformat(self._fetch_health()["scheduler"]["latest_scheduler_heartbeat"])
         return any(queued < datetime.fromisoformat(received) < heartbeat for received in events)
+
+    def _spawn(self, name: str, *command: str) -> None:
+        with (self._home / f"{name}.log").open("ab") as log:
+            self._running[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log, start_new_session=True)
+
+    def _run_database_client(self, name: str, *options: str, stdin: bytes = b"") -> bytes:
+        url = re.sub(r"\+\w+", "", self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"], count=1)
+        command = [program(name, "deps", "/usr/lib/postgresql/*/bin"), *options, url]
+        return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout
 
     def _check_running(self) -> None:
         """Fail with the end of its log if a component has ended by itself."""
