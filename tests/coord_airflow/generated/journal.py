@@ -67,6 +67,11 @@ class Journal:
                 for entry in begun
                 if entry["leader"] != OWN_DEPLOYMENT
             )
+        yield from (f"A1: {entry['task_id']} works in the copy" for entry in begun if entry["deployment"] != OWN_DEPLOYMENT)
+        if shape.leadership == "moved":  # At the end, a user asks the twin to repeat the work.
+            begun = [entry for entry in begun if entry["is_twin"]]
+        else:
+            yield from (f"A1: {entry['task_id']} works in the twin" for entry in begun if entry["is_twin"])
         if shape.leadership not in (None, "standby"):
             times = sum(entry["task_id"] == shape.after_sensor[0] for entry in begun)
             if times > 1 or not (times or failed):

@@ -3,12 +3,13 @@
 The generator records which locks it has put around each task, and which tasks it has put after a `LeaderSensor`.  The tests compare
 the provider with that record.  So this file must not use the provider's own logic.
 
-`COORD_SHAPE_SEEDS=7` or `=100-199` replaces the seeds of a test.  `COORD_SHAPE_OPERATORS=1` writes no `locked_section`.
+`COORD_SHAPE_SEEDS=7` or `=7,100-199` replaces the seeds of a test.  `COORD_SHAPE_OPERATORS=1` writes no `locked_section`.
 """
 
 import contextlib
 import os
 import random
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
@@ -17,8 +18,8 @@ from airflow.sdk import TriggerRule
 #: The `ttl` of all locks, in seconds.
 TTL_S = 15
 
-#: The top-level structure of a generated DAG, selected by `seed % len(PLANS)`.  So any 14 seeds in a row cover every plan.  The
-#: rest of a DAG is random.
+#: The top-level structure of a generated DAG, selected by `seed % len(PLANS)`.  So that many seeds in a row cover every plan.
+#: The rest of a DAG is random.
 PLANS = (
     "section group staged",
     "slots mapped_group section task",
@@ -34,12 +35,23 @@ PLANS = (
     "section section",
     "twins task",
     "any",
+    "added section chain",
+    "removed section chain",
+    "moved task",
+    "interrupted chain",
+    "copied section chain",
 )
 #: The scenarios for which Airflow deployment is the leader.  In "standby", another deployment leads.  In "stranded", another
 #: deployment leads and does not have the DAG run.  In "elected", this deployment takes over from another.  In "deposed", another
 #: deployment takes over from this one.  "twins" is like "deposed", but a copy of the DAG represents the other deployment, whose
-#: scheduler starts after the takeover.
-LEADERSHIPS = ("standby", "stranded", "elected", "deposed", "twins")
+#: scheduler starts after the takeover.  "interrupted" is like "twins", but the takeover happens while a task works, as if the
+#: leader had died.  "moved" is like "twins", but this deployment has run the DAG without a sensor.  In "copied", this deployment
+#: leads, and a standby starts with a snapshot of its database.
+LEADERSHIPS = ("standby", "stranded", "elected", "deposed", "twins", "interrupted", "moved", "copied")
+#: The scenarios with a copy of the DAG, the *twin*.
+WITH_TWIN = ("twins", "interrupted", "moved")
+#: A deploy adds or removes the DAG's first section while a task of another section works.  That shifts the ids of lock tasks.
+DEPLOYS = ("added", "removed")
 #: User actions on the first run while one of its tasks works; "clear ended" happens after the run's end.
 ACTIONS = ("none", "clear", "clear run", "clear ended", "mark success", "mark failed", "mark run", "mark releases", "pause")
 
@@ -73,6 +85,8 @@ class Section:
 class Shape:
     seed: int
     source: str = ""
+    #: The source without the section that a deploy adds or removes.
+    short_source: str = ""
     #: The sections around each `Work` task.  The key is the last part of the task's id.
     tasks: dict[str, tuple[Section, ...]] = field(default_factory=dict)
     after_sensor: list[str] = field(default_factory=list)
@@ -92,6 +106,12 @@ class Shape:
         return f"s{self.seed}"
 
     @property
+    def versions(self) -> list[str]:
+        """The sources of the DAG's file, in the order in which they are deployed."""
+        both = [self.short_source, self.source]
+        return {"added": both, "removed": both[::-1]}.get(self.action, [self.source])
+
+    @property
     def election(self) -> str:
         return f"/{self.dag_id}/leader"
 
@@ -108,9 +128,9 @@ class Shape:
         return "\n".join([story, *violations, "", source, f"{settings} .venv-airflow/bin/python -m pytest {test}", ""])
 
 
-def chosen_seeds(default: range) -> range:
-    first, _, last = os.environ.get("COORD_SHAPE_SEEDS", "").partition("-")
-    return range(int(first), int(last or first) + 1) if first else default
+def chosen_seeds(default: range) -> list[int]:
+    spans = [span.split("-") for span in os.environ.get("COORD_SHAPE_SEEDS", "").split(",") if span]
+    return [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)] or list(default)
 
 
 def generate_shape(seed: int, size: int, *, plan: str | None = None, timeout_s: int | None = None) -> Shape:
@@ -132,6 +152,8 @@ class _DagFragmentContext:
     is_mapped: bool = False
     #: Airflow allows only the rule all_success directly after a setup.
     follows_setup: bool = False
+    #: The start of the names of the locks.
+    lock_prefix: str = ""
 
 
 @dataclass(frozen=True)
@@ -169,17 +191,20 @@ class _DagWriter:
         defaults = '"retries": 2, "retry_delay": timedelta(seconds=1)'
         if shape.depends_on_past and self.chance(0.5):
             defaults += ', "depends_on_past": True'
-        schedule = _SCHEDULES[shape.seed // len(PLANS) % len(_SCHEDULES)] if shape.leadership == "twins" else None
+        schedule = _SCHEDULES[shape.seed // len(PLANS) % len(_SCHEDULES)] if shape.leadership in WITH_TWIN else None
         settings = f"start_date=datetime(2020, 1, 1), max_active_tasks={slots}, default_args={{{defaults}}}"
         with self.block(f"with DAG({shape.dag_id!r}, schedule={schedule}, {settings}) as dag:"):
+            deployed = self.deployed_section() if words[0] in DEPLOYS else ""
             place = _DagFragmentContext(tuple(word for word in words if hasattr(self, word)), self.size)
             (self.sensor if shape.leadership else self.part)(place)
             self.cross()
         text = "\n".join(self.lines) + "\n"
-        if shape.leadership == "twins":
+        if shape.leadership in WITH_TWIN:
             twin = text.replace(f"DAG({shape.dag_id!r}", f"DAG('{shape.dag_id}_twin', is_paused_upon_creation=True")
-            text = twin.replace("task_id='leads'", "task_id='leads', member='elsewhere'") + text
+            twin = twin.replace("task_id='leads'", "task_id='leads', member='elsewhere'")
+            text = re.sub(r"(?m)^ +leads .*\n| >> leads$", "", text) + twin if shape.leadership == "moved" else twin + text
         shape.source = _IMPORTS + WRAPPER_IMPORT * ("locked_section" in text) + text
+        shape.short_source = shape.source.replace(deployed, "")
         self.choose_action()
         return shape
 
@@ -188,6 +213,12 @@ class _DagWriter:
         members = [name for name, sections in shape.tasks.items() if sections] or list(shape.tasks)
         if shape.leadership == "deposed":
             shape.action, shape.targets = "take-over", shape.after_sensor[:1]
+        elif shape.leadership == "interrupted":
+            shape.targets = shape.after_sensor[:1]
+        elif shape.leadership == "copied":
+            shape.action, shape.targets = "copy", members
+        elif self.words[0] in DEPLOYS:
+            shape.action, shape.targets = self.words[0], members[1:]
         elif "keeper" in self.words:
             shape.action, shape.targets = "stop triggerer", members
         elif not shape.leadership and not shape.depends_on_past:
@@ -217,7 +248,7 @@ class _DagWriter:
             options["trigger_rule"] = self.random.choice([rule for rule in rules if rule != "always" or not place.is_mapped])
         if is_past:
             options["depends_on_past"] = True
-        if self.chance(0.1) or (is_past and not self.shape.failing):
+        if self.chance(0.5 if self.shape.leadership in WITH_TWIN else 0.1) or (is_past and not self.shape.failing):
             options["fails"] = True
         elif self.chance(0.2) and not self.has_keeper:
             # Not in DAGs with a lock keeper: their tests may stop the triggerer, which renews a deferred task's lock.
@@ -274,11 +305,12 @@ class _DagWriter:
         return _DagFragmentEndpoints([setup], [teardown], [setup])
 
     def section(self, place: _DagFragmentContext) -> _DagFragmentEndpoints:
-        is_wrapper = self.chance(0.6) and not _is_limited_to_operators() and "keeper" not in self.words
+        is_wrapper = self.chance(1 if self.words[0] in DEPLOYS else 0.6)
+        is_wrapper &= not _is_limited_to_operators() and "keeper" not in self.words
         limit = self.random.choice(_SEMAPHORE_LIMITS) if self.chance(0.3) and "fork" not in self.words else self.limit
         taken = {path for section in place.sections for path in section.paths}
         names = ["a", "b", "c"] if limit is None else [f"permits{limit}"]
-        free = [path for name in names if (path := f"/{self.shape.dag_id}/{name}") not in taken]
+        free = [path for name in names if (path := f"/{self.shape.dag_id}/{place.lock_prefix}{name}") not in taken]
         if not free:
             return self.part(place)
         paths = self.random.sample(free, 2) if is_wrapper and len(free) > 1 and self.chance(0.4) else free[:1]
@@ -293,6 +325,13 @@ class _DagWriter:
         with self.block(f"with locked_section({arguments}, {waiting}) as {section.name}:"):
             inner = self.part(inside)
         return _DagFragmentEndpoints([section.name], [section.name], inner.roots) if self.chance(0.6) else inner
+
+    def deployed_section(self) -> str:
+        """A section with one task and no dependencies.  It may take the same lock as the other sections.  Return its source."""
+        start = len(self.lines)
+        self.section(_DagFragmentContext(("task",), 1, lock_prefix=self.random.choice(["", "other_", "other_"])))
+        self.plain.clear()
+        return "\n".join(self.lines[start:]) + "\n"
 
     def operators(self, place: _DagFragmentContext, waiting: str) -> _DagFragmentEndpoints:
         self.has_operators = True
@@ -327,7 +366,7 @@ class _DagWriter:
     def sensor(self, place: _DagFragmentContext) -> None:
         shape = self.shape
         options = {"on_not_leader": self.random.choice(["skip", "skip", "fail"])} if shape.leadership == "standby" else {}
-        if shape.leadership in ("stranded", "twins") or (shape.leadership != "elected" and self.chance(0.5)):
+        if shape.leadership in ("stranded", "copied", *WITH_TWIN) or (shape.leadership != "elected" and self.chance(0.5)):
             options["claim"] = shape.dag_id + "/{{ run_id }}"
         words = _format_keywords(election=shape.election, poke_interval=3, deferrable=self.chance(0.5), **options)
         self.line(f"leads = LeaderSensor(task_id='leads', {words})")

@@ -1,6 +1,7 @@
 """Runs generated DAGs, and checks the guarantees from outside: with the journal of their tasks, the cluster and Airflow's API.
 
-A1: no task after a `LeaderSensor` works in a standby, and a run's work is done once or fails visibly.
+A1: no task after a `LeaderSensor` works in a standby, and a run's work is done once or fails visibly.  Another deployment's run
+    of the same interval is a success only if that work was.
 A2: no task of a section works without its lock.
 A3: all runs end, and leave no lock behind.
 """
@@ -16,7 +17,7 @@ import pytest
 import coord_core
 from examples.demo.stage import ROOT
 from tests.coord_airflow.generated.journal import Journal
-from tests.coord_airflow.generated.shapes import PLANS, chosen_seeds, generate_shape
+from tests.coord_airflow.generated.shapes import PLANS, Shape, chosen_seeds, generate_shape
 from tests.coord_airflow.generated.story import Story, agents
 from tests.coord_airflow.generated.work import holders
 from tests.coord_airflow.runs import Api
@@ -48,14 +49,17 @@ def test_generated_dags_keep_the_guarantees_in_a_full_deployment(
     stories = [Story(generate_shape(seed, _DAG_SIZE), tmp_path, url, client) for seed in SEEDS]
     (tmp_path / "dags").mkdir()
     for story in stories:
-        (tmp_path / "dags" / f"{story.shape.dag_id}.py").write_text(story.shape.source)
+        story.deploy(0)
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
     monkeypatch.setenv("AIRFLOW__CORE__DAGBAG_IMPORT_TIMEOUT", "300")
     monkeypatch.setenv("AIRFLOW__DAG_PROCESSOR__DAG_FILE_PROCESSOR_TIMEOUT", "300")
     stack = Stack(tmp_path, parallelism=12)
     stack.environment["AIRFLOW__DAG_PROCESSOR__MIN_FILE_PROCESS_INTERVAL"] = "3600"
+    stack.environment["AIRFLOW__CORE__MIN_SERIALIZED_DAG_UPDATE_INTERVAL"] = "0"
+    restarting = [story for story in stories if story.shape.action == "copy"]  # Each needs Airflow for itself.
     with stack:
-        _run_scenarios(stories, stack, Api(stack.api))
+        for batch in ([story for story in stories if story not in restarting], *([story] for story in restarting)):
+            _run_scenarios(batch, stack, Api(stack.api))
     reports = [story.shape.report(story.violations) for story in stories if story.violations]
     if reports:
         pytest.fail("\n".join([*reports, f"Airflow's logs are in {tmp_path}"]), pytrace=False)
@@ -84,15 +88,20 @@ def _run_scenarios(stories: list[Story], stack: Stack, api: Api) -> None:
         time.sleep(_POLL_INTERVAL_S)
 
 
+def _shape_for_dag_test(seed: int) -> Shape:
+    """The plans after "any" need a deploy or a second deployment."""
+    return generate_shape(seed, _DAG_SIZE, plan=PLANS[seed % (PLANS.index("any") + 1)], timeout_s=60)
+
+
 #: The seeds that `dag.test()` can run: it has no users or agents that act during a run.
-_DAG_TEST_SEEDS = [seed for seed in chosen_seeds(range(14, 21)) if generate_shape(seed, _DAG_SIZE).leadership in (None, "standby")]
+_DAG_TEST_SEEDS = [seed for seed in chosen_seeds(range(14, 21)) if _shape_for_dag_test(seed).leadership in (None, "standby")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", _DAG_TEST_SEEDS)
 def test_generated_dags_keep_the_guarantees_in_dag_test(seed: int, client: coord_core.Client, url: str, tmp_path: Path, run):
     """`dag.test()` runs one task at a time, so a task that waits for a lock of its own run would wait until its timeout."""
-    shape = generate_shape(seed, _DAG_SIZE, timeout_s=60)
+    shape = _shape_for_dag_test(seed)
     journal, names = Journal(shape, tmp_path), {}
     exec(shape.source, names)
     with agents(shape, url):

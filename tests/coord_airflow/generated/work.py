@@ -44,7 +44,7 @@ class Work(BaseOperator):
     def execute(self, context: Any) -> Any:
         ti = context["ti"]
         _record_event(ti, "begins")
-        gate = Path(os.environ["COORD_SHAPE_FOLDER"], f"{ti.dag_id}.{ti.run_id}.{name_of(ti.task_id)}.gate")
+        gate = Path(os.environ["COORD_SHAPE_FOLDER"], f"{ti.dag_id}.{_run_name(ti)}.{name_of(ti.task_id)}.gate")
         deadline_s = time.monotonic() + _BLOCK_S_MAX
         while gate.exists() and time.monotonic() < deadline_s:
             time.sleep(0.2)
@@ -56,7 +56,7 @@ class Work(BaseOperator):
     def finish(self, context: Any, event: Any = None) -> Any:
         ti = context["ti"]
         _record_event(ti, "ends")
-        if self.fails and ti.run_id == FIRST_RUN and ti.try_number == 1:
+        if self.fails and _run_name(ti) == FIRST_RUN and ti.try_number == 1:
             raise AirflowFailException("this task was drawn to fail")
         return self.paths[(ti.map_index + (ti.run_id == FIRST_RUN)) % len(self.paths)] if self.paths else None
 
@@ -74,11 +74,17 @@ class Branch(BaseBranchOperator):
         return [task_id for task_id in self.dag.task_ids if name_of(task_id) in self.follow]
 
 
+def _run_name(ti: Any) -> str:
+    """Return the run's id.  A DAG with a schedule has only one run, which counts as the first."""
+    return FIRST_RUN if ti.run_id.startswith("scheduled__") else ti.run_id
+
+
 def _record_event(ti: Any, event: str) -> None:
     folder = Path(os.environ["COORD_SHAPE_FOLDER"])
     dag_id = ti.dag_id.removesuffix("_twin")
     paths = json.loads((folder / f"{dag_id}.paths").read_text())[name_of(ti.task_id)]
     entry = {"event": event, "run": ti.run_id, "task_id": ti.task_id, "item": ti.map_index, "try": ti.try_number}
+    entry |= {"deployment": os.environ["AIRFLOW__COORD__DEPLOYMENT"], "is_twin": dag_id != ti.dag_id}
     with coord_core.connect(os.environ["COORD_SHAPE_URL"]) as client:
         leader = client.election(f"/{dag_id}/leader").leader()
         entry |= {"holders": {path: holders(client, path) for path in paths}, "leader": leader and leader.owner.label}
