@@ -327,9 +327,13 @@ class _DagWriter:
         return _DagFragmentEndpoints([section.name], [section.name], inner.roots) if self.chance(0.6) else inner
 
     def deployed_section(self) -> str:
-        """A section with one task and no dependencies.  It may take the same lock as the other sections.  Return its source."""
+        """A section with one task and no dependencies.  Return its source.
+
+        It shares no path with another section.  That is a limit in states.md: if a deploy shifts the ids of two sections with one
+        path, they can work at the same time, or the run can wait for itself.
+        """
         start = len(self.lines)
-        self.section(_DagFragmentContext(("task",), 1, lock_prefix=self.random.choice(["", "other_", "other_"])))
+        self.section(_DagFragmentContext(("task",), 1, lock_prefix="other_"))
         self.plain.clear()
         return "\n".join(self.lines[start:]) + "\n"
 
