@@ -20,6 +20,7 @@ from coord_core.server.ports import reserve
 from examples.airflow.servers import WORKER, Servers
 from tests.support.databases.processes import program
 from tests.support.databases.servers import postgresql
+from tests.support.waiting import until
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
 _AIRFLOW = (sys.executable, "-m", "airflow")
@@ -145,7 +146,9 @@ class Stack:
             try:
                 yield
             finally:
+                # A task fails if the scheduler starts it before the api-server answers.
                 self.start("api-server")
+                until(self._serves_tasks, "the api-server answers", timeout_s=_STARTUP_TIMEOUT_S, poll_s=0.5)
         self._wait_healthy()
 
     def snapshot(self) -> bytes:
@@ -194,6 +197,11 @@ class Stack:
             time.sleep(0.5)
         # Airflow creates its API for tasks at the first request.  That can take longer than the first task waits.
         urlopen(f"{self.api}/execution/health", timeout=_STARTUP_TIMEOUT_S).close()
+
+    def _serves_tasks(self) -> bool:
+        with contextlib.suppress(OSError), urlopen(f"{self.api}/execution/health", timeout=_STARTUP_TIMEOUT_S):
+            return True
+        return False
 
     def _is_healthy(self) -> bool:
         try:

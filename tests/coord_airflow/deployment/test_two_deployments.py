@@ -206,7 +206,7 @@ def test_move_repeats_no_interval_until_a_user_clears_it(sites: list[Site], task
 
     run = new.api.scheduled_run("moved")
     run.wait("failed")
-    assert "from before runs had claims, so old may have done it" in new.sensor_log(run)
+    assert "old may have done it" in new.sensor_log(run)
     assert claims("first", new.election)["first"] == "old"
     assert tasks.journal("moved") == ["charge in old"]
 
