@@ -62,7 +62,7 @@ def ls(settings: Settings, prefix: str, limit: int | None) -> None:
 def free(settings: Settings, name: str) -> None:
     """Free the claim NAME, so that another DAG run can do its interval.
 
-    Then clear that run in the deployment that leads.  This does not stop the run that had the claim.
+    Then clear that run in the deployment that leads.  The run that had the claim starts no more tasks once another one has it.
 
     Exit code 5: there is no such claim.
     """
@@ -93,8 +93,14 @@ def first(settings: Settings, election: str, member: str | None) -> None:
     def change(start: ClaimsStart | None) -> ClaimsStart | None:
         return replace(start or ClaimsStart(member), first=member) if member else start
 
+    async def record(client: "AsyncClient") -> ClaimsStart | None:
+        handle = client.election(election)
+        if member and member not in {each.owner.label for each in (await handle.leader(), *await handle.candidates()) if each}:
+            settings.note(f"warning: no agent named {member} takes part in {election}; check both names")
+        return await record_start(client, election, change)
+
     client = client_of(settings)
-    start = run(client, record_start(client, election, change))
+    start = run(client, record(client))
     if start is None:
         raise CommandFailed(Exit.NOT_FOUND, f"no deployment is known to have led {election}")
     if settings.output in ("json", "jsonl"):

@@ -159,9 +159,12 @@ class LeaderCheck:
         claim = claim_of(str(self.claim).removeprefix(CLAIMS), value)
         outcome = "" if claim.deployment == self.member else claim.outcome
         owner = f"{claim.deployment}: {claim.dag_id} {claim.run_id}" if claim.deployment else value.decode(errors="replace")
-        state = {"running": ", which has not ended", "failed": ", which has failed"}.get(outcome, "")
-        why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{state}"
-        why += f"; to repeat it, use `coord airflow-claims free {shlex.quote(claim.name)}`"
+        free = f"use `coord airflow-claims free {shlex.quote(claim.name)}`, and clear the run in the deployment that leads"
+        advice = {
+            "running": f", which has not ended.  Only if that deployment is gone for good, {free}",
+            "failed": f", which has failed.  Clear that run, and this one after its success.  Or {free}",
+        }.get(outcome, f".  To repeat it, {free}")
+        why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{advice}"
         return MustNotRun(why, is_claimed=True, fails=outcome == "failed", is_pending=outcome == "running")
 
 
@@ -170,6 +173,12 @@ def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: boo
     value, ended = client.value(hint["claim"]), _with_outcome(hint["claimant"], "success" if has_succeeded else "failed")
     while (claimed := value.get()) is not None and _is_claim_of(hint["claimant"], claimed.value) and claimed.value != ended:
         value.compare_and_set(claimed.version, ended, hint["ttl"])
+
+
+def has_lost_claim(client: "Client", hint: Mapping[str, Any]) -> bool:
+    """Return whether a user has freed the claim of a run, and another run has it now."""
+    claimed = client.value(hint["claim"]).get()
+    return claimed is not None and not _is_claim_of(hint["claimant"], claimed.value)
 
 
 def _is_claim_of(claimant: str, value: bytes) -> bool:

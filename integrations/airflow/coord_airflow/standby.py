@@ -3,7 +3,7 @@
 Airflow starts such a task if its trigger rule allows that, or if a user clears it or marks the sensor.  So the task first checks
 each sensor before it (`coord_airflow.plugins.sections` arranges that):
 
-    the sensor has passed                      the task works, also after a take-over
+    the sensor has passed                      the task works, also after a take-over, unless another run has got the claim
     it has skipped the run                     the task is skipped
     it has failed                              the task fails; if it were skipped, the run could end as a success
     it has not ended                           the task waits, without a slot
@@ -26,8 +26,10 @@ from typing import Any
 
 from coord_airflow.compat import AirflowFailException, AirflowSkipException
 from coord_airflow.hold_limit import is_task_test
+from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import ask_supervisor, is_a, run_around, run_first
+from coord_airflow.leader_check import has_lost_claim
 from coord_airflow.runs.shape import takes
 from coord_airflow.runs.slots import Slot
 from coord_airflow.runs.states import ENDED, States, context_of, states_of
@@ -134,6 +136,7 @@ def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
         # Without the argument `member`, the output has the deployment's name.
         member = rendered()["task"].member if has_passed and (sensor.is_mapped or sensor.member) else None
         if has_passed and (output["member"] == str(member) if member else not is_foreign(f"{output['member']}: ")):
+            _check_claim(ti, ti.xcom_pull(sensor.task_id, key=f"{CLAIM}_{sensor.task_id}", map_indexes=index))
             passed.append(output)
         elif (sensor.partial_kwargs.get("scope", "deployment") if sensor.is_mapped else sensor.scope) != "deployment":
             if has_passed:  # Otherwise the run is not a candidate, so there is nothing to check.
@@ -143,6 +146,18 @@ def _check_sensors(sensors: list[Any], context: Any) -> list[Mapping[str, Any]]:
         else:
             rendered()["task"]._check_leadership_for_later_task(context, state)
     return passed
+
+
+def _check_claim(ti: Any, hint: Any) -> None:
+    """Fail if the interval was given to another run, as when this deployment seemed lost.  During an outage, the run goes on."""
+    if not hint:
+        return
+    try:
+        with CoordHook(hint["coord_conn_id"]).open() as client:
+            if has_lost_claim(client, hint):
+                raise AirflowFailException(f"{ti.task_id} does not start: {hint['claim']} was freed, and another run has it now")
+    except CoordError as error:
+        logger.warning("could not check whether the run still has its claim: %s", error)
 
 
 @contextlib.contextmanager

@@ -260,10 +260,14 @@ def test_airflow_claims_command_lists_and_frees_claims_of_dag_runs(cluster: Dev,
 def test_agent_that_leads_first_is_recorded_until_an_operator_names_another(cluster: Dev, client: Client) -> None:
     words = ("--url", cluster.url, "airflow-claims", "first", "/a/first")
     assert coord_in_process(*words).returncode == Exit.NOT_FOUND
-    with agent(cluster, "/a/first", "old"):
+    with agent(cluster, "/a/first", "old") as old:
         until(lambda: coord_in_process(*words).stdout, what="the record")
+        old.terminate()
+        old.wait(TIMEOUT_S)
     with agent(cluster, "/a/first", "new"):
         until(lambda: leading(client, "/a/first") == "new", what="the second leading")
     assert coord_in_process(*words).stdout == "old may run intervals from before the first claim\n"
     client.value("/airflow/claims-start/a/first").set(b'["old", 86400]')
-    assert coord_in_process(*words, "new").stdout == "new may run intervals from before 1970-01-02 00:00:00 UTC\n"
+    changed = coord_in_process(*words, "typo")
+    assert "no agent named typo takes part" in changed.stderr
+    assert changed.stdout == "typo may run intervals from before 1970-01-02 00:00:00 UTC\n"

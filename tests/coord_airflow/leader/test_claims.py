@@ -160,6 +160,25 @@ def test_end_of_a_run_records_its_outcome(client: coord_core.Client, campaign: A
 
 
 @pytest.mark.more
+@pytest.mark.parametrize(("event", "state"), [("taken", "failed"), ("outage", "success")])
+def test_run_stops_if_another_one_has_got_its_claim_but_not_during_an_outage(
+    client: coord_core.Client, campaign: Any, run: Any, monkeypatch: pytest.MonkeyPatch, unused_address: str, event: str, state: str
+):
+    def happen() -> None:
+        client.value("/airflow/claims/day").set(b'["us", "d", "r", "success"]')
+        if event == "outage":
+            nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "100ms"}}
+            monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
+
+    monkeypatch.setattr("coord_airflow.runs.run_end._TRIES", 1)
+    campaign("tests")
+    with DAG("replaced", schedule=None) as dag:
+        task(happen)() >> task(lambda: None, task_id="load")()
+    leader_only("/leader", claim="day")(dag)
+    assert run(dag).states["load"] == state
+
+
+@pytest.mark.more
 @pytest.mark.parametrize("member", [None, "{{ here[0] }}"])
 def test_copy_of_the_database_has_not_passed_the_sensor_and_records_no_outcome(
     client: coord_core.Client, campaign: Any, run: Any, monkeypatch: pytest.MonkeyPatch, member: str | None
