@@ -112,7 +112,7 @@ def test_release_reads_all_task_states_with_one_request(client: coord_core.Clien
         asked.append(which)
         return {"r": dict.fromkeys(names, "success")}
 
-    unlock.execute(task_context(get_task_states=get_task_states, task=unlock) | {"dag": dag})
+    unlock.execute(task_context(get_task_states=get_task_states, task=unlock, task_id="unlock") | {"dag": dag})
     assert [which["task_ids"] for which in asked] == [None]
     assert client.lock("/orders").acquire(0)
 

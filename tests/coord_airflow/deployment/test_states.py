@@ -594,8 +594,14 @@ def test_run_with_a_lock_cannot_be_deleted(api: Api, section: Section):
     assert section.recorded_steps() == ALL_STEPS
 
 
+ROWS += [
+    "a section moves, so that `lock__1` becomes `lock`",  # test_two_deployments.py
+    "a section moves while the run waits for its lock",  # ../locks/test_turn.py
+]
+
+
 @pytest.mark.slow
-@row("the DAG's file changes while the run works: `lock` and `unlock` are new")
+@row("a section is new")
 def test_next_task_takes_a_lock_that_was_added_during_the_run(stack: Stack, api: Api, client: coord_core.Client, dags: Path):
     """The task reads the new file first.  Airflow adds `lock` to the run while that task waits."""
     file, lock = dags / "new.py", client.lock("/added")
@@ -618,16 +624,18 @@ def test_next_task_takes_a_lock_that_was_added_during_the_run(stack: Stack, api:
 
 
 @pytest.mark.slow
-@row("the DAG's file changes while the run works: the lock has another name")
-def test_run_keeps_its_lock_if_the_dag_file_renames_it(api: Api, client: coord_core.Client, dags: Path):
+@row("a section is removed, or gets another path")
+def test_next_task_waits_for_the_new_lock_if_the_dag_file_renames_it(api: Api, client: coord_core.Client, dags: Path):
     file, text = dags / "other.py", (CHANGING_DAG_FILE + LOCK_TASKS_SOURCE).replace("PATH", "other")
     file.write_text(text.replace("NAME", "before"))
-    with client.lock("/after"), client.lock("/gate/second/other"):
+    with client.lock("/after"):
         with client.lock("/gate/first/other"):
             run = api.run("other")
             poll_slowly(client.topic("/begun/other").info, "the first task works")
             file.write_text(text.replace("NAME", "after"))
-        poll_slowly(lambda: run.states()["second"] == "running", "the second task works")
+        poll_slowly(client.lock("/after").waiters, "the second task waits for the new lock")
+        assert [message.payload for message in client.topic("/noted/other").read()] == [b"first"]
         assert client.lock("/before").acquire(0) is None
     run.wait()
     Section(client, "/before").assert_free_within(60)
+    Section(client, "/after").assert_free_within(60)
