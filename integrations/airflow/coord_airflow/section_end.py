@@ -72,7 +72,9 @@ class SectionEnd(BaseOperator):
 
     def _end_section(self, context: "Context", began: Mapping[str, Any], *, is_patient: bool = True) -> None:
         """Call `_end`, and retry until the cluster answers unless `is_patient` is false.  `began`: the output of the taker."""
-        states = self._section_states(context)
+        self._end_with_retries(began, self._section_states(context), is_patient=is_patient)
+
+    def _end_with_retries(self, began: Mapping[str, Any], states: States, *, is_patient: bool = True) -> None:
         session, hook = TaskSession(**began["session"]), CoordHook(began["coord_conn_id"])
         if is_foreign(session.label):
             self.log.warning("nothing to release: %s belongs to another deployment", session.label)

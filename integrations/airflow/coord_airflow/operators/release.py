@@ -54,7 +54,7 @@ class ReleaseOperator(SectionEnd):
         output(self.held, "held", has=self._kind)
         states = self._wait_for_tasks_under_lock(context)
         try:
-            self._end_section(context, self.held)
+            self._end_with_retries(self.held, states)
         except LockLost:
             worked = [name for (name, _), state in states.items() if state not in ("skipped", "upstream_failed", "removed")]
             if not states or not all(self.dag.task_dict[name].inherits_from_empty_operator for name in worked):
