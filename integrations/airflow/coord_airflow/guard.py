@@ -91,8 +91,7 @@ class SectionGuard:
         """Return when the run has all locks that the task needs."""
         self._slot = Slot(context, must_stay=self._resumes_after_deferral)
         run = RunLocks(context)
-        needed = [lock for section in self._sections for lock in run.of(section)]
-        needed = [lock for lock in needed if (lock.output and lock.output["session"] if lock.is_leadership else lock.is_needed())]
+        needed = [lock for section in self._sections for lock in run.of(section) if lock.is_needed()]
         locks = [lock for lock in needed if not lock.is_leadership]
         with handling_termination(_exit_on_signal):  # the task's `on_kill` expects no call before the task has started
             # Each iteration checks all locks, because the run may lose one while the task waits for another.

@@ -194,6 +194,8 @@ class RunLock:
 
     def is_needed(self) -> bool:
         """Return False if the DAG itself lets the task run although the run does not have the lock."""
+        if self.is_leadership:  # There is nothing to renew if the sensor has not passed, or if an agent leads.
+            return bool(self.output and self.output["session"])
         if self.section.is_wrapped(self._ti.task_id):
             return True
         match next(iter(self._taker_states().values()), None):
