@@ -3,6 +3,7 @@
 `Rights` define what one connection may do.  The server gets them from the access token that a client has presented
 (`server.auth.credentials`).
 
+- `entries`: what a name with its access tokens may have.
 - `identity`: which node or client a certificate names.
 - `approvals`: new nodes that an administrator has approved.
 """
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-__all__ = ["CLUSTER_TOKEN", "FULL_RIGHTS", "OWN_PATHS", "Rights", "Role", "covering"]
+__all__ = ["CLUSTER_TOKEN", "FULL_RIGHTS", "OWN_PATHS", "ROLES", "Rights", "Role", "covering"]
 
 
 class Role(IntEnum):
@@ -29,7 +30,9 @@ class Role(IntEnum):
     ADMIN = 5
 
 
-#: The name used for the cluster-wide access token (`token_file`).  No token in the access file has this name.
+ROLES = {role.name.lower(): role for role in Role}
+
+#: The name used for the cluster-wide access token (`token_file`).  No other access token has this name.
 CLUSTER_TOKEN = "cluster"
 
 #: Paths below this one belong to the cluster itself, such as `approvals`.  Even reading them needs full rights.
@@ -60,6 +63,10 @@ class Rights:
     namespaces: tuple[str, ...] = ()
     #: Whether the sessions that this connection opens can be used only with an access token of the same name.
     owns_sessions: bool = field(default=True, compare=False)
+    #: Whether it may use sessions without an owner, if it has the role `use`.
+    uses_ownerless: bool = field(default=True, compare=False)
+    #: The hash of the access token, if these rights come from the cluster's state.
+    stored_hash: str = field(default="", repr=False, compare=False)
     #: Whether these are full rights, so that nothing needs to be checked.
     are_full: bool = field(init=False, repr=False, compare=False)
     #: Returns whether these rights apply to a path: the path must be in one of the namespaces, and must not be one of the cluster's
@@ -71,6 +78,6 @@ class Rights:
         object.__setattr__(self, "cover", _covers_everything if self.are_full else covering(self.namespaces))
 
 
-#: The rights of every connection to a cluster without an access file, where all clients can use each other's sessions.  The
-#: permission checks recognize this object by identity, and return at once.
+#: The rights of every connection to a cluster that has only its own access token, where all clients can use each other's sessions.
+#: The permission checks recognize this object by identity, and return at once.
 FULL_RIGHTS = Rights(CLUSTER_TOKEN, Role.ADMIN, owns_sessions=False)

@@ -28,6 +28,7 @@ from coord_core.protocol import (
     topics,
     values,
 )
+from coord_core.protocol.access import AccessChange
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.base import PATH_BYTES_MAX
 from coord_core.protocol.bus import station_of
@@ -68,6 +69,7 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.USE, commands.ExtendDetached),
     **_require_role(Role.USE, commands.OpenDetached, paths=lambda it: (it.name,)),
     **_require_role(Role.ADMIN, *commands.LEADERS_OWN, commands.ClearLostWrites, *get_args(Administration), paths=_no_paths),
+    **_require_role(Role.ADMIN, *get_args(AccessChange), paths=_no_paths),
     # Listings are filtered (`narrowed`) to what the client may see.
     **_require_role(Role.READ, queries.SessionInfo, locks.SessionList, locks.LockList, topics.TopicList, paths=_no_paths),
     # A group member subscribes to its incoming remote calls at the path `GROUP@NUMBER`.  Rights are checked for the group's path.
@@ -121,6 +123,8 @@ def refusal(rights: Rights, request: Request) -> Failed | None:
     """Return why a connection may not make a request; None: it may.  Called for every request, so the usual case comes first."""
     kind = type(request)
     role, paths = NEEDS[kind]
+    if role is Role.ADMIN:
+        return None if rights.are_full else denied(rights, kind.__name__, role, " for all namespaces")
     if rights.role >= role and kind is not streams.Subscribe:
         covers_all = rights.cover(request.path) if paths is None else all(map(rights.cover, paths_of(request)))  # type: ignore[union-attr]
         if covers_all:

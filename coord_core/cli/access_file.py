@@ -14,9 +14,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import TypeAlias
 
+from coord_core.access.entries import NAMES_MAX
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.files import locked, write
-from coord_core.config.access import END, NAMES_MAX, NamedToken, parse_access, read_access_file
+from coord_core.config.access import END, NamedToken, parse_access, read_access_file
 from coord_core.config.text_files import read_text
 from coord_core.errors import InvalidConfig
 

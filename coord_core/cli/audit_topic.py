@@ -9,6 +9,7 @@ Publishing causes no audit record, because it needs only the role `use`.  If the
 import logging
 import threading
 from collections import deque
+from dataclasses import replace
 
 from coord_core.cli.own_node import with_secret
 from coord_core.client.blocking.client import Client
@@ -111,7 +112,8 @@ class AuditTopic:
 def _url_of(config: ServerConfig, server: Server) -> ClientUrl:
     """Return the URL of the node's own cluster, with the node's own access token."""
     if secret := server.own_secret():
-        return with_secret(ClientUrl((server.client_address,)), secret)
+        # Not the token of programs, which would then seem to be in use.
+        return replace(with_secret(ClientUrl((server.client_address,)), secret), token=secret.node_token)
     piped = server.piped_token()
     token_file = "" if config.token_file is None or piped else str(config.token_file)
     ca = "" if config.tls.ca is None else str(config.tls.ca)

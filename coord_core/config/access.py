@@ -14,27 +14,18 @@ The last hash is that of the newest token.  Tokens are long and random, so a fas
 
 import hashlib
 import json
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from coord_core.access import CLUSTER_TOKEN, Rights, Role
+from coord_core.access import ROLES, Rights
+from coord_core.access.entries import EXPIRES_MS_MAX, NAMES_MAX, faults_of
 from coord_core.config.text_files import Unreadable, parse_toml, read_text
-from coord_core.config.validation import NAME
 from coord_core.errors import InvalidConfig
+from coord_core.protocol.access import AccessEntry
 
-#: Maximum number of token names in one access file.
-NAMES_MAX: Final = 10_000
-#: Maximum number of valid access tokens with the same name: the one in use, and others during a rotation.
-HASHES_MAX: Final = 4
-#: Maximum number of namespaces per token name.  To filter a list of 20,000 resource names, each name is compared with each
-#: namespace, and that must not take much longer than 20 ms.
-NAMESPACES_MAX: Final = 20
-_SHA256_HEX_PATTERN = re.compile(r"[0-9a-f]{64}")
-ROLES: Final = {role.name.lower(): role for role in Role}
 #: The marker on the last line of a complete access file.  It is a TOML comment, because nodes of older releases refuse unknown
 #: keys.
 END: Final = "# end"
@@ -51,10 +42,10 @@ class NamedToken:
     #: When the entry's access tokens expire; None: never.
     expires: datetime | None = None
 
-
-def hash_of(token: str) -> str:
-    """Return the hash of an access token, as the access file stores it."""
-    return hashlib.sha256(token.encode()).hexdigest()
+    def as_entry(self) -> AccessEntry:
+        """Return it in the form that the cluster stores."""
+        rights, expires_ms = self.rights, 0 if self.expires is None else max(1, round(self.expires.timestamp() * 1000))
+        return AccessEntry(rights.name, rights.role.name.lower(), rights.namespaces, self.hashes, min(expires_ms, EXPIRES_MS_MAX))
 
 
 def read_access_file(path: Path) -> tuple[NamedToken, ...]:
@@ -114,33 +105,16 @@ def _invalid_config_error(faults: list[str]) -> InvalidConfig:
 
 
 def _entry_errors(name: str, entry: object) -> Iterator[str]:
-    if not NAME.fullmatch(name) or name == CLUSTER_TOKEN:
-        yield f"is not a valid name: use 1 to 64 letters, digits, dots, dashes or underscores, and not {CLUSTER_TOKEN!r}"
     if not isinstance(entry, dict):
         yield "must be a table with role and hashes"
         return
     if unknown := sorted(set(entry) - set(KEYS)):
         yield f"has the unknown key {unknown[0]!r}; known are {', '.join(KEYS)}"
-    if entry.get("role") not in list(ROLES):  # use a list, because a hash lookup would fail for an unhashable value
-        yield f"needs a role: {', '.join(ROLES)}"
-    namespaces = entry.get("namespaces", ["/all"])
-    if not isinstance(namespaces, list) or not namespaces or not all(map(_is_namespace, namespaces)):
-        yield "namespaces must be a list of paths such as /shop; leave it out for all namespaces"
-    elif len(namespaces) > NAMESPACES_MAX:
-        yield f"has {len(namespaces)} namespaces, but may have {NAMESPACES_MAX}: use a path above them, or further tokens"
-    hashes = entry.get("hashes")
-    if not isinstance(hashes, list) or not all(isinstance(each, str) and _SHA256_HEX_PATTERN.fullmatch(each) for each in hashes):
-        yield "needs hashes, a list of SHA-256 hashes in hexadecimal"
-    elif not 0 < len(hashes) <= HASHES_MAX:
-        yield f"has {len(hashes)} hashes, but must have 1 to {HASHES_MAX}"
-    elif hash_of("") in hashes:
-        yield "has the hash of an empty text, so clients without a token would be accepted"
+    # An empty list must not mean all namespaces.
+    namespaces = (entry["namespaces"] or None) if "namespaces" in entry else ()
+    yield from faults_of(name, entry.get("role"), namespaces, entry.get("hashes"))
     if not isinstance(entry.get("expires", datetime.now(UTC)), datetime):
         yield "expires must be a date with a time, such as 2027-06-30T00:00:00Z"
-
-
-def _is_namespace(path: object) -> bool:
-    return isinstance(path, str) and path.startswith("/") and len(path) > 1 and not path.endswith("/") and "//" not in path
 
 
 def _parse_entry(name: str, entry: Mapping[str, Any]) -> NamedToken:

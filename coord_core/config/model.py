@@ -177,6 +177,8 @@ class ServerConfig:
     #: All nodes, each as [NAME=]HOST[:PORT].  `load_config` takes defaults for `name`, `data_dir`, `listen`, `advertise`,
     #: `founders` and `join` from it.
     nodes: tuple[str, ...] = option(parse_nodes, ())
+    #: On a database: take over although this node's credentials differ from those that the log entry with this index has recorded.
+    replace_credentials: int = option(parse_number, 0)
 
     @property
     def has_secret(self) -> bool:

@@ -257,13 +257,13 @@ class DetachedSessions:
                 # any other client.
                 detached.attempts = []
 
-    def check_token(self, command: OpenDetached) -> Failed | None:
+    def check_token(self, command: OpenDetached, *, uses_ownerless: bool = True) -> Failed | None:
         """Return the failure if a client's access token may not continue the sessions of a name."""
         if command.token_name in ("", CLUSTER_TOKEN):
             return None
         for attachment in self._attempts.get(command.name, ()):
             session = self._sessions.get(attachment.session)
-            if session is not None and session.token_name not in ("", command.token_name):
+            if session is not None and session.token_name != command.token_name and (session.token_name or not uses_ownerless):
                 return failures.of_another_token(command.name, command.token_name)
         return None
 

@@ -34,6 +34,7 @@ from typing import Any, Self
 import msgspec
 
 from coord_core.errors import NotFound
+from coord_core.machine.access import ACCESS_ENTRY, ACCESS_HEADER, AccessTable
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import NUMBER_MAX, TOPICS_MAX, WINDOW_CONTROL_MAX
 from coord_core.machine.base.capacity import Capacity
@@ -67,6 +68,7 @@ from coord_core.machine.values.counters import Counter, Counters
 from coord_core.machine.values.deduplication import PublishedOnce
 from coord_core.machine.values.transactions import Transactions
 from coord_core.machine.values.values import Value, Values
+from coord_core.protocol.access import AddAccess, RecordCredentials, RevokeAccess
 from coord_core.protocol.commands import (
     KEEPS_ANSWER,
     WINDOW_FULL,
@@ -113,6 +115,8 @@ class Machine:
         self._sessions, self._streams, self._revocations = context.sessions, context.streams, context.revocations
         #: The message logs that each node must store.  Read-only.
         self.logs = context.logs
+        #: The stored access tokens.
+        self.access = AccessTable(self._entry)
         self._rolling = RollingHash()
         # The resource types that are also used directly, by the state machine or by another resource type.
         self._locks = Locks(context)
@@ -180,6 +184,9 @@ class Machine:
             SetMachineVersion: self._set_version,
             RecordLostWrites: self._record_lost_writes,
             ClearLostWrites: self._clear_lost_writes,
+            AddAccess: self.access.add,
+            RevokeAccess: self.access.revoke,
+            RecordCredentials: self.access.record_credentials,
         }
         # The number of snapshots that were started.
         self._snapshots = 0
@@ -329,9 +336,9 @@ class Machine:
         found = self._sessions.get(session)
         return None if found is None or attachment not in found.attachments else found.token_name
 
-    def refuses_token(self, command: OpenDetached) -> Failed | None:
+    def refuses_token(self, command: OpenDetached, *, uses_ownerless: bool) -> Failed | None:
         """Return the failure if a client's access token may not continue a detached session."""
-        return self._detached_sessions.check_token(command)
+        return self._detached_sessions.check_token(command, uses_ownerless=uses_ownerless)
 
     def why_gone(self, session: SessionId, attachment: AttachmentId) -> Failed | None:
         """Return the answer to calls of an attachment that has ended or never existed.  None: it exists."""
@@ -386,7 +393,7 @@ class Machine:
         state = (entry.version, entry.index, entry.time_ms, self._timers.state(), self._sessions.state())
         resources = [resource.state() for resource in self._registry.resources]
         lost = () if entry.lost_writes == NOTHING_LOST else (entry.lost_writes,)
-        return sha256(_canonical_encoder.encode((state, resources, *lost))).digest()
+        return sha256(_canonical_encoder.encode((state, resources, *lost, *self.access.rows()))).digest()
 
     # --- snapshots ---------------------------------------------------------------------------------------------------------------
 
@@ -399,6 +406,7 @@ class Machine:
         self._snapshots += 1
         writer = ChunkWriter(header, chunk_bytes)
         snapshot = Snapshot(self._snapshots, header.index, writer, self._sessions, self._names, self._registry, self._streams)
+        snapshot.add_rows(self.access.rows())
         entry.snapshot = self._names.snapshot = snapshot
         return snapshot
 
@@ -411,6 +419,8 @@ class Machine:
         assert self._entry.index == 0, "only a new machine can be restored"
         restore = SnapshotRestore(self._entry, self._rolling, self._timers, self._sessions, self._registry, self.restored)
         restore.add_section(RECORD, self._streams.restore_records)
+        restore.add_section(ACCESS_HEADER, self.access.restore_header)
+        restore.add_section(ACCESS_ENTRY, self.access.restore_entries)
         return restore
 
     def restored(self) -> None:

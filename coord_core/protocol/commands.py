@@ -4,6 +4,7 @@ import re
 
 import msgspec
 
+from coord_core.protocol.access import RecordCredentials
 from coord_core.protocol.base import PATH_BYTES_MAX, CommandStruct, Owner
 from coord_core.protocol.revocations import EndRevocation
 from coord_core.types import AttachmentId, FencingToken, NodeId, SessionId
@@ -188,7 +189,9 @@ class ClearLostWrites(CommandStruct, frozen=True, tag=21):
 
 
 #: Commands that only the leader may propose.  A client that sends one is refused.
-LEADERS_OWN: frozenset[type] = frozenset({ExpireSession, EndRevocation, Tick, SetMachineVersion, RecordLostWrites})
+LEADERS_OWN: frozenset[type] = frozenset(
+    {ExpireSession, EndRevocation, Tick, SetMachineVersion, RecordLostWrites, RecordCredentials}
+)
 
 
 def leaders_part(command: msgspec.Struct) -> str:

@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from coord_core.protocol.access import AccessPage
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.members import Member
@@ -84,6 +85,8 @@ class Hello(_Message, frozen=True, tag=1):
     #: The access token.  Empty: none.
     token: str = ""
     peer: PeerIdentity | None = None
+    #: From a node: as in `NodeStatus`.
+    access_file: str = ""
 
     def __repr__(self) -> str:
         return f"Hello({self.role!r}, {self.cluster_id!r}, versions {self.version_min} to {self.version_max}, {self.peer})"
@@ -187,6 +190,8 @@ class GetStatus(_Message, frozen=True, tag=13):
     seq: int
     #: Also return the samples of this many past milliseconds.  An older release returns none.
     samples_ms: int = 0
+    #: Also list the access tokens, from this name on.  An older release lists none.
+    access_from: str | None = None
 
 
 class Administer(_Message, frozen=True, tag=14):
@@ -413,6 +418,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     expired_sessions: tuple[ExpiredSession, ...] = ()
     #: The wrong settings that this node has found in the shared database.
     database_problems: tuple[DatabaseProblem, ...] = ()
+    #: The access tokens, if the client has requested them and has full rights.
+    access: AccessPage | None = None
 
     @property
     def votes(self) -> bool:
@@ -459,6 +466,8 @@ class StateHashes(_Message, frozen=True, tag=29):
     version: int
     #: Pairs of a log index and the hash of the state after that entry.
     hashes: tuple[tuple[LogIndex, int], ...]
+    #: The index of the last change of the stored access tokens.
+    access_revision: int = 0
 
 
 ServerMessage: TypeAlias = (

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, get_args
 import msgspec
 
 from coord_core.protocol import (
+    access,
     barriers,
     commands,
     counters,
@@ -132,6 +133,7 @@ Result: TypeAlias = (
     | results.DetachedOpened
     | results.NotGranted
     | revocations.Extended
+    | access.AccessChanged
 )
 
 #: Linearizable reads: the machine answers them after a quorum has confirmed the leader.
@@ -300,5 +302,8 @@ Command: TypeAlias = (
     | commands.RecordLostWrites
     | commands.ClearLostWrites
     | revocations.EndRevocation
+    | access.AddAccess
+    | access.RevokeAccess
+    | access.RecordCredentials
     | Call
 )

@@ -47,8 +47,8 @@ class ReplicaConfig:
     snapshots: SnapshotConfig = field(default_factory=SnapshotConfig)
     #: Maximum number of unacknowledged records per subscriber.
     pushed_records_max: int = PUSHED_RECORDS_MAX
-    #: As leader, accept a new node only after an administrator has approved it (`membership`).
-    needs_approval: bool = False
+    #: If so, this node as leader accepts a new node only after an administrator has approved it (`membership`).
+    has_access_file: bool = False
     #: The longest lease that this node, as leader, grants to new sessions (`OpenSession.lease_ms_max`), because the storage may
     #: lose acknowledged writes.  0: no limit.
     lease_ms_max: int = 0

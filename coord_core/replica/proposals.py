@@ -122,6 +122,11 @@ class Proposals:
             return None
         return _error_reply(origin, "Busy", "the node's queue of commands is full; try again in a moment")
 
+    def submit_own(self, command: Command) -> None:
+        """Queue a command of this node.  Nothing is answered, so the caller repeats it until the state has it."""
+        if self._control.put(_leader_proposal(command)):
+            self._work.add(Proposals)
+
     def _reattach_if_pending(self, proposal: Proposal, machine: Machine) -> bool:
         """If the client has resent a call that still waits, such as for a lock, record only where the answer must go.
 

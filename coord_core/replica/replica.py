@@ -30,7 +30,7 @@ durable and acknowledged: every command waits for that acknowledgement, and no c
 
 import random
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 
 import msgspec
@@ -38,6 +38,7 @@ import msgspec
 from coord_core.access import FULL_RIGHTS, Rights
 from coord_core.errors import LOG_DIVERGED
 from coord_core.machine import Applied, Machine
+from coord_core.protocol.access import AccessChanged, RecordCredentials
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.commands import SetMachineVersion, Tick
 from coord_core.protocol.locks import LockBroken
@@ -64,6 +65,7 @@ from coord_core.raft.node import RaftNode
 from coord_core.raft.outbox import PersistAck
 from coord_core.raft.progress import ProgressState
 from coord_core.raft.state import RaftRole
+from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
 from coord_core.replica.config import ReplicaConfig
 from coord_core.replica.effects import ChunkRead, Effects, ReplicaStatus, with_records
 from coord_core.replica.entry_format import HAS_NONCE, decode_entry, timestamp_prefix
@@ -145,10 +147,11 @@ class Replica:
         make_machine: MakeMachine = Machine,
         warm: WarmStart | None = None,
         timeline: Timeline | None = None,
+        unix_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         """`warm`: the state of a standby that has taken over.  Then `restored` must be `warm.restored`.
 
-        `timeline`: only for a node that is always the only member.
+        `timeline`: only for a node that is always the only member.  `unix_ms`: the clock that dates changes of access tokens.
         """
         self._config = config
         self._timeline = timeline
@@ -168,7 +171,7 @@ class Replica:
         #: The state machine.  It must not be used while the replica `is_loading`.
         self.machine = self._snapshots.first_machine() if warm is None else warm.machine
         self._health = ClusterHealth(self._raft, config, work)
-        approved = (lambda name: approved_at(self.machine, name)) if config.needs_approval else None
+        approved = (lambda name: approved_at(self.machine, name)) if config.has_access_file else None
         self._membership = Membership(self._raft, restored.members, self._health, work, approved)
         #: The members in the last `Effects.members`.
         self._reported_members = self._membership.members
@@ -189,7 +192,7 @@ class Replica:
         self._connections: set[int] = set()
         self._pending = PendingRequests()
         self._notifications = Notifications(config.pushed_records_max, work)
-        self._rights_check = RightsCheck(work)
+        self._rights_check = RightsCheck(work, unix_ms)
         self._health.lost = restored.lost
         self._losses = LossReports(restored.bootstrap.identity, self._raft, self._health)
         self._proposals = Proposals(
@@ -295,7 +298,14 @@ class Replica:
 
     def state_hashes(self) -> StateHashes:
         """Return the last hashes of the state, for standbys."""
-        return StateHashes(self.machine.version, self._hash_check.own)
+        return StateHashes(self.machine.version, self._hash_check.own, self.machine.access.revision)
+
+    def access(self) -> AccessView:
+        if self.is_loading:
+            return NO_STATE
+        if self._raft.leader_id and (self._leader_state is not None or self._raft.role is not RaftRole.LEADER):
+            return AccessView.compared(self.machine.access, self._health.access_revision)
+        return AccessView(self.machine.access, Freshness.LEADERLESS)
 
     @property
     def is_loading(self) -> bool:
@@ -352,6 +362,9 @@ class Replica:
             # iteration.
             self._answers.append((origin[0], Redirect(origin[1], self._membership.leader_address())))
             return
+        if rights.stored_hash and (self._leader_state is None or self.machine.access.are_outdated(rights)):
+            self._refuse_request(origin, "Unavailable", "the leader must check the access token again; try again in a moment")
+            return
         member = self._membership.members.get(request.node_id)
         about = "" if member is None else f"node {member.name!r}"
         if not self._rights_check.administration(origin, rights, request, about):
@@ -378,6 +391,11 @@ class Replica:
         When the log has it, the node is in `Effects.members`.  If this node leads and refuses it, it is in `Effects.turned_away`.
         """
         self._membership.join(caller)
+
+    def record_credentials(self, command: RecordCredentials) -> None:
+        """On a ready leader: propose the command, unless the state has it.  It is dropped if that is not possible now."""
+        if self._leader_state is not None and command != self.machine.access.credentials.needed:
+            self._proposals.submit_own(command)
 
     def transfer_leadership(self, to: NodeId) -> None:
         """Hand leadership to another voter.  Raises `NotLeaderError`, `TransferRefused`."""
@@ -880,6 +898,8 @@ class Replica:
         result = applied.result
         if type(result) is LockBroken:
             effects.facts.append(result)
+        elif type(result) is AccessChanged:
+            self._health.access_changed(result.revision)
         if origin is NOBODY:
             pass
         elif result is None:
@@ -911,6 +931,7 @@ class Replica:
                 entry.term, self.machine, self._reads, self._work, now_ms, lease_ms, self._timeline, self._connections
             )
             self._schedule_all_components()
+            self._health.access_changed(self.machine.access.revision)
             effects.facts.append(LeaderReady(entry.term, entry.index, self.machine.session_count()))
 
     def _has_caught_up(self) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from coord_core.access import FULL_RIGHTS, Rights
+from coord_core.protocol.access import RevokeAccess
 from coord_core.protocol.commands import CloseAttachment, CloseSession, ExtendDetached
 from coord_core.protocol.unions import FREEING, Command
 from coord_core.replica.pending_requests import Origin
@@ -29,8 +30,8 @@ class QueueLimits:
     turn_bytes_max: int = 2 * 1024 * 1024
 
 
-#: The kinds of commands that free something or keep a lease, and so must be accepted when others are refused.
-CONTROL: frozenset[type] = frozenset({*FREEING, CloseSession, CloseAttachment, ExtendDetached})
+#: The kinds of commands that free something, keep a lease or end an access token, and so must be accepted when others are refused.
+CONTROL: frozenset[type] = frozenset({*FREEING, CloseSession, CloseAttachment, ExtendDetached, RevokeAccess})
 
 
 class Proposal(msgspec.Struct, gc=False):

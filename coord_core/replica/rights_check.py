@@ -11,11 +11,12 @@ Rules:
 - An unknown session with a number above the last applied entry may belong to another client, whose answer is under way.  Or another
   node leads, and this one does not know it.  So the client is redirected.
 - If a client's access token has another name than before, the answer is that its session has expired.  So it opens a new one.
-- A session without a name was opened before the cluster had an access file, or while it had a node of release 0.1.0.  Every client
-  with the role `use` may use it.
+- A session without a name was opened while the cluster had only its own access token, or a node of release 0.1.0.  Clients with
+  the role `use` may use it if their names come from an access file (`Rights.uses_ownerless`).
+- A client whose stored access token was changed or revoked after it connected is redirected, so that it must show it again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -26,6 +27,7 @@ from coord_core.errors import SessionExpired
 from coord_core.machine import Machine
 from coord_core.machine.base.streams import Subscription
 from coord_core.machine.base.versions import VERSION_TOKEN_NAMES
+from coord_core.protocol.access import AccessChange, AddAccess, RevokeAccess, Sender
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.commands import (
     CloseAttachment,
@@ -51,15 +53,17 @@ from coord_core.types import SessionId
 from coord_core.wire.codec import encode_command
 
 _NOT_LEADER_ERROR = Failed("NotLeader", "", {})
+_ACCESS_CHANGES = frozenset({AddAccess, RevokeAccess})
 _NODE_APPROVAL_PATHS = frozenset(APPROVAL_PATHS)
 
 
 class RightsCheck:
     """Checks the requests to one node."""
 
-    __slots__ = ("_answers", "_facts", "_work")
+    __slots__ = ("_answers", "_facts", "_unix_ms", "_work")
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: Work, unix_ms: Callable[[], int]) -> None:
+        self._unix_ms = unix_ms
         self._work = work
         self._facts: list[PermissionRefused | PermissionUsed] = []
         # Refusals to send in the next loop iteration.
@@ -76,7 +80,11 @@ class RightsCheck:
 
     def commands(self, proposals: list[Proposal], machine: Machine) -> list[Proposal]:
         """Return the commands that may go into the log, and refuse the others."""
-        return [each for each in proposals if each.rights is FULL_RIGHTS or self._is_permitted(each, machine)]
+        return [
+            each
+            for each in proposals
+            if (each.rights is FULL_RIGHTS and each.kind not in _ACCESS_CHANGES) or self._is_permitted(each, machine)
+        ]
 
     def _is_permitted(self, proposal: Proposal, machine: Machine) -> bool:
         rights, command = proposal.rights, proposal.command
@@ -86,6 +94,8 @@ class RightsCheck:
         else:
             request = command
             refused = refusal(rights, request) or self._check_session(rights, command, proposal.origin[0], machine)
+        if machine.access.are_outdated(rights):
+            refused = _NOT_LEADER_ERROR
         if refused is not None:
             self._refuse_request(proposal.origin, rights, request, refused)
             return False
@@ -94,6 +104,10 @@ class RightsCheck:
                 self._log_permission_used(proposal.origin[0], rights, request, _describe_subject(request), role_for(request))
             elif isinstance(request, ValueSet | ValueDelete) and request.path in _NODE_APPROVAL_PATHS:
                 self._log_permission_used(proposal.origin[0], rights, request, _describe_approval(request, machine), Role.ADMIN)
+        elif isinstance(command, AccessChange):
+            self._log_permission_used(proposal.origin[0], rights, command, _describe_subject(command), Role.ADMIN)
+            proposal.command = msgspec.structs.replace(command, sender=Sender(rights.name, rights.stored_hash, self._unix_ms()))
+            proposal.raw = encode_command(proposal.command)
         elif type(command) in PRIVILEGED:
             self._log_permission_used(proposal.origin[0], rights, command, "", role_for(command))
         elif isinstance(command, OpenSession | OpenDetached) and rights.owns_sessions and machine.version >= VERSION_TOKEN_NAMES:
@@ -104,7 +118,9 @@ class RightsCheck:
     def _check_session(self, rights: Rights, command: Command, connection: int, machine: Machine) -> Failed | None:
         """Return why a client may not use the session that a command names; None if it may, or if the command names none."""
         if isinstance(command, OpenDetached):
-            return machine.refuses_token(msgspec.structs.replace(command, token_name=rights.name))
+            return machine.refuses_token(
+                msgspec.structs.replace(command, token_name=rights.name), uses_ownerless=rights.uses_ownerless
+            )
         if isinstance(command, OpenSession) and rights.role < Role.USE and machine.version < VERSION_TOKEN_NAMES:
             # This state machine version cannot record the access token that opens a session, so this client could not use its own
             # session.
@@ -132,6 +148,8 @@ class RightsCheck:
         for item in items:
             if isinstance(item, ExpiryCheck) or item.rights is FULL_RIGHTS:
                 permitted.append(item)
+            elif machine.access.are_outdated(item.rights):
+                self._redirect(item.origin)
             elif isinstance(item, Renewal):
                 owner = machine.token_name_of(item.session)
                 if owner is None or item.rights.are_full or _may_use_session_of(item.rights, owner):
@@ -146,8 +164,7 @@ class RightsCheck:
 
     def administration(self, origin: Origin, rights: Rights, request: Administration, about: str = "") -> bool:
         """Return whether a client may change the cluster, and refuse the request if not.  `about`: the node, for the log."""
-        if not rights.are_full:
-            refused = denied(rights, type(request).__name__, Role.ADMIN, " for all namespaces")
+        if (refused := refusal(rights, request)) is not None:
             self._refuse_request(origin, rights, request, refused)
             return False
         self._log_permission_used(origin[0], rights, request, about, Role.ADMIN)
@@ -155,12 +172,16 @@ class RightsCheck:
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
+    def _redirect(self, origin: Origin) -> None:
+        self._work.add(RightsCheck)
+        self._answers.append((origin[0], Redirect(origin[1], "")))
+
     def _refuse_request(self, origin: Origin, rights: Rights, request: Request | Renewal, refused: Failed) -> None:
+        if refused is _NOT_LEADER_ERROR:
+            self._redirect(origin)
+            return
         self._work.add(RightsCheck)
         connection, seq = origin
-        if refused is _NOT_LEADER_ERROR:
-            self._answers.append((connection, Redirect(seq, "")))
-            return
         self._answers.append((connection, Reply(seq, refused)))
         if "token" in refused.details:  # do not log a refusal that is only due to an ended session
             self._facts.append(
@@ -176,6 +197,9 @@ def _describe_subject(request: Request | Renewal) -> str:
     """Return the subject of a request, for the log."""
     if isinstance(request, Renewal | CloseSession | OpenAttachment | CloseAttachment | HandOff | ExtendDetached):
         return f"session {request.session}"
+    if isinstance(request, AccessChange):
+        role = f" with the role {quoted(request.role)}" if isinstance(request, AddAccess) and request.role else ""
+        return f"token {quoted(request.name)}{role}"
     return ", ".join(map(quoted, paths_of(request)))
 
 
@@ -202,7 +226,7 @@ def may_follow(rights: Rights, subscription: Subscription, machine: Machine) -> 
 
 
 def _may_use_session_of(rights: Rights, owner: str) -> bool:
-    return owner == rights.name or (not owner and rights.role >= Role.USE)
+    return owner == rights.name or (not owner and rights.uses_ownerless and rights.role >= Role.USE)
 
 
 def _check_session_of_call(rights: Rights, call: Call, machine: Machine) -> Failed | None:

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from coord_core.machine import Machine, tear_down
+from coord_core.machine.access import AccessTable
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import StateHashes
 from coord_core.raft.constants import NO_INDEX
@@ -82,6 +83,10 @@ class StandbyState:
     def is_loading(self) -> bool:
         """Whether the snapshot is not completely read yet."""
         return self._loader is not None
+
+    @property
+    def access(self) -> AccessTable:
+        return self._machine.access
 
     def add(self, following: FollowedEntries) -> None:
         """Add the entries that follow `position`."""

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coord_core.access import Rights
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from coord_core.errors import (
     HEALS_WHEN_STARTED,
     LOG_DIVERGED,
@@ -31,6 +31,7 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import JOIN, PEER, Hello, LostEntries, NodeStatus, PeerIdentity, Welcome
 from coord_core.raft.membership import at_end
+from coord_core.replica.access_view import NO_STATE, AccessView
 from coord_core.replica.known_peers import addresses_of, copy_refused
 from coord_core.replica.member_ids import everyone
 from coord_core.server.bootstrap.bootstrapping import forget_incarnation, read_or_draw_incarnation
@@ -39,6 +40,7 @@ from coord_core.server.bootstrap.new_node import NewNode
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.member_node import MemberNode
 from coord_core.server.net.connections import AcceptedConnection, ConnectionHandler
+from coord_core.server.net.handshake import check_access_file
 from coord_core.server.net.peers import ConnectionSettings
 from coord_core.server.progress import RESTARTING, STARTING, WAITING_FOR_DISK, Progress
 from coord_core.server.recovery.new_cluster import all_members
@@ -305,6 +307,9 @@ class DiskNode:
         busy_s = self.storage.busy_s()
         return busy_s if busy_s >= SLOW_START_S else 0.0
 
+    def access(self) -> AccessView:
+        return NO_STATE if self.member_node is None else self.member_node.access()
+
     def review_tokens(self) -> None:
         if self.member_node is not None:
             self.member_node.review_tokens()
@@ -336,6 +341,9 @@ class DiskNode:
             # The connecting node is a member that reports its address or release.  It must not count as an initial member of a new
             # cluster.
             raise self._new.refusal(hello)
+        if not hello.cluster_id:
+            leads = member_node is not None and member_node.progress().leads
+            check_access_file(caller.name, hello.access_file, self._parts.credentials.access_hash, leads=leads)
         handler = self._new.admission() if member_node is None else member_node.admission
         join_request = handler.admit(connection, caller)
         if member_node is None:

@@ -15,6 +15,7 @@ from typing import Protocol
 from coord_core.access import Rights
 from coord_core.config import ServerConfig
 from coord_core.protocol.messages import Hello, NodeStatus
+from coord_core.replica.access_view import AccessView
 from coord_core.server.auth.audit import Audit
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.loop import Timekeeper
@@ -65,6 +66,9 @@ class Lifecycle(Protocol):
 
     def survives(self, error: BaseException) -> bool:
         """The member node has failed.  Return whether this node continues without it."""
+
+    def access(self) -> AccessView:
+        """Return the access tokens in this node's state."""
 
     def review_tokens(self) -> None:
         """Apply changed tokens to the connected clients."""

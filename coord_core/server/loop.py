@@ -29,6 +29,7 @@ from coord_core.access import Rights
 from coord_core.errors import CoordError
 from coord_core.machine import tear_down
 from coord_core.machine.base.capacity import Capacity
+from coord_core.protocol.access import RecordCredentials
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import (
     Acknowledge,
@@ -43,6 +44,7 @@ from coord_core.protocol.messages import (
 )
 from coord_core.protocol.unions import Answer, Query
 from coord_core.replica import Effects, PeerMessage, Replica, ReplicaStatus
+from coord_core.replica.access_view import AccessView
 from coord_core.replica.timeline import Timeline
 from coord_core.server import gc_tuning
 from coord_core.server.auth.audit import Audited
@@ -274,6 +276,12 @@ class NodeLoop:
 
     def lost_entries_deleted(self) -> None:
         self._dispatch_event(self._replica.lost_entries_deleted)
+
+    def access(self) -> AccessView:
+        return self._replica.access()
+
+    def record_credentials(self, command: RecordCredentials) -> None:
+        self._dispatch_event(self._replica.record_credentials, command)
 
     def matched(self) -> dict[NodeId, LogIndex]:
         return self._replica.matched()

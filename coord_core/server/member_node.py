@@ -27,9 +27,10 @@ from coord_core.protocol.messages import (
 from coord_core.protocol.topics import TOPICS_LISTED_MAX
 from coord_core.raft import RaftConfig
 from coord_core.replica import KnownPeers, PeerMessage, Replica, ReplicaConfig, ReplicaStatus, SnapshotConfig, WarmStart
+from coord_core.replica.access_view import AccessView
 from coord_core.replica.known_peers import addresses_of, copy_refused
 from coord_core.server.auth.audit import Audit, Audited
-from coord_core.server.auth.credentials import Credentials
+from coord_core.server.auth.credentials import Credentials, unix_ms
 from coord_core.server.bootstrap.admission import Admission
 from coord_core.server.loop import NodeLoop, Timekeeper, now_ms
 from coord_core.server.loop_stats import LoopStats
@@ -89,7 +90,13 @@ class MemberNode:
         seed = random.Random(secrets.randbits(64))
         began_ms, timeline = (now_ms(), None) if timekeeper is None else (timekeeper.now_ms(), timekeeper.timeline)
         replica = Replica(
-            _replica_config(config, own, lease_ms_max), restored, rng=seed, now_ms=began_ms, warm=warm, timeline=timeline
+            _replica_config(config, own, lease_ms_max),
+            restored,
+            rng=seed,
+            now_ms=began_ms,
+            warm=warm,
+            timeline=timeline,
+            unix_ms=unix_ms,
         )
         self._loop = NodeLoop(
             name=own.name,
@@ -102,7 +109,7 @@ class MemberNode:
             complete=complete,
             timekeeper=timekeeper,
         )
-        self._clients = Clients(config.limits, self._loop, self._status_for_clients)
+        self._clients = Clients(config.limits, self._loop, self._status_for_clients, credentials)
         self._samples = Samples(stats)
         self._clients.samples = self._samples.latest
         self._clients.expired_sessions = stats.expired_sessions.latest
@@ -169,6 +176,13 @@ class MemberNode:
         """Raises `Busy` if the maximum number of clients is connected."""
         self._clients.check_capacity()
         return self._clients.add(connection, rights, token_hash)
+
+    def access(self) -> AccessView:
+        return self._loop.access()
+
+    def record_credentials(self) -> None:
+        """Record in the log what a node needs to take this one's place, if this node leads."""
+        self._loop.record_credentials(self._credentials.needed_by_successor())
 
     def review_tokens(self) -> None:
         """Apply changed tokens to the connected clients."""
@@ -354,5 +368,5 @@ def _replica_config(config: ServerConfig, own: Member, lease_ms_max: int) -> Rep
     asked = config.snapshots
     snapshots = SnapshotConfig(asked.entries, asked.bytes, asked.trailing_entries, asked.trailing_bytes)
     return ReplicaConfig(
-        raft, times.tick_ms, snapshots=snapshots, needs_approval=config.access_file is not None, lease_ms_max=lease_ms_max
+        raft, times.tick_ms, snapshots=snapshots, has_access_file=config.access_file is not None, lease_ms_max=lease_ms_max
     )

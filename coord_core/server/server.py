@@ -19,9 +19,11 @@ from coord_core.config import ServerConfig, access_warnings, authority_warning, 
 from coord_core.errors import CoordError, Unavailable
 from coord_core.health.verdict import judge_own
 from coord_core.protocol.messages import Hello, NodeStatus
+from coord_core.replica.access_view import NO_STATE, AccessView
 from coord_core.server.auth.audit import Audit
 from coord_core.server.auth.credential_reloader import CredentialReloader
 from coord_core.server.auth.credentials import Credentials
+from coord_core.server.auth.token_watch import TokenWatch
 from coord_core.server.disk_node import DiskNode
 from coord_core.server.lifecycle import Lifecycle, NodeParts
 from coord_core.server.loop import Timekeeper
@@ -112,8 +114,9 @@ class Server:
         second cluster.  `wait_stopped` raises later errors.
         """
         self.config.validate()
-        self._credentials = Credentials(self.config)
-        self._credential_reloader = CredentialReloader(self.config, self._credentials, self._credentials_changed)
+        self._credentials = Credentials(self.config, self._stored_tokens)
+        self._token_watch = TokenWatch(self.config.name, self._credentials, self._credentials_changed)
+        self._credential_reloader = CredentialReloader(self.config, self._credentials, self._token_watch.review)
         self._credential_reloader.start()
         self._formed = asyncio.Event()
         # Set when the node has stopped.  If it stops because of an error, this has the error.
@@ -123,6 +126,7 @@ class Server:
             self._warn_of_credential_problems()
             await self._start_monitoring()
             await lifecycle.start()
+            self._token_watch.start()
             logger.info("node %s listens %s", self.config.name, self._listeners)
         except BaseException as error:
             # If the caller has cancelled the start, the node has stopped normally.
@@ -191,6 +195,7 @@ class Server:
         self._stopping = True
         if self._credential_reloader is not None:
             self._credential_reloader.stop()
+            self._token_watch.stop()
         self._listeners.close()
         if self._lifecycle is not None:
             self._lifecycle.disconnect()
@@ -223,6 +228,9 @@ class Server:
     def piped_token(self) -> str:
         """Return the cluster's token if it came from a pipe, which cannot be read again; otherwise an empty text."""
         return self._credentials.piped_token
+
+    def _stored_tokens(self) -> AccessView:
+        return NO_STATE if self._lifecycle is None else self._lifecycle.access()
 
     def _credentials_changed(self) -> None:
         if self._lifecycle is not None:

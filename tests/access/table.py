@@ -4,6 +4,7 @@ from pathlib import Path
 
 from coord_core.access import Role
 from coord_core.protocol import (
+    access,
     barriers,
     commands,
     counters,
@@ -107,6 +108,7 @@ ROWS: dict[str, set[type]] = {
     "call parked work": {parking.CallNext},
     "end sessions of other access tokens": set(),
     "remove nodes, and move the leadership": {RemoveMember, TransferLeadership},
+    "add, list and revoke access tokens": {access.AddAccess, access.RevokeAccess},
     "end the warning about lost writes": {commands.ClearLostWrites},
 }
 

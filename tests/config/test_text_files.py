@@ -9,13 +9,14 @@ import pytest
 from celery import Celery
 from coord_celery.signing import Keyring, KeysUnusable
 
+from coord_core.access.entries import hash_of
 from coord_core.cli.access_file import changing
 from coord_core.cli.commands.bus import _parse_json
 from coord_core.client.runtime.tls import tls_of
 from coord_core.client.token import read_tokens
 from coord_core.client.url import parse_url
 from coord_core.config import ServerConfig, file_errors, load_config
-from coord_core.config.access import hash_of, read_access_file
+from coord_core.config.access import read_access_file
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.server.auth.credentials import Credentials
 from tests.support.authority import Authority

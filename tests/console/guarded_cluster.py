@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from tests.support.servers import Nodes
 
 SECRET = "the-token-of-the-operators"

@@ -11,7 +11,7 @@ from coord_celery.paths import app_path, lock_path
 
 import coord_core
 from coord_core.access import Role
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from coord_core.console import actions
 from coord_core.health.explain import explain_last_holder, explain_lock
 from tests.console.crawling import crawl

@@ -23,7 +23,7 @@ class Nodes(Driver):
     """Writes are durable at once unless their node is in `stuck_disks`.  Messages arrive unless cut off or rejected by `passes`."""
 
     #: Whether new nodes need an approval.
-    needs_approval = False
+    has_access_file = False
     #: The state machine version that all nodes support.
     version = 1
 
@@ -59,7 +59,7 @@ class Nodes(Driver):
         self._lives += 1
         found = self.disks[node].load()
         assert isinstance(found, Restored)
-        config = ReplicaConfig(raft_config(node), tick_ms=TICK_MS, snapshots=self.snapshots, needs_approval=self.needs_approval)
+        config = ReplicaConfig(raft_config(node), tick_ms=TICK_MS, snapshots=self.snapshots, has_access_file=self.has_access_file)
         self.replicas[node] = Replica(config, found, rng=random.Random(f"{node}/{self._lives}"), now_ms=self.now_ms)
 
     def crash(self, node: int) -> None:

@@ -9,7 +9,7 @@ from tests.replica.joinable import GrowingCluster, new_node_identity
 
 
 class ApprovalCluster(GrowingCluster):
-    needs_approval = True
+    has_access_file = True
 
     def approve(self, name: str, ttl_ms: int = 3_600_000, place: int = 0) -> None:
         leader = self.elect()

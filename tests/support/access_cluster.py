@@ -13,9 +13,9 @@ from typing import Any
 
 import coord_core
 from coord_core.access import Role
+from coord_core.access.entries import hash_of
 from coord_core.access.identity import NODE_URI
 from coord_core.cli.exits import Exit
-from coord_core.config.access import hash_of
 from tests.support.authority import Authority
 from tests.support.dev_cluster import coord
 from tests.support.servers import Nodes

@@ -31,6 +31,7 @@ KEYS: Mapping[str, str] = {
     "founders": "Names of the first nodes, with commas.  Needs --init, or --join with the addresses of all.  [default: this node]",
     "join": "host:port of nodes of the cluster to join, with commas.  For a new cluster: of the node with --init, or of all.",
     "replace": "Replace the node with this name, whose data is lost.  Needs --join and an empty directory.",
+    "replace_credentials": "On a database whose cluster has another secret: use this node's.  The refusal names the number.",
     "hold_version": "During an upgrade: keep the cluster at this machine version, so that you can go back to the old release.",
     "token_file": "File with the cluster's access token.  [env: COORD_TOKEN_FILE]",
     "access_file": "File with tokens for clients, each with a role and namespaces.  [default: the cluster's token is for all]",

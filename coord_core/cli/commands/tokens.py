@@ -158,8 +158,8 @@ def add(
 
     Exit code 6: NAME has the maximum number of tokens, or the file of --out exists.
     """
+    from coord_core.access.entries import NAMESPACES_MAX
     from coord_core.cli.access_file import changing
-    from coord_core.config.access import NAMESPACES_MAX
 
     _check_name(name)
     spaces = tuple(map(_check_namespace, namespaces or filter(None, [settings.namespace])))
@@ -273,7 +273,8 @@ def _entry_with_new_token(
     old: "NamedToken | None", token: str, name: str, role: str | None, namespaces: tuple[str, ...], expires: datetime | str | None
 ) -> "NamedToken":
     """Return the entry of `name` with one more token.  What is not given stays as it was."""
-    from coord_core.config.access import HASHES_MAX, NamedToken, hash_of
+    from coord_core.access.entries import HASHES_MAX, hash_of
+    from coord_core.config.access import NamedToken
 
     if role is None and old is None:
         raise CommandFailed(Exit.USAGE, f"--role is missing, because {name} has no token yet; roles: {', '.join(_ROLES)}")

@@ -10,7 +10,7 @@ removed in the meantime:
   (`Machine._apply_client_request`, `Machine._before_change`, `CurrentEntry.reply`, `Revocations`, `SessionCleanup`).
 - Everything that was written has the snapshot's number.  Resources that were created later also get it (`Names.bind`), and later
   attachments are recognized by their own number.  So a part skips what is too new, and what was removed was written before.
-- Records of streams don't change.  They are listed when the snapshot starts.
+- Records of streams and rows of access tokens don't change.  They are listed when the snapshot starts.
 - Sessions don't change either, they only end.  They are listed when the snapshot starts.
 
 The sections have an order (see `snapshot_format`).  A row that is written before its section is kept until then.
@@ -76,6 +76,7 @@ class Snapshot:
         # Rows that were captured out of order, before their object changed.  They wait here until their section is written.
         self._early: dict[int, list[_Row]] = {_SESSIONS: [], _ATTACHMENTS: [], _NAMES: [], _RECORDS: []}
         self._early_bytes = 0
+        self._unchanging: list[_Row] = []
         #: True when `step` has returned all chunks of the snapshot.
         self.done = False
 
@@ -83,6 +84,10 @@ class Snapshot:
     def pending_bytes(self) -> int:
         """The approximate number of written bytes that `step` has not returned yet.  Changes add to it, even without `step`."""
         return self._writer.pending_bytes + self._early_bytes
+
+    def add_rows(self, rows: list[_Row]) -> None:
+        """Before the first step: add rows that never change, to be written among the resources."""
+        self._unchanging = rows
 
     def step(self, budget: int) -> list[bytes]:
         """Write about `budget` more items; return the chunks that are full, and at the end also the last one."""
@@ -96,6 +101,8 @@ class Snapshot:
                 budget -= self._write_session()
             elif self._section == _ATTACHMENTS:
                 budget -= self._write_attachment()
+            elif self._unchanging:
+                budget -= self._add_row(_NAMES, self._unchanging.pop())
             elif self._section == _NAMES:
                 budget -= self._write_names(budget)
             else:

@@ -36,6 +36,7 @@ What each version added:
     5   processes can extend a detached session that they don't have, and it outlasts what they were promised (`promises`)
         an operator who ends a handed-off session waits for its work, as for any other (`detached_sessions`)
         a job takes several locks, permits and rates at once, or is parked until it can; paths can be paused (`admission`)
+        the state has access tokens, and the credentials that nodes on a shared storage need (`access`)
 """
 
 from coord_core.errors import ReleaseTooOld

@@ -232,6 +232,13 @@ Expired count
 Pause path pause_ms keep_ms
 Paused left_ms
 PauseInfo path
+AddAccess name hashes role namespaces expires_ms is_imported sender
+Sender name stored_hash time_ms
+RevokeAccess name keeps_newest sender
+AccessChanged revision entry
+AccessEntry name role namespaces hashes expires_ms added_ms added_by is_imported
+RecordCredentials fingerprints needs_access_file
+Vitals access_revision has_access_file
 """
 
 INTRODUCED: Mapping[int, str] = {

@@ -8,6 +8,7 @@ goes on if no other node can lead, and keeps in memory the entries that its disk
 half of the limit.
 
 - A leader without enough space hands over to a voter that has more, if there is one.  Then no command is refused.
+- So does a leader without an access file, to a voter that has one: this leader refuses the programs in that file.
 - A leader whose disk hangs cannot store its vote either.  It hands over only if the others can elect a leader without it.
 - A voter that has not reported for a while counts as one without space.  That alone is no reason to refuse commands: otherwise a
   cluster with one stopped node would report that its disks are full.
@@ -78,8 +79,7 @@ class DiskAdmission:
         self.full = frozenset(
             node for node, peer_health in self._health.others.items() if peer_health.space.level is SpaceLevel.FULL
         )
-        if self._health.usable_space.level is not SpaceLevel.AMPLE:
-            self._transfer_leadership()
+        self._transfer_leadership()
         disk = self._health.disk
         has_backlog = disk.hangs and disk.has_backlog and not self._health.waits_for_disk
         is_short = self._health.space.level is not SpaceLevel.AMPLE or has_backlog
@@ -168,19 +168,19 @@ class DiskAdmission:
         return [peer.node_id for peer in others if not peer.is_learner and peer.match >= commit]
 
     def _transfer_leadership(self) -> None:
-        """Hand over to the voter with the most free space, if it has more than this node and can be elected."""
+        """Hand over to the fittest voter that can be elected, if it is fitter than this node."""
         health = self._health
         if self._raft.transferee or health.ticks < self._hand_over_at:
             return
         best = min(
             (
-                (peer_health.space.level, -peer_health.space.free_bytes, voter)
+                (_unfitness(peer_health.space, has_access_file=peer_health.has_access_file), -peer_health.space.free_bytes, voter)
                 for voter in self._electable_voters()
                 if (peer_health := health.others.get(voter)) is not None and peer_health.can_lead
             ),
             default=None,
         )
-        if best is None or best[0] >= health.usable_space.level:
+        if best is None or best[0] >= _unfitness(health.usable_space, has_access_file=health.has_access_file):
             return
         extra_ticks = health.transfer_ticks(best[2])
         least = max(HAND_OVER_TICKS, HAND_OVER_TIMEOUTS * (self._raft.election_timeout_ticks + extra_ticks))
@@ -191,6 +191,11 @@ class DiskAdmission:
         except RaftRefused:
             # The next attempt to transfer leadership starts after the pause.
             return
+
+
+def _unfitness(space: DiskSpace, *, has_access_file: bool) -> tuple[bool, bool, SpaceLevel]:
+    """Return what speaks against a node as the leader, the worst first."""
+    return space.level is SpaceLevel.FULL, not has_access_file, space.level
 
 
 def _advice_for_causes(short: list[str], silent: list[str], hung: list[str]) -> str:

@@ -83,6 +83,10 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True, gc=False, kw_only=Tru
     #: A leader lists here the followers that have committed entries beyond the end of its own log.  Each item has the follower, its
     #: commit index, and the first index that the leader lacked.
     ahead: tuple[tuple[NodeId, int, LogIndex], ...] = ()
+    #: From a leader: the index of the last change of the stored access tokens.  None: it is not ready.
+    access_revision: int | None = 0
+    #: None: the sender runs an earlier release.
+    has_access_file: bool | None = None
 
 
 @dataclass(slots=True)
@@ -95,6 +99,7 @@ class PeerHealth:
     lacks_state: bool = False
     write_ms: int = 0
     is_slow: bool = False
+    has_access_file: bool = False
     age_ticks: int = 0
 
     @property
@@ -134,6 +139,9 @@ class ClusterHealth:
         self.lost: LostEntries | None = None
         #: Whether the leader's release can send a snapshot to repair a diverged state; None: the leader has not reported yet.
         self.leader_sends_state: bool | None = None
+        self.has_access_file = config.has_access_file
+        #: The leader's `Vitals.access_revision`, also on the leader itself; None: no ready leader has reported yet.
+        self.access_revision: int | None = None
         #: Ticks since the last change of leader or term.
         self.ticks = 0
         self._is_due = False
@@ -191,6 +199,8 @@ class ClusterHealth:
         if self.hangs(node):
             return "its disk does not answer, so it cannot store its vote"
         peer_health = self.others.get(node)
+        if peer_health is not None and self.has_access_file and not peer_health.has_access_file:
+            return "it has no access file, so it would refuse the programs in it.  Set access_file there"
         return "it has no state yet, so it cannot answer clients" if peer_health is not None and peer_health.lacks_state else ""
 
     # --- events ------------------------------------------------------------------------------------------------------------------
@@ -207,6 +217,11 @@ class ClusterHealth:
         self._is_due = True
         self._work.add(ClusterHealth)
 
+    def access_changed(self, revision: int) -> None:
+        """On a ready leader: report this revision of the access tokens."""
+        self.access_revision = revision
+        self.changed()
+
     def add_facts(self, *facts: Fact) -> None:
         """Log these facts with the next turn."""
         if facts:
@@ -216,7 +231,7 @@ class ClusterHealth:
     def role_changed(self) -> None:
         """The leader or the term has changed: send a new report."""
         self.others.clear()
-        self.leader_sends_state = None
+        self.leader_sends_state = self.access_revision = None
         self.ticks = 0
         self.changed()
 
@@ -241,6 +256,7 @@ class ClusterHealth:
         if self._raft.role is not RaftRole.LEADER:
             if is_leader := message.sender == self._raft.leader_id:
                 self.leader_sends_state = message.wants_state >= 0
+                self.access_revision = message.access_revision
             return is_leader
         if message.sender not in {peer.node_id for peer in self._raft.progress()}:
             return False
@@ -249,8 +265,9 @@ class ClusterHealth:
             self.changed()
         level = SpaceLevel(min(max(message.level, SpaceLevel.AMPLE), SpaceLevel.FULL))
         space = DiskSpace(level, message.free_bytes, message.needed_bytes)
+        has_access_file = self.has_access_file if message.has_access_file is None else message.has_access_file
         self.others[message.sender] = PeerHealth(
-            space, message.disk_hangs, message.lacks_state, message.write_ms, message.disk_is_slow
+            space, message.disk_hangs, message.lacks_state, message.write_ms, message.disk_is_slow, has_access_file
         )
         return True
 
@@ -295,6 +312,8 @@ class ClusterHealth:
             disk_is_slow=self.disk.is_slow,
             committed=self.committed,
             ahead=self.ahead,
+            access_revision=self.access_revision,
+            has_access_file=self.has_access_file,
         )
 
     def take_facts(self) -> list[Fact]:

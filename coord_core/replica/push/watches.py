@@ -363,6 +363,9 @@ class Watches:
         subscription = machine.streams.subscription(number)
         rights = self._rights.get(connection, FULL_RIGHTS)
         former = self._followers.get(number)
+        if machine.access.are_outdated(rights):
+            pushes.append((connection, Redirect(0, "")))
+            return
         is_its_own = subscription is not None and subscription.attachment.number == message.attachment
         if not is_its_own and max(number, message.attachment) > machine.index:
             # The ids of subscriptions and of client processes are log indexes, and this node has not applied one of these two

@@ -11,7 +11,6 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any, TypeVarTuple
 
 from coord_core.config import ServerConfig, strict_verification_error
@@ -31,7 +30,7 @@ class CredentialReloader:
     """Watches the credential files and applies their changes.  Start it on the node's event loop."""
 
     def __init__(self, config: ServerConfig, credentials: Credentials, changed: Callable[[], None]) -> None:
-        """`changed` is called on the loop after new tokens or certificates apply, and when a token has expired."""
+        """`changed` is called on the loop after new tokens or certificates apply."""
         self._config = config
         self._credentials = credentials
         self._changed = changed
@@ -60,9 +59,8 @@ class CredentialReloader:
     # --- methods that run on the polling thread -----------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        looked = datetime.now(UTC)
         while True:
-            self._wake.wait(_next_poll_delay_s(self._credentials.next_end()))
+            self._wake.wait(POLL_INTERVAL_S)
             if self._is_stopped:
                 return
             self._wake.clear()
@@ -72,9 +70,6 @@ class CredentialReloader:
                     self._reload_files(watched, has_settled=watched.unchanged_polls >= SETTLED_POLLS or is_asked)
                 elif watched.are_as_read:
                     watched.problem = watched.files.problem = ""
-            before, looked = looked, datetime.now(UTC)
-            if self._credentials.have_expired(before, looked):
-                self._call_on_loop(self._changed)
 
     def _reload_files(self, watched: "_WatchedFiles", *, has_settled: bool) -> None:
         name = self._config.name
@@ -139,8 +134,3 @@ class _WatchedFiles:
     def are_as_read(self) -> bool:
         """Whether the last poll found the files as they were when they were read, that is, a change was reverted."""
         return self._before == self.files.seen
-
-
-def _next_poll_delay_s(next_end: datetime | None) -> float:
-    left_s = POLL_INTERVAL_S if next_end is None else (next_end - datetime.now(UTC)).total_seconds()
-    return max(0.0, min(POLL_INTERVAL_S, left_s))

@@ -5,10 +5,13 @@ for them when they need them, and keep no copy.
 
 A node has a certificate and tokens for each of its secrets, and those of its TLS files and its token file.  These are independent
 of each other, and one in common is enough for two nodes, or for a node and a client.
+
+A client's access token is looked up among the cluster's own, then in the access file, and last in the replicated state.
 """
 
 import hmac
 import ssl
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -18,21 +21,26 @@ from ssl import SSLContext
 from typing import Generic, Literal, TypeAlias, TypeVar
 
 from coord_core.access import CLUSTER_TOKEN, FULL_RIGHTS, Rights, Role
+from coord_core.access.entries import HEX_32, fingerprint, hash_of, show_time
 from coord_core.config import ServerConfig, certificate_error
-from coord_core.config.access import END, NamedToken, hash_of, hash_of_entries, is_complete, parse_access, read_access_text
+from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, parse_access, read_access_text
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
-from coord_core.errors import AuthenticationFailed, InvalidConfig
+from coord_core.errors import AuthenticationFailed, InvalidConfig, Unavailable
+from coord_core.protocol.access import IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, RecordCredentials
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
+from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
 from coord_core.server.auth.tls_contexts import Contexts, FromSecret, accepting, accepting_anybody, dialling, expires
 
 T = TypeVar("T")
 _ListenerKind: TypeAlias = Literal["for_clients", "for_nodes", "for_all"]
 
-#: The rights of the cluster's access token, if there is an access file.  A session is normally tied to the access token that opened
-#: it.  The exception is a session that was opened with the old or the new cluster token during a token rotation.  This exception
-#: lets programs switch to access tokens of their own and keep their sessions.
+#: The rights of the cluster's access token, if there are others.  A session is normally tied to the access token that opened it.
+#: The exception is a session that was opened with the old or the new cluster token during a token rotation.  This exception lets
+#: programs switch to tokens of an access file and keep their sessions.
 _CLUSTER_TOKEN_RIGHTS = Rights(CLUSTER_TOKEN, Role.ADMIN)
 _ROTATING_TOKEN_RIGHTS = Rights(CLUSTER_TOKEN, Role.ADMIN, owns_sessions=False)
+
+_NOTHING_STORED = AccessView(NO_STATE.table, Freshness.CURRENT)
 
 _MISSING_TOKEN_MESSAGE = "this cluster needs a token, and none was given"
 
@@ -48,6 +56,8 @@ class Tokens:
     #: Whether the access file has the end marker, and whether the marker is its last line.
     has_end: bool = False
     is_complete: bool = False
+    #: The entries of the access file, in the form that the cluster stores.
+    entries: tuple[AccessEntry, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +109,12 @@ class NotSettled(Exception):
 class Credentials:
     """The access tokens and certificates of a node.  The constructor raises `InvalidConfig` if a file cannot be used."""
 
-    def __init__(self, config: ServerConfig) -> None:
+    def __init__(self, config: ServerConfig, stored: Callable[[], AccessView] = lambda: _NOTHING_STORED) -> None:
         self._config = config
+        #: Returns the access tokens in the node's state.  So access tokens can be checked only on the node's event loop.
+        self.stored = stored
+        #: By the hash of an access token: when its last connection or HTTP request ended, in Unix time.
+        self.used_ms: dict[str, int] = {}
         self._piped: dict[str, str] | None = None
         self._contexts: CredentialFiles[Contexts] | None = None
         self._known_tokens: CredentialFiles[Tokens] | None = None
@@ -127,7 +141,9 @@ class Credentials:
             entries = parse_access(text, config.access_file)
             named = {each: entry for entry in entries for each in entry.hashes}
             has_end = END in [line.strip() for line in text.split("\n")]
-            found = Tokens(cluster, named, hash_of_entries(entries), has_end, is_complete(text))
+            found = Tokens(
+                cluster, named, hash_of_entries(entries), has_end, is_complete(text), tuple(each.as_entry() for each in entries)
+            )
         if self._known_tokens is not None:
             _check_files_not_truncated(config, self._known_tokens.content, found, has_settled=has_settled)
         return found
@@ -247,17 +263,33 @@ class Credentials:
     def _tokens(self) -> Tokens:
         return self.token_files.content
 
-    def next_end(self) -> datetime | None:
-        """Return when the next token expires; None: none does."""
-        now = datetime.now(UTC)
-        return min((end for end in self._expiry_times() if end > now), default=None)
+    @property
+    def _own_hashes(self) -> tuple[str, ...]:
+        """The hashes of the cluster's own access tokens for clients, the newest last: a token file has it in its first line."""
+        return (*reversed(self._tokens.cluster.values()), *(each.token_hash for each in self.secrets))
 
-    def have_expired(self, after: datetime, until: datetime) -> bool:
-        """Return whether a token has expired in this time."""
-        return any(after < end <= until for end in self._expiry_times())
+    @property
+    def fingerprints(self) -> tuple[str, ...]:
+        """Of the cluster's own access tokens."""
+        return tuple(sorted(map(fingerprint, self._own_hashes)))
 
-    def _expiry_times(self) -> Iterator[datetime]:
-        return (entry.expires for entry in self._tokens.named.values() if entry.expires is not None)
+    def entries(self) -> Iterator[tuple[AccessEntry, str]]:
+        """Yield all names that this node knows, each with its source."""
+        if own := self._own_hashes:
+            yield AccessEntry(CLUSTER_TOKEN, "admin", (), own), IN_SETTINGS
+        yield from ((entry, IN_CLUSTER) for entry in self.stored().table.by_name.values())
+        yield from ((entry, IN_FILE) for entry in self._tokens.entries)
+
+    def needed_by_successor(self) -> RecordCredentials:
+        """Return what another node needs to accept the programs that this one accepts."""
+        table, now_ms = self.stored().table, unix_ms()
+        in_file = (each for entry in self._tokens.entries if not entry.has_expired(now_ms) for each in entry.hashes)
+        return RecordCredentials(self.fingerprints, needs_access_file=not all(map(table.rights_of, in_file)))
+
+    def record_use(self, token_hash: str) -> None:
+        """Remember that a client has used an access token that this node had accepted."""
+        if self.need_token:
+            self.used_ms[token_hash] = unix_ms()
 
     def check_node(self, shown: str) -> None:
         """Raise `AuthenticationFailed` if this is not the cluster's token, which nodes need."""
@@ -273,8 +305,8 @@ class Credentials:
             raise AuthenticationFailed(why, wrong_token=True, token=name)
 
     def rights_of(self, shown: str) -> Rights:
-        """Return what a client with this token may do.  Raises `AuthenticationFailed`."""
-        rights = self.rights_by_hash(hash_of(shown))
+        """Return what a client with this token may do.  Raises `AuthenticationFailed` or `Unavailable`."""
+        rights = self.rights_by_hash(hash_of(shown), may_be_stored=bool(HEX_32.fullmatch(shown)))
         if rights is None:
             raise (
                 AuthenticationFailed(_MISSING_TOKEN_MESSAGE, only_asks=True)
@@ -283,23 +315,41 @@ class Credentials:
             )
         return rights
 
-    def rights_by_hash(self, shown: str) -> Rights | None:
+    def rights_by_hash(self, shown: str, *, may_be_stored: bool = False) -> Rights | None:
         """Return the rights of the access token with this hash; None if there is no such token.
 
-        Raises `AuthenticationFailed` if it has expired.
+        Raises `AuthenticationFailed` if it has expired, and `Unavailable` if this node cannot know.  `may_be_stored`: the token
+        has the form of those that the cluster stores.
         """
         if not self.need_token:
             return FULL_RIGHTS
-        of_clients = [*self._tokens.cluster.values(), *(each.token_hash for each in self.secrets)]
-        if _matches_any_hash(shown, [*of_clients, *(each.node_token_hash for each in self.secrets)]):
+        (table, freshness), own = self.stored(), self._own_hashes
+        if _matches_any_hash(shown, [*own, *(each.node_token_hash for each in self.secrets)]):
             if self._config.access_file is None:
-                return FULL_RIGHTS
-            return _CLUSTER_TOKEN_RIGHTS if len(of_clients) == 1 else _ROTATING_TOKEN_RIGHTS
-        entry = self._tokens.named.get(shown)
-        if entry is not None and entry.expires is not None and entry.expires <= datetime.now(UTC):
-            why = f"the token {entry.rights.name!r} expired on {entry.expires:%Y-%m-%d %H:%M %Z}"
-            raise AuthenticationFailed(why, wrong_token=True, token=entry.rights.name)
-        return None if entry is None else entry.rights
+                return _CLUSTER_TOKEN_RIGHTS if table.revision else FULL_RIGHTS
+            return _CLUSTER_TOKEN_RIGHTS if len(own) == 1 else _ROTATING_TOKEN_RIGHTS
+        if (named := self._tokens.named.get(shown)) is not None:
+            _check_not_expired(named.as_entry())
+            return named.rights
+        if (rights := table.rights_of(shown)) is not None:
+            if freshness is Freshness.BEHIND:
+                raise Unavailable("this node is behind its leader, so it cannot check the token")
+            _check_not_expired(table.by_name[rights.name])
+            return rights
+        if may_be_stored and freshness is not Freshness.CURRENT:
+            why = "it has no leader" if freshness is Freshness.LEADERLESS else "it is not up to date"
+            raise Unavailable(f"this node does not know the token, which is wrong or new: {why}")
+        return None
+
+
+def unix_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _check_not_expired(entry: AccessEntry) -> None:
+    if entry.has_expired(unix_ms()):
+        why = f"the token {entry.name!r} expired on {show_time(entry.expires_ms)}"
+        raise AuthenticationFailed(why, wrong_token=True, token=entry.name)
 
 
 def _matches_any_hash(shown: str, hashes: list[str]) -> bool:

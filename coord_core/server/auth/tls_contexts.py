@@ -10,9 +10,9 @@ from datetime import timedelta
 from functools import partial
 from ssl import SSLContext
 
+from coord_core.access.entries import hash_of
 from coord_core.access.identity import NODE_URI
 from coord_core.config import ServerConfig, TlsConfig
-from coord_core.config.access import hash_of
 from coord_core.config.certificates import shown_by
 from coord_core.config.pem import load_authorities, load_from_memory, load_pair, tls_file_errors
 from coord_core.config.secret import server_name

@@ -29,9 +29,10 @@ from urllib.parse import urlsplit
 import h11
 
 from coord_core.access import Rights, Role
+from coord_core.access.entries import hash_of
 from coord_core.config import format_address, parse_address
 from coord_core.config.values import is_loopback
-from coord_core.errors import AuthenticationFailed, CoordError, NodeError
+from coord_core.errors import AuthenticationFailed, CoordError, NodeError, Unavailable
 from coord_core.protocol.messages import MAGIC, Refused
 from coord_core.server.auth.audit import Audit, AuditRecord
 from coord_core.server.auth.credentials import Credentials
@@ -194,7 +195,10 @@ class Monitor:
             if not isinstance(event, h11.Request):
                 return
             self._connections.start(connection)
-            method, answer = event.method, await self._build_response(event, connection)
+            method = event.method
+            answer = await self._build_response(event, connection)
+        except Unavailable as error:
+            answer = _HttpResponse(HTTPStatus.SERVICE_UNAVAILABLE, f"node: {error.message}\n".encode())
         except h11.RemoteProtocolError as error:
             answer = _HttpResponse(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
         length = str(len(answer.body))
@@ -229,13 +233,7 @@ class Monitor:
             return _HttpResponse(
                 HTTPStatus.MISDIRECTED_REQUEST, b"this page is only available on this machine: use localhost in the URL\n"
             )
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                return await self._response_for_path(
-                    path, replace(parse_view(query), shows_names=shows_names), headers.get(b"accept", "")
-                )
-        except TimeoutError:
-            return _HttpResponse(HTTPStatus.SERVICE_UNAVAILABLE, f"node: has not answered for {ANSWER_S:g} s\n".encode())
+        return await self._response_for_path(path, replace(parse_view(query), shows_names=shows_names), headers.get(b"accept", ""))
 
     async def _response_for_path(self, path: str, view: PageView, accept: str) -> _HttpResponse:
         if path == "/" and (inventory := await self._await_on_node_loop(self._node.inventory(view))) is not None:
@@ -266,7 +264,7 @@ class Monitor:
         if kind.lower() == "basic":
             shown = _basic_auth_password(shown)
         try:
-            return self._credentials.rights_of(shown)
+            return await self._call_on_node_loop(lambda: self._authenticate(shown))
         except AuthenticationFailed as error:
             if error.details.get("wrong_token"):
                 self._node_loop.call_soon_threadsafe(self._audit.refuse_connection, connection.who, error, "HTTP")
@@ -275,6 +273,11 @@ class Monitor:
                     self._refused.add(connection, CONNECTIONS_MAX, connection.source)
                     await asyncio.sleep(delay_s)
             return None
+
+    def _authenticate(self, shown: str) -> Rights:
+        rights = self._credentials.rights_of(shown)
+        self._credentials.record_use(hash_of(shown))
+        return rights
 
     def _is_host_valid(self, host: str) -> bool:
         """Whether the Host header is valid.  This protects against web pages whose host name was redirected to this address."""
@@ -292,8 +295,12 @@ class Monitor:
         return await self._await_on_node_loop(answer())
 
     async def _await_on_node_loop(self, answer: Coroutine[object, None, T]) -> T:
-        """Run the coroutine on the node's loop, and return its result."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(answer, self._node_loop))
+        """Run the coroutine on the node's loop, and return its result.  Raises `Unavailable` if the loop hangs."""
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(answer, self._node_loop))
+        except TimeoutError:
+            raise Unavailable(f"has not answered for {ANSWER_S:g} s") from None
 
 
 def _log_refusal(who: str, error: CoordError) -> None:

@@ -18,8 +18,9 @@ import msgspec
 
 from coord_core.access import Rights
 from coord_core.config import LimitsConfig
-from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolError, UnsupportedVersion
+from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolError, Unavailable, UnsupportedVersion
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.access import AccessPage, AddAccess, RevokeAccess
 from coord_core.protocol.commands import CloseAttachment, CloseSession
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.messages import (
@@ -42,6 +43,7 @@ from coord_core.protocol.messages import (
 from coord_core.protocol.results import Failed
 from coord_core.protocol.upgrades.upgrade_errors import not_known
 from coord_core.server.auth.credentials import Credentials
+from coord_core.server.auth.token_watch import access_page
 from coord_core.server.net.connections import AcceptedConnection
 from coord_core.wire import codec
 
@@ -55,7 +57,7 @@ NOTIFIED_AT_A_TIME = 500
 VISITORS_MAX = 32
 
 #: Commands of a client that has no session, and opens none.
-_SESSIONLESS_COMMANDS = (CloseSession, CloseAttachment)
+_SESSIONLESS_COMMANDS = (CloseSession, CloseAttachment, AddAccess, RevokeAccess)
 
 
 #: A request that the replica answers.
@@ -79,8 +81,11 @@ class Requests(Protocol):
 class Clients:
     """All connected clients, by a number that is never reused."""
 
-    def __init__(self, limits: LimitsConfig, requests: Requests, status: Callable[[int], NodeStatus]) -> None:
+    def __init__(
+        self, limits: LimitsConfig, requests: Requests, status: Callable[[int], NodeStatus], credentials: Credentials
+    ) -> None:
         self.limits = limits
+        self._credentials = credentials
         self.requests = requests
         #: Returns the answer to `GetStatus`, for its seq.  Every node answers it at once.
         self.status = status
@@ -128,6 +133,11 @@ class Clients:
     def remove(self, client: "ClientConnection") -> None:
         if self._clients.pop(client.number, None) is not None:
             self.requests.connection_closed(client.number)
+            if client.counts_as_use:
+                self._credentials.record_use(client.token_hash)
+
+    def access_page(self, first: str) -> AccessPage:
+        return access_page(self._credentials, first, (each.token_hash for each in self._clients.values() if each.counts_as_use))
 
     def deliver(self, replies: Sequence[tuple[int, ServerMessage]]) -> None:
         """Send the responses of a turn, with one write per connection.  Responses to disconnected clients are dropped."""
@@ -182,10 +192,12 @@ class ClientConnection:
     def __init__(self, clients: Clients, number: int, connection: AcceptedConnection, rights: Rights, token_hash: str = "") -> None:
         self.number = number
         self.connection = connection
-        #: The client's rights.  They change with its entry in the access file (`apply_changed_tokens`).
+        #: The client's rights.  They change with those of its access token (`apply_changed_tokens`).
         self.rights = rights
         #: The hash of the access token that the client has sent.
         self.token_hash = token_hash
+        #: False for a client that lists the access tokens.  Otherwise, its own would always seem to be in use.
+        self.counts_as_use = True
         self._clients = clients
         self._transport = connection.transport
         self._in_flight_max = clients.limits.requests_in_flight_max
@@ -269,6 +281,10 @@ class ClientConnection:
         answers[most] = msgspec.structs.replace(
             answers[most], samples=self._clients.samples(ms), expired_sessions=self._clients.expired_sessions(ms, rights)
         )
+        # The list of access tokens is large, too.
+        if (first := asked[0].access_from) is not None and rights.are_full:
+            self.counts_as_use = False
+            answers[0] = msgspec.structs.replace(answers[0], access=self._clients.access_page(first))
         self._write(answers)
 
     # --- responses ----------------------------------------------------------------------------------------------------------------
@@ -360,12 +376,12 @@ def apply_changed_tokens(clients: Sequence[ClientConnection], credentials: Crede
         if client.connection.transport.is_closing():
             continue  # the client may have disconnected since the last batch
         try:
-            rights = credentials.rights_by_hash(client.token_hash)
+            rights = credentials.rights_by_hash(client.token_hash, may_be_stored=bool(client.rights.stored_hash))
             if rights is None:
                 raise AuthenticationFailed("the token was removed from the cluster")
             client.change_rights(rights)
-        except AuthenticationFailed as error:
+        except (AuthenticationFailed, Unavailable) as error:
             # The error has no `wrong_token` flag: this client is not guessing, so the refusal is not delayed.
-            client.connection.refuse(AuthenticationFailed(error.message, token=client.rights.name))
+            client.connection.refuse(type(error)(error.message, token=client.rights.name))
     if left := clients[CHECKED_AT_A_TIME:]:
         asyncio.get_running_loop().call_soon(apply_changed_tokens, left, credentials)

@@ -11,6 +11,7 @@ from coord_core.access.identity import CertificateNames
 from coord_core.config import LOST_FOUNDER, NAME, parse_address
 from coord_core.errors import (
     AuthenticationFailed,
+    InvalidConfig,
     InvalidRequest,
     NodeRemoved,
     ProtocolError,
@@ -123,6 +124,22 @@ def check_identity(peer: PeerIdentity | None) -> PeerIdentity:
     if not 0 <= peer.known_version < _NUMBER_END:
         raise InvalidRequest(f"known version {peer.known_version} is invalid")
     return peer
+
+
+def check_access_file(name: str, theirs: str, own: str, *, leads: bool) -> None:
+    """Raise an error if a new node would refuse programs that this node accepts.  The hashes are as in `NodeStatus.access_file`.
+
+    The error is final only if the node must be restarted anyway, and the leader says so: the others do not decide who joins.
+    """
+    if own == "none" or theirs in ("", own):
+        return
+    if theirs != "none":
+        raise Unavailable(f"node {name!r} cannot join, because its access file differs from this node's: copy the newer one")
+    problem = (
+        f"node {name!r} cannot join, because it has no access file, and would refuse the programs in it when it leads.  Copy the "
+        "file from another node, and set access_file"
+    )
+    raise InvalidConfig(problem) if leads else Unavailable(problem)
 
 
 def check_peer(hello: Hello, own: Member, known_peers: KnownPeers, durable_commit: LogIndex) -> Member:

@@ -42,7 +42,8 @@ async def connect_to_node(
     """
 
     def make(token: str) -> OutgoingConnection:
-        return OutgoingConnection(msgspec.structs.replace(hello, token=token), frame_bytes_max, on_payload, check_names)
+        complete = msgspec.structs.replace(hello, token=token, access_file=credentials.access_hash)
+        return OutgoingConnection(complete, frame_bytes_max, on_payload, check_names)
 
     refused: CoordError | None = None
     for login in credentials.logins():

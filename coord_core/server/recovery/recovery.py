@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from coord_core.machine.access import RecordedCredentials
+from coord_core.protocol.access import AccessEntry
 from coord_core.raft.messages import Configuration
 from coord_core.replica.member_ids import everyone
 from coord_core.server.recovery.new_cluster import (
@@ -47,6 +49,8 @@ class Recovered:
     doubt: str = ""
     #: The name of the old cluster's node.
     former_name: str = ""
+    #: The stored access tokens, some of which may have been revoked later.
+    access: tuple[AccessEntry, ...] = ()
 
 
 def recover(source: Place, target: Place, clock: Callable[[], float] = time.time, name: str = "") -> Recovered:
@@ -61,6 +65,7 @@ def recover(source: Place, target: Place, clock: Callable[[], float] = time.time
     check_free(target)
     with opened(source, target) as (storage, restored):
         machine, fresh = machine_of(restored)
+        machine.access.credentials = RecordedCredentials()  # the new cluster's nodes may have another secret
         end = end_of(restored)
         metadata = first_snapshot_metadata(end, clock())
         bootstrap = bootstrap_after(restored, metadata, name=MEMBER_NAME if isinstance(target, str) else name)
@@ -78,6 +83,7 @@ def recover(source: Place, target: Place, clock: Callable[[], float] = time.time
         lost=tuple(dict.fromkeys(member.name for node, member in sorted(in_force.items()) if node != own.node_id)),
         doubt=_data_loss_warning(own, end.configuration, end.index),
         former_name=own.name,
+        access=tuple(machine.access.by_name.values()),
     )
 
 

@@ -27,6 +27,7 @@ from coord_core.machine import VERSION_MAX
 from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX
 from coord_core.protocol.messages import CLIENT, STANDBY, DatabaseProblem, Hello, NodeStatus, PeerIdentity
 from coord_core.replica import WarmStart
+from coord_core.replica.access_view import NO_STATE, AccessView
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.member_node import MemberNode
@@ -296,9 +297,14 @@ class EngineNode:
     def missing_founders(self) -> list[str]:
         return []
 
+    def access(self) -> AccessView:
+        if self._owner is not None:
+            return self._owner.member_node.access()
+        return NO_STATE if self._standby is None else self._standby.access()
+
     def review_tokens(self) -> None:
         if self._owner is not None:
-            self._owner.member_node.review_tokens()
+            self._owner.review_tokens()
         elif self._standby is not None:
             self._standby.review_tokens()
 

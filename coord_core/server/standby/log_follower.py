@@ -6,10 +6,13 @@ It reads the storage on a thread of its own, so that a large snapshot does not d
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 
 from coord_core.errors import Fenced, LostTail, StateDiverged, StorageCorrupt, Unavailable
+from coord_core.machine.access import RecordedCredentials
 from coord_core.protocol.messages import StateHashes
 from coord_core.replica import StandbyState, WarmStart
+from coord_core.replica.access_view import NO_STATE, AccessView
 from coord_core.server import gc_tuning
 from coord_core.server.loop import SLICE_ITEMS, SLICES_S
 from coord_core.server.storage_thread import StorageThread
@@ -28,7 +31,9 @@ WRONG_PAUSE_S = 60.0
 class LogFollower:
     """Reads the snapshot and then the log, again and again, until the task of `follow` is cancelled."""
 
-    def __init__(self, name: str, storage: StorageThread) -> None:
+    def __init__(self, name: str, storage: StorageThread, has_read: Callable[[], None] = lambda: None) -> None:
+        """`has_read` is called each time that it has read as much of the log as it can."""
+        self._has_read = has_read
         self._name = name
         self._storage = storage
         self._state: StandbyState | None = None
@@ -37,11 +42,20 @@ class LogFollower:
         self._discarding: asyncio.Task[None] | None = None
         #: Whether the follower has reached the end of the log once.  Before that, a takeover would have to load the rest.
         self.has_caught_up = False
+        # Whether the present state has reached it.
+        self._is_state_recent = False
+        #: What a node needs to take over, as of the last time that the follower was at the end of the log.
+        self.credentials = RecordedCredentials()
 
     @property
     def index(self) -> LogIndex:
         """The last entry in the state; 0 if there is none."""
         return LogIndex(0) if self._state is None or self._state.is_loading else self._state.index
+
+    def access(self) -> AccessView:
+        if self._state is None or not self._is_state_recent:
+            return NO_STATE
+        return AccessView.compared(self._state.access, 0 if self.owner_hashes is None else self.owner_hashes.access_revision)
 
     async def follow(self, shared: SharedStorage) -> None:
         """Run until the task is cancelled.  Raises `ReleaseTooOld` if only a newer release knows the next entry."""
@@ -62,16 +76,17 @@ class LogFollower:
         except StorageCorrupt as error:
             logger.error("node %s stands by without a state, because the snapshot is damaged: %s", self._name, error.message)
             self._discard_state()
-            return WRONG_PAUSE_S
         except StateDiverged as error:
             self._discard_diverged_state(error)
-            return WRONG_PAUSE_S
+        self._has_read()
+        return WRONG_PAUSE_S
 
     async def _read_next_entries(self, shared: SharedStorage, reader: StorageThread) -> bool:
         """Return whether there may be more to read."""
         if self._state is None:
             start = await reader.run(shared.read_snapshot)
             if start is None:
+                self._has_read()
                 return False  # there is no cluster yet
             self._state = StandbyState(start)
             await _apply_in_slices(self._state)
@@ -79,13 +94,17 @@ class LogFollower:
         following = await reader.run(lambda: shared.follow(before))
         if following is None:
             self._discard_state()
+            self._has_read()
             return True
         state.add(following)
         await _apply_in_slices(state)
         if self.owner_hashes is not None:
             state.compare(self.owner_hashes)
         has_more = following.has_more and following.position != before
-        self.has_caught_up = self.has_caught_up or not has_more
+        if not has_more:
+            self.credentials = state.access.credentials
+            self._has_read()
+            self.has_caught_up = self._is_state_recent = True
         return has_more
 
     async def warm_start(self, shared: SharedStorage) -> WarmStart | None:
@@ -118,7 +137,7 @@ class LogFollower:
 
     def _discard_state(self) -> None:
         """Forget the state, and free it in slices.  The garbage collector would not find it (`gc_tuning`)."""
-        state, self._state = self._state, None
+        state, self._state, self._is_state_recent = self._state, None, False
         if state is not None:
             self._discarding = asyncio.get_running_loop().create_task(_free_state_in_slices(state), name="freeing a state")
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 import msgspec
 
 from coord_core.access import Rights
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from coord_core.protocol.messages import CLIENT, DatabaseProblem, Hello, PeerIdentity
 from coord_core.replica import ReplicaStatus, WarmStart
 from coord_core.server.bootstrap.bootstrapping import Founders
@@ -93,9 +93,18 @@ class OwnerNode:
             present = msgspec.structs.replace(self._recorded, machine_version=machine_version)
             if not self.member_node.has_recorded(present):
                 self.member_node.join(present)
-            self._standbys.broadcast(self.member_node.state_hashes())
+            self._inform_standbys()
             await asyncio.sleep(REPORT_EVERY_S)
             machine_version = max(machine_version, self._standbys.machine_version())
+
+    def _inform_standbys(self) -> None:
+        self.member_node.record_credentials()
+        self._standbys.broadcast(self.member_node.state_hashes())
+
+    def review_tokens(self) -> None:
+        """Apply changed tokens to the connected clients, and let the standbys know."""
+        self.member_node.review_tokens()
+        self._inform_standbys()
 
     def _complete_status(self, status: ReplicaStatus) -> ReplicaStatus:
         return replace(self._standbys.complete(status), engine=self._engine, epoch=self._epoch, database_problems=self._problems())

@@ -21,6 +21,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from coord_core.access.entries import to_review
 from coord_core.machine import Machine, SessionView
 from coord_core.machine.base.versions import VERSION_LIMITED_LEASES
 from coord_core.protocol.commands import ASYNCHRONOUS_LEASE_MS_MAX, HTTP_SESSION_SUFFIX, KEEPS_ANSWER, ExpireSession, Tick
@@ -83,6 +84,8 @@ async def renew_cluster(
     content = Content(founding, metadata, machine, records)
     await storage.run(lambda: shared.renew(founding, content.stage(shared, restored.next_staging)))
     logger.warning("the cluster continues without its former sessions")
+    for line in to_review(machine.access.by_name.values(), "these access tokens are valid, even if the lost writes revoked them"):
+        logger.warning("%s", line)
     if kept:
         logger.warning(
             "%d of them had a long TTL or were handed off, so nobody else gets what they hold until that time is over.  `coord "

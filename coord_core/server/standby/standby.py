@@ -1,14 +1,20 @@
-"""A node that stands by, because another one owns the shared storage: `Standby`."""
+"""A node that stands by, because another one owns the shared storage: `Standby`.
+
+It takes over only when it has read the log, and its credentials fit those that the owner has recorded there.
+"""
 
 import asyncio
+import logging
 from collections.abc import Callable
 
 from coord_core.access import Rights
-from coord_core.config.access import hash_of
-from coord_core.errors import Unavailable
+from coord_core.access.entries import hash_of
+from coord_core.errors import InvalidConfig, Unavailable
+from coord_core.machine.access import RecordedCredentials
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import CLIENT, DatabaseProblem, Hello, NodeStatus, PeerIdentity, StateHashes
 from coord_core.replica import WarmStart
+from coord_core.replica.access_view import AccessView
 from coord_core.replica.health.hung_disk import HANGS_AFTER_MS
 from coord_core.server.lifecycle import NodeParts
 from coord_core.server.net.clients import ClientConnection
@@ -20,6 +26,8 @@ from coord_core.server.standby.standby_clients import StandbyClients
 from coord_core.server.standby.takeover import Silence, Takeover
 from coord_core.server.storage_thread import StorageThread
 from coord_core.storage.shared import Ownership, SharedStorage
+
+logger = logging.getLogger("coord.server")
 
 #: If the shared database has not answered for this time, this standby could not take over.  The active node uses the same limit to
 #: detect a hung database.
@@ -39,10 +47,15 @@ class Standby:
         problems: Callable[[], tuple[DatabaseProblem, ...]],
     ) -> None:
         """`engine`, `problems`: the name of the database and its wrong settings, for the status."""
-        self._follower = LogFollower(own.name, storage)
+        self._follower = LogFollower(own.name, storage, self._check_credentials)
         self._clients = StandbyClients(own, parts.config.limits, parts.credentials, self._follower, engine, self.hangs_s, problems)
         self._watch = OwnerWatch(own, parts.credentials, parts.config.limits, self)
         self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._on_owner_observed, silence)
+        self._takeover.is_allowed = False
+        # Why this node's credentials keep it from taking over; empty if they fit.
+        self._misfit = ""
+        # Whether they have ever fitted.  If this node has been part of its cluster already, it was the owner.
+        self._has_fitted = parts.formed.is_set()
         self._following: asyncio.Task[None] | None = None
         self._parts = parts
         self._engine = engine
@@ -72,6 +85,20 @@ class Standby:
         if self._following is not None:
             self._following.cancel()
         self._clients.disconnect_all(why)
+
+    def _check_credentials(self) -> None:
+        """Raises `InvalidConfig` if they have never fitted.  Otherwise the node waits: its files may be the next to be changed."""
+        recorded = self._follower.credentials
+        before, self._misfit = self._misfit, _misfit(self._parts, recorded)
+        if self._misfit and not self._has_fitted:
+            self._takeover.is_allowed = False
+            raise InvalidConfig(self._misfit, faults=[self._misfit])
+        self._has_fitted |= bool(recorded.index)
+        if self._misfit and self._misfit != before:
+            logger.error("node %s will not take over: %s", self._parts.config.name, self._misfit)
+        if self._takeover.is_allowed == bool(self._misfit):
+            self._takeover.is_allowed = not self._misfit
+            self._takeover.wake()
 
     def _on_owner_observed(self, owner: Ownership) -> None:
         self._owner = owner
@@ -107,6 +134,9 @@ class Standby:
             raise Unavailable(f"this node does not know its cluster yet, and tries again: {why}")
         return self._clients.accept(connection, protocol_version, rights, hash_of(hello.token))
 
+    def access(self) -> AccessView:
+        return self._follower.access()
+
     def review_tokens(self) -> None:
         """Apply changed tokens to the connected clients."""
         self._clients.review_tokens()
@@ -118,6 +148,8 @@ class Standby:
         owner = self._owner
         if owner is None or self.hangs_s():
             return Progress("waits for the database of its cluster", advances=True)
+        if self._misfit:
+            return Progress(f"will not take over: {self._misfit}")
         if not owner.name:
             return Progress("waits for a heartbeat of the owner, or takes over the storage", advances=True)
         if not self._follower.has_caught_up:
@@ -128,3 +160,20 @@ class Standby:
         """Return for how long the storage has not answered; 0 if that is short."""
         silent_s = asyncio.get_running_loop().time() - self._takeover.answered_at
         return silent_s if silent_s >= SLOW_S else 0.0
+
+
+def _misfit(parts: NodeParts, recorded: RecordedCredentials) -> str:
+    """Return why this node would lock the cluster's programs out, and what to do; empty if it would not."""
+    needed, config = recorded.needed, parts.config
+    if config.replace_credentials == recorded.index:
+        return ""
+    if needed.fingerprints and set(needed.fingerprints).isdisjoint(parts.credentials.fingerprints):
+        problem = "has another secret or token than this node, so its programs could not connect here.  Copy it from another node"
+        exception = "it is lost, or the database is a copy or was restored"
+    elif needed.needs_access_file and config.access_file is None:
+        problem = "has an access file, but this node has none, and would refuse the programs in it.  Copy it, and set access_file"
+        exception = "no program needs it any more"
+    else:
+        return ""
+    override = f"stop all nodes, and start one with --replace-credentials {recorded.index}"
+    return f"the cluster in this database {problem}.  If {exception}, {override}"

@@ -55,7 +55,7 @@ class StandbyClients:
         self._engine = engine
         self._credentials = credentials
         self._follower = follower
-        self._clients = Clients(limits, self, self.status)
+        self._clients = Clients(limits, self, self.status, credentials)
         self._began = time.monotonic()
         #: The currently active node.  Its name and address are empty if there is none, or if it has exited.
         self.owner = Ownership()

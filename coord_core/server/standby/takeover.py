@@ -102,6 +102,8 @@ class Takeover:
         self._woken = asyncio.Event()
         # The result of the last poll, unless that one has failed, and the last owner that was confirmed.
         self._polled = self._confirmed_owner = Ownership()
+        #: While this is False, the node only watches.
+        self.is_allowed = True
         #: When the storage last answered, in seconds of the loop's clock.
         self.answered_at = asyncio.get_running_loop().time()
 
@@ -137,6 +139,8 @@ class Takeover:
         confirmed = self._confirmed(owner)
         self._watch.follow(confirmed)
         self._seen(confirmed)
+        if not self.is_allowed:
+            return None
         if not owner.name:
             reason = "nobody owns the storage"
         elif self._watch.has_ended:

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from coord_core.access import Rights, Role
+from coord_core.access.entries import HASHES_MAX, hash_of
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
 from coord_core.config import ServerConfig
-from coord_core.config.access import HASHES_MAX, NamedToken, hash_of, read_access_file
+from coord_core.config.access import NamedToken, read_access_file
 from coord_core.errors import AuthenticationFailed
 from coord_core.server.auth.credentials import Credentials
 from tests.cli.commands.completions import complete

@@ -9,8 +9,8 @@ import pytest
 
 import coord_core
 from coord_core import AuthenticationFailed, SessionState, Unavailable
+from coord_core.access.entries import hash_of
 from coord_core.config import TlsConfig
-from coord_core.config.access import hash_of
 from coord_core.server.auth import credential_reloader
 from coord_core.server.server import Server
 from tests.client.shells import ASYNC_ONLY, AsyncShell, Shell, SyncShell

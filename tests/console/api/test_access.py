@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from tests.console.api.calls import call_api
 from tests.console.browser import Browser
 from tests.support.servers import TIMEOUT_S, Nodes, install

@@ -9,8 +9,8 @@ import pytest
 
 import coord_core
 from coord_core.access import Role
+from coord_core.access.entries import hash_of
 from coord_core.cli.exits import Exit
-from coord_core.config.access import hash_of
 from coord_core.protocol.bus import SECRET_BYTES, station_of
 from coord_core.server.auth import credential_reloader
 from tests.access.table import ROWS, documented_roles
@@ -216,6 +216,7 @@ ACTIONS: dict[str, dict[str, Action]] = {
         "command": lambda cluster, token: end_session(cluster, token, by_command=True),
     },
     "remove nodes, and move the leadership": {"command": move_leadership},
+    "add, list and revoke access tokens": {"command": lambda cluster, token: cluster.command(token, "access", "ls")},
     "end the warning about lost writes": {
         "command": lambda cluster, token: cluster.command(token, "status", "--clear-lost-writes"),
     },

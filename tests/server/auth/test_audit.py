@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import coord_core
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from coord_core.errors import PermissionDenied
 from coord_core.protocol.administration import RemoveMember, TransferLeadership
 from coord_core.protocol.base import Owner

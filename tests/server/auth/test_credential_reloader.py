@@ -7,7 +7,6 @@ import pty
 import signal
 import ssl
 import sys
-import threading
 import urllib.request
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,8 +16,8 @@ import pytest
 from cryptography import x509
 
 from coord_core.access import Role
+from coord_core.access.entries import hash_of
 from coord_core.config import ServerConfig, TlsConfig
-from coord_core.config.access import hash_of
 from coord_core.protocol.messages import Refused, Welcome
 from coord_core.server.auth import credential_reloader
 from coord_core.server.auth.credentials import Credentials
@@ -93,7 +92,7 @@ async def test_a_token_that_expires_disconnects_its_clients(nodes: Nodes, tmp_pa
     client = await RawClient.connect_and_greet(node.client_address, token="short")
     end = datetime.now(UTC) + timedelta(seconds=2)
     install(access, entry("short", more=f"expires = {end.isoformat()}"))
-    await until_async(lambda: list(node._credentials._expiry_times()), "the changed file")
+    await until_async(lambda: any(each.expires_ms for each, _ in node._credentials.entries()), "the changed file")
     monkeypatch.setattr(credential_reloader, "POLL_INTERVAL_S", 60.0)
     said = await client.next_message()
     assert isinstance(said, Refused)
@@ -235,29 +234,6 @@ async def test_token_can_be_revoked_while_the_certificate_is_damaged(nodes: Node
     copy(str(tls.cert), str(tls.key))
     install(token, "new")
     await until_async(lambda: node._credentials.tokens == ("new",))
-
-
-async def test_token_that_expires_between_two_polls_disconnects_its_clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The file gets an expiry time that is before the next poll."""
-    monkeypatch.setattr(credential_reloader, "POLL_INTERVAL_S", 0.5)
-    access = tmp_path / "tokens.toml"
-    access.write_text(entry("mine"))
-    config = ServerConfig(name="n1", data_dir=tmp_path, token="the cluster's", access_file=access)
-    credentials, ended = Credentials(config), asyncio.Event()
-    watching = credential_reloader.CredentialReloader(config, credentials, ended.set)
-    waits = threading.Event()
-    monkeypatch.setattr(watching._wake, "wait", lambda pause_s: waits.set() or threading.Event().wait(pause_s))
-    watching.start()
-    try:
-        await asyncio.to_thread(waits.wait)
-        end = datetime.now(UTC) + timedelta(milliseconds=50)
-        access.write_text(entry("mine", more=f"expires = {end.isoformat()}"))
-        credentials.read()
-        await asyncio.wait_for(ended.wait(), TIMEOUT_S)
-    finally:
-        watching.stop()
 
 
 async def test_a_renewed_certificate_is_shown_to_new_connections(nodes: Nodes, tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from coord_core.access import FULL_RIGHTS, Rights, Role
+from coord_core.access.entries import hash_of
 from coord_core.config import ServerConfig, file_errors
-from coord_core.config.access import hash_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from coord_core.server.auth.credentials import Credentials, NotSettled

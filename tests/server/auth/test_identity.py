@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import coord_core
+from coord_core.access.entries import hash_of
 from coord_core.cli.commands.members import Approvals
 from coord_core.cli.main import run
 from coord_core.config import TlsConfig
-from coord_core.config.access import hash_of
 from coord_core.errors import AuthenticationFailed
 from coord_core.server.ports import reserve
 from coord_core.server.server import Server

@@ -19,13 +19,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import coord_core
+from coord_core.access.entries import hash_of
 from coord_core.access.identity import NODE_URI
 from coord_core.cli.audit_topic import AuditTopic
 from coord_core.cli.own_node import with_secret
 from coord_core.cli.target import format_url
 from coord_core.client.url import ClientUrl, parse_url
 from coord_core.config import ServerConfig, TlsConfig, derived, issuing
-from coord_core.config.access import hash_of
 from coord_core.config.derived import Derived, authority_of
 from coord_core.config.pem import ignore_invalid_server_names, load_from_memory
 from coord_core.config.secret import server_name

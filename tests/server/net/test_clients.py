@@ -44,7 +44,7 @@ async def test_member_list_is_sent_in_batches_and_clients_get_the_latest(monkeyp
     """With ten thousand clients, a node would miss its heartbeats.  An older list must not arrive after a newer one."""
     monkeypatch.setattr(clients_module, "NOTIFIED_AT_A_TIME", 2)
     unused: Any = None
-    clients = Clients(LimitsConfig(), unused, unused)
+    clients = Clients(LimitsConfig(), unused, unused, unused)
     transports = [Transport() for _ in range(5)]
     for transport in transports:
         clients.add(cast(AcceptedConnection, SimpleNamespace(transport=transport)), FULL_RIGHTS)

@@ -113,7 +113,7 @@ def test_the_hello_of_another_release_is_understood(release: str) -> None:
     peer = PeerIdentity("n1", "a life", "h:1", "h:2", 1, False, 2, 2)
     said = msgspec.msgpack.decode(codec.encode(Hello(1, 1, "peer", "cluster", TOKEN, peer)))
     if release == "newer":
-        said = [*said[:-1], [*said[-1], "new"], "new"]
+        said = [*said[:6], [*said[6], "new"], *said[7:], "new"]
     else:
-        said[-1], peer = said[-1][:5], PeerIdentity("n1", "a life", "h:1", "h:2", 1)
+        said, peer = [*said[:6], said[6][:5]], PeerIdentity("n1", "a life", "h:1", "h:2", 1)
     assert codec.decode_client(msgspec.msgpack.encode(said)) == Hello(1, 1, "peer", "cluster", TOKEN, peer)

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord_core.access import FULL_RIGHTS
+from coord_core.access.entries import hash_of
 from coord_core.config import LimitsConfig, ServerConfig
-from coord_core.config.access import hash_of
 from coord_core.errors import ProtocolError, UnsupportedVersion
 from coord_core.protocol.members import Member
 from coord_core.protocol.messages import PeerIdentity, Redirect, Refused, Welcome
@@ -446,5 +446,5 @@ def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch, t
     monkeypatch.setattr(hmac, "compare_digest", compare)
     (tmp_path / "token").write_text("s3cret\nbefore\n")
     policy = handshake.ListenerPolicy(frozenset(("client",)), Credentials(ServerConfig(token_file=tmp_path / "token")))
-    assert handshake.admit(hello(token="s3cret"), policy, cluster_id="", names=None) == (1, FULL_RIGHTS)
-    assert compared == [(hash_of("s3cret"), hash_of("s3cret")), (hash_of("s3cret"), hash_of("before"))]
+    assert handshake.admit(hello(token="before"), policy, cluster_id="", names=None) == (1, FULL_RIGHTS)
+    assert compared == [(hash_of("before"), hash_of("before")), (hash_of("before"), hash_of("s3cret"))]

@@ -15,8 +15,8 @@ from unittest.mock import Mock
 import pytest
 
 from coord_core import connect_async
+from coord_core.access.entries import hash_of
 from coord_core.config import ServerConfig
-from coord_core.config.access import hash_of
 from coord_core.errors import InvalidRequest, LostTail, StorageFailed, Unavailable
 from coord_core.machine import VERSION_MAX
 from coord_core.protocol.members import Member

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coord_core.config.access import hash_of
+from coord_core.access.entries import hash_of
 from coord_core.health import verdict
 from coord_core.server import member_node
 from tests.cli.commands.doctor.run_checks import examined, failed_checks, findings, passed_texts
