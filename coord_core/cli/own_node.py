@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 #: Where `coord install` puts a node's configuration.
 CONFIG_FILE: Final = Path("/etc/coord/coord.toml")
 NO_SECRET: Final = "the cluster's secret is missing: set COORD_SECRET or COORD_SECRET_FILE, or run this as root on a node"
+#: Each node has at least one of these settings.
+NODE_KEYS: Final = ("nodes", "data_dir", "engine", "engine_file")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +36,37 @@ class OwnSecrets:
         return OwnSecrets(self.config, self.secrets[-1:])
 
 
+def own_config_file() -> Path | None:
+    """Return the file that COORD_CONFIG names, or else the installed one if it exists."""
+    if named := os.environ.get("COORD_CONFIG"):
+        return Path(named)
+    return CONFIG_FILE if os.path.exists(CONFIG_FILE) else None
+
+
+def has_node_variables() -> bool:
+    """Return whether the environment describes a node, as in a container."""
+    return any(f"COORD_{key.upper()}" in os.environ for key in NODE_KEYS)
+
+
+def own_config() -> ServerConfig | None:
+    """Return the settings of the node's file and the environment; None if there is no node.  Invalid ones have their defaults."""
+    file = own_config_file()
+    return read_settings(file, environ=node_environment())[0] if file or has_node_variables() else None
+
+
+def node_environment() -> dict[str, str]:
+    """Return the environment without COORD_TOKEN_FILE, which has the user's own access token."""
+    return {name: value for name, value in os.environ.items() if name != "COORD_TOKEN_FILE"}
+
+
 def own_secrets() -> OwnSecrets | None:
     """Return the secrets of the environment, or of the node's file; None if there are none, or this user may not read the file's.
 
     Raises `InvalidConfig` if those of the environment cannot be used.
     """
-    file, environ = Path(os.environ.get("COORD_CONFIG") or CONFIG_FILE), os.environ
+    file, environ = own_config_file(), os.environ
     is_given = bool(environ.get("COORD_SECRET") or environ.get("COORD_SECRET_FILE"))
-    has_file = os.access(file, os.R_OK)
+    has_file = file is not None and os.access(file, os.R_OK)
     if not is_given and not has_file:
         return None
     config = read_settings(file if has_file else None, environ=environ)[0]
@@ -60,6 +85,13 @@ def own_secrets() -> OwnSecrets | None:
 def for_programs(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
     """Return the URL with the newest secret, and with all of `nodes`: COORD_URL may be from before a change."""
     return with_secret(replace(url, addresses=addresses_of(own.config)) if own.config.nodes else url, own.secrets[-1])
+
+
+def url_from_files(config: ServerConfig) -> ClientUrl:
+    """Return the URL of a node's cluster, with its token file and its own authority.  A secret is not used."""
+    token_file, ca = (os.path.abspath(file) if file else "" for file in (config.token_file, config.tls.ca))
+    tls = config.tls.enabled
+    return ClientUrl(addresses_of(config), token=config.token, token_file=token_file, tls=tls, ca=ca if tls else "")
 
 
 def addresses_of(config: ServerConfig) -> tuple[str, ...]:

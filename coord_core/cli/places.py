@@ -1,5 +1,6 @@
 """The type of options that take a data directory, a backup, or the URL of a database."""
 
+import os
 from pathlib import Path
 
 import click
@@ -33,6 +34,22 @@ def _read_database_url(path: Path) -> str:
 
 
 PLACE = _PathOrUrl()
+
+
+def own_place(option: str) -> Path | str:
+    """Return where this machine's node keeps its data, as the default of an option.  Raises an error if that is in doubt."""
+    from coord_core.cli.own_node import has_node_variables, own_config_file
+    from coord_core.config import read_settings
+
+    file, is_in_environment = own_config_file(), has_node_variables() or "COORD_CONFIG" in os.environ
+    if file is None and not is_in_environment:
+        raise click.UsageError(f"Missing option '{option}': this machine has no settings of a node")
+    config, _, faults = read_settings(file, environ=os.environ if is_in_environment else {})
+    if config.data_dir is not None and not config.data_dir.is_absolute():
+        faults.append("data_dir is relative to the directory in which the node was started")
+    if faults:
+        raise click.UsageError(f"Missing option '{option}', and the node's settings cannot be used for it: {faults[0]}")
+    return config.data_dir or config.engine_url()
 
 
 def shown(place: Path | str) -> str:

@@ -7,21 +7,27 @@ had it in its environment.
 import contextlib
 import os
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import click
 
-from coord_core.cli.own_node import OwnSecrets, addresses_of, own_secrets, with_secret
+from coord_core.cli.own_node import OwnSecrets, addresses_of, own_config, own_config_file, own_secrets, url_from_files, with_secret
 from coord_core.cli.settings import Settings
-from coord_core.client.token import read_tokens
+from coord_core.client.token import Token, read_tokens
 from coord_core.client.url import DEFAULT_PORT, ClientUrl, check_namespace, parse_url
 from coord_core.config.stamps import ONCE, stamp_of
-from coord_core.errors import InvalidUrl
+from coord_core.config.validation import WILDCARDS, host_of
+from coord_core.errors import CoordError, InvalidUrl
 from coord_core.typos import encode
+
+if TYPE_CHECKING:
+    from coord_core.health.report import ClusterReport
 
 #: The default address of `coord server`.
 DEFAULT_URL = "coord://127.0.0.1:7400"
+#: How long a node may take to answer a command that also works without it.
+ASK_S = 2.0
 #: The options of a URL that name files.
 _FILE_OPTIONS = ("token_file", "ca", "cert", "key")
 
@@ -65,11 +71,24 @@ class Target:
 
 def default_hint(settings: Settings) -> str:
     """Return a hint for the case that no node answers and no URL was given; otherwise an empty string."""
-    if settings.url is not None or own_secrets() is not None:
+    if settings.url is not None or own_secrets() is not None or format_url(_default_url()) != DEFAULT_URL:
         return ""
-    return (
-        f"; no URL was given (--url or COORD_URL), so the default {DEFAULT_URL} was used.  `coord dev` starts a cluster for tests"
-    )
+    advice = "`coord dev` starts a cluster for tests"
+    if file := own_config_file():
+        advice = f"To use the node of {file}, run this as root; `coord config check` finds mistakes in its settings"
+    return f"; no URL was given (--url or COORD_URL), so the default {DEFAULT_URL} was used.  {advice}"
+
+
+def _default_url() -> ClientUrl:
+    """Return the URL for a command that has neither a URL nor the secret."""
+    config, default = own_config(), parse_url(DEFAULT_URL)
+    if config is None or (config.has_secret and not config.tls.enabled):
+        return default
+    url = url_from_files(config)
+    if not url.tls and host_of(config.listen) in WILDCARDS and config.listen.endswith(f":{DEFAULT_PORT}"):
+        # A container may be unable to reach the address that it advertises.
+        return replace(url, addresses=tuple(dict.fromkeys(default.addresses + url.addresses)))
+    return url
 
 
 def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets | None = None) -> Target:
@@ -84,6 +103,8 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
     is_bare = settings.url is None or (url.tls and not (url.token or url.token_file or url.ca or settings.token_file))
     if is_bare and not settings.cacert and (own := own or own_secrets()):
         url = _add_node_credentials(url if settings.url else ClientUrl(addresses_of(own.config)), own)
+    elif settings.url is None:
+        url = _default_url()
     if (settings.cacert or settings.cert or settings.key) and not url.tls:
         raise click.UsageError("--cacert, --cert and --key need TLS: use a URL that begins with coords://")
     url = replace(
@@ -116,6 +137,58 @@ def _add_node_credentials(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
     """Return the URL with the token and the authority of this machine's node, unless it is for another cluster's secret."""
     secret = next((each for each in own.secrets if url.trust in ("", each.trust)), None)
     return url if secret is None else with_secret(url, secret)
+
+
+def with_all_nodes(settings: Settings, url: ClientUrl) -> ClientUrl:
+    """Return `url` with the addresses of all nodes.  If the cluster cannot be asked, warn and return it as it is.
+
+    The nodes are asked with this machine's secret, or else with the token of `url`.  An address that answers stays in the URL.
+    """
+    if url.embedded:
+        return url
+    try:
+        own = own_secrets() if url.trust else None
+        # During a rotation, only the oldest secret is known to all nodes.
+        asking = with_secret(url, own.secrets[0]) if own and url.trust in [each.trust for each in own.secrets] else url
+        cluster = ask_addresses(settings, asking)
+        error = next((each.error for each in cluster.nodes), None)
+    except CoordError as raised:
+        cluster, error = None, raised
+    if cluster is None or not cluster.members:
+        settings.note(f"coord: warning: the URL may lack nodes, because the cluster cannot be asked: {error}")
+        return url
+    members = [each.client_address for each in cluster.members if each.client_address]
+    answering = [each.address for each in cluster.nodes if each.status is not None and each not in cluster.foreign]
+    is_complete = {each.name for each in cluster.members} <= {each.node for each in cluster.answered}
+    kept = list(url.addresses)
+    if cluster.answered[0].engine:
+        # Only running nodes are members here, and behind a load balancer their addresses may change with each start.
+        if not is_complete and not set(kept) & set(members):
+            settings.note(f"coord: unless {answering[0]} is a load balancer, add the nodes to the URL: {','.join(members)}")
+            return url
+    elif not any(each.leader for each in cluster.answered):
+        settings.note("coord: warning: the URL may lack nodes, because those that answer know no leader")
+    elif gone := [each for each in kept if each not in members + answering]:
+        settings.note(f"coord: the URL leaves out {', '.join(gone)}, where the cluster has no node")
+        kept = [each for each in kept if each not in gone]
+    return replace(url, addresses=tuple(dict.fromkeys(kept if is_complete else kept + members)))
+
+
+def ask_addresses(settings: Settings, url: ClientUrl) -> "ClusterReport":
+    """Return what each address of the URL answers within a moment.  Raises `CoordError` if a file of the URL cannot be used."""
+    import asyncio
+
+    from coord_core.client.operators.status import ask_node
+    from coord_core.client.runtime.tls import tls_of
+    from coord_core.health.report import ClusterReport
+
+    tokens, tls = read_tokens(url.token_file) if url.token_file else (Token(url.token),), tls_of(url)
+
+    async def ask() -> ClusterReport:
+        asked = (ask_node(address, tokens, tls, min(settings.timeout, ASK_S)) for address in url.addresses)
+        return ClusterReport(tuple(await asyncio.gather(*asked)))
+
+    return asyncio.run(ask())
 
 
 def format_url(url: ClientUrl) -> str:

@@ -14,7 +14,7 @@ import click
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
 from coord_core.cli.output import write_json, write_line
-from coord_core.cli.places import PLACE
+from coord_core.cli.places import PLACE, own_place
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.errors import StorageCorrupt
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _COLUMNS = {column: itemgetter(column) for column in ("file", "cluster", "node", "index", "taken", "size")}
 
 
-@click.group(epilog="Example:  coord backup save --from /var/lib/coord --to /var/backups/coord.backup")
+@click.group(epilog="Example:  coord backup save --to /var/backups/coord.backup")
 def backup() -> None:
     """Back up a node while it runs, and verify backups.
 
@@ -36,14 +36,13 @@ def backup() -> None:
 @click.option(
     "--from",
     "source",
-    required=True,
     type=PLACE,
-    help="Data directory of a node on this machine, or a database: its URL, or the engine file.",
+    help="Data directory of a node on this machine, or a database: its URL, or the engine file.  [default: that of this node]",
 )
 @click.option("--to", "target", required=True, type=click.Path(path_type=Path), help="Backup file to write.  It must not exist.")
 @output_option
 @pass_settings
-def save(settings: Settings, source: Path | str, target: Path) -> None:
+def save(settings: Settings, source: Path | str | None, target: Path) -> None:
     """Save all data of a node in one file.
 
     The node may be running or stopped; a running node is not slowed down.  The file appears under its name only when it is
@@ -52,10 +51,10 @@ def save(settings: Settings, source: Path | str, target: Path) -> None:
     A backup has the data of this node only.  If the node was cut off from the others, it lacks their latest changes.  So back up
     several nodes.  To restore, use the backup with the highest entry.
 
-    If the nodes share a database, name its URL: the backup has everything.
+    If the nodes share a database, one backup has everything.
     """
     with unwound_when_terminated():
-        row = _backup_row(target, _save_backup(source, target))
+        row = _backup_row(target, _save_backup(source or own_place("--from"), target))
     if settings.output in ("json", "jsonl"):
         write_json(row)
     else:

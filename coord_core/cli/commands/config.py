@@ -1,7 +1,7 @@
 """`coord config`: checks and shows the settings of a node."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,20 @@ _JSON_FORMATS = ("json", "jsonl")
 
 @click.group(epilog="Example:  coord config check --config /etc/coord/coord.toml")
 def config() -> None:
-    """Check or show a node's configuration without starting the node."""
+    """Check or show a node's configuration without starting the node.
+
+    The commands read /etc/coord/coord.toml, unless the options or the environment name another file or describe another node.
+    """
+
+
+def _sources(settings: Settings, file: Path | None, flags: Mapping[str, object]) -> tuple[Path | None, Mapping[str, str]]:
+    """Return the file and the environment to read.  The installed service does not get this environment."""
+    from coord_core.cli.own_node import NODE_KEYS, has_node_variables, own_config_file
+
+    if file or has_node_variables() or any(flags[key] for key in NODE_KEYS) or not (installed := own_config_file()):
+        return file, os.environ
+    settings.note(f"coord: reading {installed} as the service does, without this environment")
+    return installed, {}
 
 
 @config.command(epilog="Example:  coord config check --config /etc/coord/coord.toml")
@@ -41,7 +54,8 @@ def check(settings: Settings, /, config_file: Path | None, **flags: object) -> N
     """
     from coord_core.config import file_errors, read_settings
 
-    loaded, _, faults = read_settings(config_file, environ=os.environ, flags=flags_by_key(flags))
+    config_file, environ = _sources(settings, config_file, flags)
+    loaded, _, faults = read_settings(config_file, environ=environ, flags=flags_by_key(flags))
     faults += file_errors(loaded)
     if not faults:
         for warning in warnings_of(loaded, config_file):
@@ -76,7 +90,8 @@ def show(settings: Settings, /, origin: bool, config_file: Path | None, **flags:
     """
     from coord_core.config import load_with_origins
 
-    loaded, origins = load_with_origins(config_file, environ=os.environ, flags=flags_by_key(flags))
+    config_file, environ = _sources(settings, config_file, flags)
+    loaded, origins = load_with_origins(config_file, environ=environ, flags=flags_by_key(flags))
     rows = [(key, value, origins.get(key, "default")) for key, value in _setting_values(loaded)]
     if settings.output in _JSON_FORMATS:
         write_json({"settings": {key: {"value": value, "origin": where} for key, value, where in rows}})

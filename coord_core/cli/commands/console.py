@@ -33,7 +33,7 @@ Examples:
     type=_EXISTING_FILE,
     help="File with random text.  Consoles with the same file accept each other's logins.  [default: a secret of its own]",
 )
-@click.option("--audit-topic", default="/audit", show_default=True, help="The setting `audit_topic` of the nodes.")
+@click.option("--audit-topic", help="The setting `audit_topic` of the nodes.  [default: that of this node, or /audit]")
 @click.option("--insecure", is_flag=True, help="Allow other machines to connect without TLS and an access token.")
 @pass_settings
 def console(
@@ -44,7 +44,7 @@ def console(
     tls_hosts: tuple[str, ...],
     root_path: str,
     secret_file: Path | None,
-    audit_topic: str,
+    audit_topic: str | None,
     insecure: bool,
 ) -> None:
     """Serve the console: a web application that shows the cluster and lets operators act, and an HTTP API for other languages.
@@ -56,10 +56,19 @@ def console(
 
     For other machines, it serves HTTPS: with --tls-cert, which it reads again when it changes; or, if it has the cluster's secret
     (COORD_SECRET, COORD_SECRET_FILE), with a certificate that it makes itself.
+
+    On a node, it needs no URL, and takes the node's secret or certificate.
     """
+    from coord_core.cli.own_node import own_config
+
+    node = own_config()
+    if audit_topic is None:
+        audit_topic = (node.audit_topic if node else "") or "/audit"
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("--tls-cert and --tls-key go together: give both or none")
     is_open = _is_externally_reachable(listen)
+    if node and node.tls.enabled and not node.has_secret and is_open and not (tls_cert or tls_hosts or insecure):
+        tls_cert, tls_key = node.tls.cert, node.tls.key
     needs_certificate = tls_cert is None and (bool(tls_hosts) or (is_open and not insecure))
     if tls_hosts and tls_cert is not None:
         raise click.UsageError(
@@ -114,7 +123,7 @@ def _make_ssl_context(
     if own is None:
         return None
     own_hosts = filter(None, (host_of(listen), host_of(own.config.advertise)))
-    return certificate.dynamic_context(certificate.from_secret(own.secrets[-1], (*hosts, *own_hosts)))
+    return certificate.dynamic_context(certificate.from_secret(own.secrets[-1], (*hosts, *own_hosts, *own.config.tls.hosts)))
 
 
 def _is_externally_reachable(listen: str) -> bool:

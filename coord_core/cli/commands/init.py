@@ -1,9 +1,16 @@
 """`coord init`: makes the secret of a new cluster, and the URL for its programs."""
 
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
 import click
 
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings, output_option, pass_settings
+from coord_core.errors import CoordError
+
+if TYPE_CHECKING:
+    from coord_core.client.url import ClientUrl
 
 
 @click.command(
@@ -21,12 +28,14 @@ def init(settings: Settings, nodes: tuple[str, ...]) -> None:
 
     NODES are the addresses at which the nodes will listen: HOST, HOST:PORT or NAME=HOST:PORT.  The default port is 7400.
 
-    The command writes no file and asks no node, so it can run anywhere.  Give the secret only to the nodes, with `coord install`
+    The command writes no file and needs no node, so it can run anywhere.  Give the secret only to the nodes, with `coord install`
     or `coord server`.  The URL has a token that gives access to everything: keep it like a password, too.
+
+    The URL has the namespace of --namespace or COORD_URL.  If NODES belong to the cluster in use, it also has its other nodes.
     """
     from coord_core.cli.own_node import with_secret
     from coord_core.cli.target import format_url
-    from coord_core.client.url import ClientUrl, check_namespace, parse_url
+    from coord_core.client.url import parse_url
     from coord_core.config.derived import Derived
     from coord_core.config.own_address import entry_of, parse_nodes
     from coord_core.config.secret import new_secret
@@ -35,12 +44,31 @@ def init(settings: Settings, nodes: tuple[str, ...]) -> None:
         entries = parse_nodes(",".join(nodes))
     except ValueError as error:
         raise click.UsageError(f"NODES: {error}") from None
-    check_namespace(namespace := settings.namespace or "", "--namespace", is_encoded=False)
     secret, addresses = new_secret(), tuple(entry_of(each).address for each in entries)
-    url = format_url(with_secret(ClientUrl(addresses, f"/{namespace.strip('/')}".rstrip("/")), Derived(secret)))
+    url = format_url(with_secret(_complete_url(settings, addresses), Derived(secret)))
     parse_url(url)  # validate the URL before it is printed
     if settings.output in ("json", "jsonl"):
         write_json({"secret": secret, "nodes": list(entries), "url": url})
         return
     click.echo(f"COORD_SECRET={secret}\nCOORD_NODES={','.join(entries)}\nCOORD_URL={url}")
     settings.note("coord: give COORD_SECRET only to the nodes (`coord install` or `coord server`), and COORD_URL to the programs")
+
+
+def _complete_url(settings: Settings, addresses: tuple[str, ...]) -> "ClientUrl":
+    """Return the nodes and the namespace of the new URL.  After a change of the secret, programs must take the same locks."""
+    from coord_core.cli.own_node import own_config_file
+    from coord_core.cli.target import target_of, with_all_nodes
+    from coord_core.client.url import ClientUrl, check_namespace, parse_url
+
+    check_namespace(namespace := settings.namespace or "", "--namespace", is_encoded=False)
+    try:
+        if not namespace and settings.url and (namespace := parse_url(settings.url).namespace):
+            settings.note(f"coord: the new URL keeps the namespace {namespace}; `coord -n / init` makes one without it")
+        present = target_of(settings).url if settings.url or own_config_file() else ClientUrl(())
+        if known := tuple(each for each in addresses if each in present.addresses):
+            addresses = tuple(dict.fromkeys(addresses + with_all_nodes(settings, replace(present, addresses=known)).addresses))
+            if not namespace and not settings.url:
+                settings.note("coord: the new URL has no namespace.  If your programs use one, run `coord --namespace NAME init`")
+    except (CoordError, click.UsageError) as error:
+        settings.note(f"coord: warning: the new URL may lack the nodes and the namespace in use: {error.message}")
+    return ClientUrl(addresses, f"/{namespace.strip('/')}".rstrip("/"))

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from coord_core.cli.output import write_json
-from coord_core.cli.places import PLACE, shown
+from coord_core.cli.places import PLACE, own_place, shown
 from coord_core.cli.settings import Settings, output_option, pass_settings
 
 
@@ -26,14 +26,15 @@ Example:
 @click.option(
     "--to",
     "target",
-    required=True,
     type=PLACE,
-    help="Data directory of the new cluster's node, which must be empty or missing, or a database.",
+    help="Data directory of the new cluster's node, which must be empty or missing, or a database.  [default: that of this node]",
 )
-@click.option("--name", default="", help="Name of the new cluster's node.  [default: that of the old one]")
+@click.option(
+    "--name", default="", help="Name of the new cluster's node.  [default: that of this node in its directory, else of the old one]"
+)
 @output_option
 @pass_settings
-def recover(settings: Settings, source: Path | str, target: Path | str, name: str) -> None:
+def recover(settings: Settings, source: Path | str, target: Path | str | None, name: str) -> None:
     """Make a new cluster from one node's data or a backup, after a majority was lost for good.
 
     The command also moves a cluster from the nodes' disks into a database that they share (`coord server --engine`), and back.
@@ -50,9 +51,13 @@ def recover(settings: Settings, source: Path | str, target: Path | str, name: st
 
     New fencing tokens are greater than all earlier ones, if this machine's clock is correct.
     """
+    from coord_core.cli.own_node import own_config
     from coord_core.server.recovery.recovery import recover as recover_cluster
 
-    found = recover_cluster(source, target, name=name)
+    target, own_name = target or own_place("--to"), ""
+    if (config := own_config()) and config.data_dir and isinstance(target, Path) and config.data_dir.resolve() == target.resolve():
+        own_name = config.name
+    found = recover_cluster(source, target, name=name or own_name)
     if settings.output in ("json", "jsonl"):
         write_json(
             {
@@ -79,10 +84,12 @@ def recover(settings: Settings, source: Path | str, target: Path | str, name: st
     elif found.lost:
         own = f"on {source}" if source.is_dir() else "as it was"
         settings.note(f"never start again on their old directories: {', '.join(found.lost)}, and {found.former_name} {own}")
-    settings.note(f"next: {_start_command_hint(target, found.name)}")
+    settings.note(f"next: {_start_command_hint(target, found.name, is_own=found.name == own_name)}")
 
 
-def _start_command_hint(target: Path | str, name: str) -> str:
+def _start_command_hint(target: Path | str, name: str, *, is_own: bool) -> str:
+    if is_own:
+        return f"start the node; as a service: chown -R coord: {shlex.quote(str(target))} && systemctl start coord"
     if isinstance(target, str):
-        return "coord server --engine-file FILE --listen HOST:PORT, on one machine or more"
+        return "coord server --engine-file FILE --listen HOST:PORT, on one machine or more; or start the installed nodes"
     return f"coord server --name {name} --data-dir {shlex.quote(str(target))} --listen HOST:PORT"

@@ -1,5 +1,6 @@
 """`coord tls`: prints the authority of a secret; makes an authority, a token and certificates, without OpenSSL commands."""
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,9 +39,9 @@ def ca(settings: Settings) -> None:
     """Print the certificate of the authority that follows from the cluster's secret, for curl, browsers and Prometheus.
 
     The command needs the URL of the cluster, or the secret: then it prints a certificate for each of the node's secrets.  It asks
-    no node.
+    no node.  On a node with your own authority, it prints the file in `tls.ca`.
     """
-    from coord_core.cli.own_node import own_secrets
+    from coord_core.cli.own_node import own_config, own_secrets
     from coord_core.client.runtime.tls import trusted_authority
     from coord_core.client.url import parse_url
 
@@ -49,6 +50,10 @@ def ca(settings: Settings) -> None:
         click.echo("".join(each.authority for each in own.secrets), nl=False)
     elif trust:
         click.echo(trusted_authority(trust), nl=False)
+    elif (config := own_config()) and config.tls.ca:
+        # Only the certificates: the file may have a key, too.
+        for found in re.findall(rb"(?s)-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", config.tls.ca.read_bytes()):
+            click.echo(found.decode())
     else:
         raise CommandFailed(Exit.USAGE, "set COORD_URL to the URL from `coord init`, or run this as root on a node with a secret")
 

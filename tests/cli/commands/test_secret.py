@@ -1,4 +1,4 @@
-"""`coord init`, `url`, `tls ca`, `tokens add` and `install`, and how a node finds its settings.  None of them asks a node."""
+"""`coord init`, `url`, `tls ca`, `tokens add` and `install`, and how a node finds its settings.  No node is asked."""
 
 import io
 import json
@@ -27,6 +27,7 @@ from coord_core.client.url import parse_url
 from coord_core.config import authority_warning, load_config, own_address
 from coord_core.config.derived import Derived
 from coord_core.errors import InvalidConfig, InvalidUrl
+from coord_core.health.report import ClusterReport
 
 A, B = (f"coord-secret-{digit * 64}" for digit in "ab")
 URL = f"coords://:{Derived(A).token}@h1,h2%3A7500?trust={Derived(A).trust}"
@@ -51,6 +52,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     monkeypatch.setattr(install, "_check_machine", lambda: None)
     monkeypatch.setattr(install, "_run_system_command", lambda *command: ran.append(command))
     monkeypatch.setattr(install, "_restart_service", lambda _: ran.append(("restart",)))
+    monkeypatch.setattr("coord_core.cli.target.ask_addresses", lambda *_: ClusterReport(()))
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     return ran
 
