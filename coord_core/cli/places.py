@@ -1,13 +1,15 @@
 """The type of options that take a data directory, a backup, or the URL of a database."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
 from coord_core.cli.compat import ParamType
+from coord_core.errors import InvalidConfig
 
-#: Maximum size of an `engine_file`, which has one line.  A backup is larger.
+#: Maximum size of an `engine_file`, which has one URL.  A backup is larger.
 _URL_BYTES_MAX = 4096
 
 
@@ -21,16 +23,12 @@ class _PathOrUrl(ParamType["Path | str"]):
 
 def _read_database_url(path: Path) -> str:
     """Return the URL in an `engine_file`; empty if the path is something else."""
-    from coord_core.config.text_files import Unreadable, read_text
-    from coord_core.config.validation import engine_url_error
+    from coord_core.config import ServerConfig
 
-    try:
-        if not path.is_file() or path.stat().st_size > _URL_BYTES_MAX:
-            return ""
-        text = read_text(path).strip()
-    except (OSError, Unreadable):
-        return ""
-    return "" if engine_url_error(text) else text
+    with suppress(OSError, InvalidConfig):
+        if path.is_file() and path.stat().st_size <= _URL_BYTES_MAX:
+            return ServerConfig(engine_file=path).engine_url()
+    return ""
 
 
 PLACE = _PathOrUrl()

@@ -73,6 +73,8 @@ def secret_warnings(config: "ServerConfig", config_file: Path | None = None) -> 
 
 
 def _weak_token_reason(token: str) -> str:
+    if token.startswith("#"):
+        return "looks like a comment, but is accepted as a token"
     if token.lower() in _PLACEHOLDER_TOKENS:
         return "is an example from the documentation"
     if len(set(token)) == 1:

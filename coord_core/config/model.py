@@ -9,9 +9,17 @@ from typing import Any
 
 from coord_core.config.own_address import parse_nodes
 from coord_core.config.secret import parse_secrets, secrets_in
-from coord_core.config.text_files import Unreadable, read_text
+from coord_core.config.text_files import Unreadable, read_text, without_comments
 from coord_core.config.validation import engine_url_error, faults_of, refuse
-from coord_core.config.values import parse_duration_ms, parse_list, parse_number, parse_path, parse_switch, parse_text, tokens_in
+from coord_core.config.values import (
+    access_tokens_in,
+    parse_duration_ms,
+    parse_list,
+    parse_number,
+    parse_path,
+    parse_switch,
+    parse_text,
+)
 from coord_core.errors import InvalidConfig
 from coord_core.protocol.commands import WINDOW_REQUESTS_MAX
 from coord_core.protocol.messages import CLIENT_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX
@@ -218,9 +226,11 @@ class ServerConfig:
             url, where = self.engine, "engine"
         else:
             try:
-                url, where = read_text(self.engine_file).strip(), f"engine_file {self.engine_file}"
+                url, where = without_comments(read_text(self.engine_file)), f"engine_file {self.engine_file}"
             except Unreadable as error:
                 refuse([f"engine_file {self.engine_file} cannot be read: {error}"])
+            if "\n" in url:
+                refuse([f"{where} has several lines: keep one URL, and start each comment with #"])
         if fault := engine_url_error(url):
             refuse([f"{where}: {fault}"])
         return url
@@ -233,7 +243,7 @@ class ServerConfig:
         if self.token_file is None:
             return (self.token,) if self.token else ()
         try:
-            tokens = tokens_in(read_text(self.token_file))
+            tokens = access_tokens_in(read_text(self.token_file))
         except Unreadable as error:
             fault = f"token_file {self.token_file} cannot be read: {error}"
             raise InvalidConfig(fault, faults=[fault]) from error

@@ -5,7 +5,10 @@ This module needs no cryptography, which takes long to import.  What follows fro
 
 import re
 import secrets
+import zlib
 from typing import Final
+
+from coord_core.config.text_files import without_comments
 
 #: The prefix of a secret, by which people and secret scanners recognize it.
 PREFIX: Final = "coord-secret-"
@@ -13,24 +16,35 @@ PREFIX: Final = "coord-secret-"
 SECRETS_MAX: Final = 4
 #: The value of `trust` in a URL: a public key, in base32.
 TRUST: Final = re.compile(r"[a-z2-7]{53}")
+#: The prefix of a secret that ends with a checksum.  If such a secret is cut off, it cannot pass as one without a checksum.
+_CHECKED_PREFIX: Final = f"{PREFIX}v2_"
 #: A secret must be random bytes, not a password.  The clients' URL contains a public key that is derived from the secret, so anyone
-#: with the URL could guess a password offline.
-SECRET: Final = re.compile(rf"{PREFIX}[0-9a-f]{{64}}")
+#: with the URL could guess a password offline.  This pattern also finds a secret whose checksum is wrong.
+SECRET: Final = re.compile(rf"{PREFIX}[0-9a-f]{{64}}|{_CHECKED_PREFIX}\w+")
 
 
 def new_secret() -> str:
-    return PREFIX + secrets.token_hex(32)
+    return _with_checksum(secrets.token_hex(32))
+
+
+def _with_checksum(digits: str) -> str:
+    return f"{_CHECKED_PREFIX}{digits}{zlib.crc32(digits.encode()):08x}"
+
+
+def _is_valid(word: str) -> bool:
+    digits = re.search("[0-9a-f]{64}", word)
+    return digits is not None and word in (PREFIX + digits[0], _with_checksum(digits[0]))
 
 
 def secrets_in(text: str) -> tuple[str, ...]:
-    """Return the secrets in a text, between white space, commas or quotes.  Raises `ValueError`, whose message has none of them."""
-    words = re.findall(r"""[^\s,"']+""", text.replace("COORD_SECRET=", " "))
+    """Return the secrets in a text, between white space, commas, quotes or comments.  Raises `ValueError`, which shows none."""
+    words = re.findall(r"""[^\s,"']+""", without_comments(text.removeprefix("\ufeff")).replace("COORD_SECRET=", " "))
     for word in words:
         if "://" in word or word.startswith("COORD_"):
             raise ValueError("expected only the secret, the value of COORD_SECRET from `coord init`; the URL is for programs")
-        if word.startswith(PREFIX) and not SECRET.fullmatch(word):
-            raise ValueError(f"expected 64 hexadecimal digits after {PREFIX}: copy the secret again, all of it")
-    if not words or not all(map(SECRET.fullmatch, words)):
+        if word.startswith(PREFIX) and not _is_valid(word):
+            raise ValueError("a character is wrong, missing or extra: copy the secret again, all of it")
+    if not words or not all(map(_is_valid, words)):
         raise ValueError(f"expected a secret from `coord init`, which begins with {PREFIX}")
     if len(set(words)) > SECRETS_MAX:
         raise ValueError(f"expected at most {SECRETS_MAX} secrets")

@@ -54,6 +54,11 @@ def read_text(path: str | Path) -> str:
     return text.removeprefix(_BYTE_ORDER_MARK).replace("\n" + _BYTE_ORDER_MARK, "\n")
 
 
+def without_comments(text: str) -> str:
+    """Remove the rest of each line from a `#` that starts a word, and the white space around the text."""
+    return re.sub(r"(?<!\S)#.*", "", text).strip()
+
+
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML text.  Raises `Unreadable`, which names a character that only looks right, such as a curly quote."""
     try:
