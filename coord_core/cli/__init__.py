@@ -6,7 +6,7 @@
 - `settings`, `target`, `client`: from the global options to a connection.  `output`, `lists`, `logs`, `exits`: what commands print.
 - `durations`, `names`, `places`, `command_argument`: types of arguments and options.
 - `own_node`: finds the settings and the secret of this machine's node.  `systemd_unit`: the unit that `install` writes.
-- `access_file`, `authority`, `files`: change files of access tokens and certificates.
+- `access_file`, `authority`, `files`: change files of access tokens and certificates.  `new_token`: makes an access token.
 - `dev_nodes`, `audit_topic`, `airflow_health`: parts of `coord dev`, `coord server` and `coord airflow-agent`.
 
 To add a command, name it in `NOUNS` in `main`, and write a module in `commands` and a function with this name.

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 #: A one-line description of each command.  A command's module and function are named like the command, with "_" in place of "-".
 NOUNS = {
+    "access": "Give each program and person an access token, with a role and namespaces.",
     "airflow-agent": "Let one of several Airflow deployments run the DAGs.",
     "airflow-claims": "List which Airflow DAG run owns which interval, and free a claim.",
     "backup": "Back up a node while it runs, and verify backups.",
@@ -52,7 +53,7 @@ NOUNS = {
     "sessions": "List the sessions of the cluster, and end a session.",
     "status": "Show the leader, every node, and what is wrong.",
     "tls": "Print the certificate of the cluster's authority, or run an authority of your own.",
-    "tokens": "Give each program its own access token, with a role and namespaces.",
+    "tokens": "Edit an access file, for nodes that keep access tokens in a file.",
     "topic": "Publish and read messages of topics, and show consumer groups.",
     "url": "Print the URL for programs again.",
 }

@@ -28,20 +28,20 @@ from coord_core.client.core import CLOSE_TIMEOUT_S, Core, close_times
 from coord_core.client.detached import Detached
 from coord_core.client.operators.listing import LockListing, SessionListing, end_session, list_locks, list_sessions
 from coord_core.client.operators.oneshot import administer
-from coord_core.client.operators.status import ask_cluster
+from coord_core.client.operators.status import ask_cluster, check_single_cluster
 from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime.driver import Lease, asyncio_loop
-from coord_core.client.runtime.url_check import two_clusters
 from coord_core.client.token import refuse_pickling
 from coord_core.client.tricks.coroutines import mark_for_asyncio
 from coord_core.client.url import ClientUrl, hides_url
 from coord_core.client.view import SessionView
-from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded, Unavailable
+from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded
 from coord_core.health.report import ClusterReport
 from coord_core.protocol.administration import Administration, TransferLeadership
 from coord_core.protocol.commands import CloseAttachment, HandOff
 from coord_core.protocol.locks import ListCursor
 from coord_core.protocol.members import Member
+from coord_core.protocol.messages import GetStatus
 from coord_core.protocol.queries import SessionInfo
 from coord_core.protocol.queries import SessionState as SessionInfoState
 from coord_core.system import forks
@@ -157,7 +157,7 @@ class AsyncClient(AsyncResourceFactory):
         resolver = self._core._get_resolver()
         addresses = await resolver.addresses([*self._core.url.addresses, *known])
         samples_ms = round(1000 * min(timeout_seconds(samples, "samples") or 0, SAMPLES_S_MAX))
-        return await ask_cluster(addresses, resolver.tokens(), self._core._get_tls(), left, samples_ms)
+        return await ask_cluster(addresses, resolver.tokens(), self._core._get_tls(), left, GetStatus(1, samples_ms))
 
     async def members(self) -> tuple[Member, ...]:
         """Return the nodes of the cluster.
@@ -169,17 +169,9 @@ class AsyncClient(AsyncResourceFactory):
         return (await self._status_of_single_cluster()).members
 
     async def _status_of_single_cluster(self) -> ClusterReport:
-        """Return the status, if it is clear which cluster the URL means.  A foreign node may have the address of a member."""
+        """Return the status, if it is clear which cluster the URL means."""
         report = await self.status()
-        if not report.members:
-            raise next(
-                (node.error for node in report.nodes if node.error is not None),
-                Unavailable("no node answered: check the addresses in the URL, and that the nodes run"),
-            )
-        own = {member.client_address for member in report.members}
-        if foreign_node := next((node for node in report.foreign if node.address not in own), None):
-            first = next(node for node in report.nodes if node.status in report.answered)
-            raise two_clusters(first.address, foreign_node.address, is_copy=foreign_node in report.copies)
+        check_single_cluster(report)
         return report
 
     async def administer(self, request: Administration, timeout: Seconds = 10.0) -> None:

@@ -80,6 +80,9 @@ class RecordCredentials(CommandStruct, frozen=True, tag=25):
     needs_access_file: bool = False
 
 
+#: The message with which a node refuses stored access tokens while it lacks a change of them.
+BEHIND = "this node is behind its leader, so it cannot check the token"
+
 #: The values of `ListedAccess.source`: the replicated state, the node's access file, and its secret or token file.
 IN_CLUSTER, IN_FILE, IN_SETTINGS = "cluster", "file", "settings"
 

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 from coord_core.machine import VERSION_MAX, Applied
+from coord_core.protocol.access import AddAccess, RecordCredentials, RevokeAccess, Sender
 from coord_core.protocol.base import Owner
 from coord_core.protocol.commands import (
     Attempt,
@@ -117,8 +118,8 @@ class Everything:
         if self._reserved:
             self._reserved -= 1
             return stamp, Tick()
-        if self._is_newest and draw.random() < 0.003:
-            return stamp, self._lose_writes()
+        if self._is_newest and (chance := draw.random()) < 0.008:
+            return stamp, self._lose_writes() if chance < 0.003 else self._change_access()
         command = draw.choice(self._sent) if self._sent and draw.random() < 0.05 else self._random_command()
         self._sent.append(command)
         return stamp, command
@@ -141,6 +142,13 @@ class Everything:
         if self._is_newest and self._detached_grants and chance > 0.92 - 0.01 * crowd:
             return self._extend_detached()
         return self._random_call()
+
+    def _change_access(self) -> Command:
+        draw = self.random
+        name, sender = draw.choice("abc"), Sender("root", draw.choice(("", "", "1" * 64)), self._time_ms)
+        rights = draw.choice((None, "use", "admin")), draw.choice((None, (), ("/a",))), draw.choice((None, 0, self._time_ms + 999))
+        add = AddAccess(name, (draw.choice("12345678") * 64,), *rights, sender=sender)
+        return draw.choice((add, add, add, RevokeAccess(name, draw.random() < 0.5, sender), RecordCredentials((name,))))
 
     def _lose_writes(self) -> Command:
         if self.random.random() < 0.5:

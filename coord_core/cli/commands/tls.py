@@ -65,7 +65,7 @@ def init(settings: Settings, directory: Path) -> None:
     """Make a certificate authority (ca.pem, ca.key) and an access token.
 
     Copy ca.pem to every node and client, and token to every node.  Clients need a token, too: this one, which gives access to
-    everything, or one of their own, which `coord tokens add` makes.
+    everything, or one of their own, which `coord access add` makes.
 
     Keep ca.key safe, and not on a node: with it, anybody can make certificates that your nodes accept.
     """

@@ -1,22 +1,21 @@
 """`coord tokens`: edits the access file, which has a token, a role and namespaces for each program."""
 
 import os
-import secrets
-from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coord_core.access import CLUSTER_TOKEN, Rights, Role
+from coord_core.access import ROLES, Rights, Role
 from coord_core.cli.compat import ParamType
-from coord_core.cli.durations import parse_duration
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.lists import write_rows
-from coord_core.cli.output import write_json
+from coord_core.cli.new_token import COLUMNS, NewToken, new_token_options, row_of, url_of_programs
 from coord_core.cli.settings import F, Settings, output_option, pass_settings
+from coord_core.errors import CoordError
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
 
 #: The access file to use if neither an option nor a configuration file names one.
 DEFAULT_FILE: Final = Path("tokens.toml")
-_ROLES: Final = tuple(role.name.lower() for role in Role)
-_NEVER: Final = "never"
 
 
 class _TokenName(ParamType[str]):
@@ -48,25 +45,6 @@ class _TokenName(ParamType[str]):
         return [CompletionItem(each.rights.name) for each in entries if each.rights.name.startswith(incomplete)]
 
 
-class _Expiry(ParamType["datetime | str"]):
-    """The end of a duration that starts now, a date in UTC, or `never`."""
-
-    name = "expiry"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> datetime | str:
-        text, now = str(value), datetime.now(UTC).replace(microsecond=0)
-        if text == _NEVER:
-            return text
-        try:
-            ends = datetime.fromisoformat(text) if "-" in text else now + timedelta(seconds=parse_duration(text))
-        except (ValueError, OverflowError):
-            self.fail(f"{text!r} is neither a duration, such as 90d, nor a date, such as 2031-12-31, nor {_NEVER}", param, ctx)
-        ends = ends.replace(tzinfo=UTC) if ends.tzinfo is None else ends.astimezone(UTC)
-        if ends <= now:
-            self.fail(f"{text!r} is not in the future", param, ctx)
-        return ends
-
-
 def _add_file_options(command: F) -> F:
     command = click.option(
         "--config",
@@ -78,7 +56,7 @@ def _add_file_options(command: F) -> F:
     return click.option(
         "--file",
         type=click.Path(dir_okay=False, path_type=Path),
-        help=f"The access file.  [default: the one in --config, or {DEFAULT_FILE}]",
+        help=f"The access file.  [default: the one in --config, or ./{DEFAULT_FILE} if it exists, or that of this machine's node]",
     )(command)
 
 
@@ -87,7 +65,8 @@ def _access_file(file: Path | None, config_file: Path | None) -> Path:
     if file is not None:
         return file
     if config_file is None:
-        return DEFAULT_FILE
+        # A script that keeps the file in its directory goes on to install that one.
+        return DEFAULT_FILE if DEFAULT_FILE.exists() else _installed_file() or DEFAULT_FILE
     from coord_core.config import read_settings
     from coord_core.config.validation import refuse
 
@@ -95,6 +74,14 @@ def _access_file(file: Path | None, config_file: Path | None) -> Path:
     if loaded.access_file is None:
         refuse(faults)  # raise any configuration errors, because one of them may explain why the setting is missing
     return loaded.access_file or DEFAULT_FILE
+
+
+def _installed_file() -> Path | None:
+    """Return the access file of this machine's node."""
+    from coord_core.cli.own_node import own_config
+
+    config = own_config()
+    return None if config is None else config.access_file
 
 
 @click.group(
@@ -105,10 +92,10 @@ Examples:
   coord tokens revoke shop-worker"""
 )
 def tokens() -> None:
-    """Give each program its own access token, with a role and namespaces.
+    """Edit an access file, for nodes that keep access tokens in a file.
 
-    The tokens are in the access file, which every node needs: copy it to all nodes after each change.  It has only hashes of the
-    tokens.  Comments in it stay.
+    Every node needs the file: copy it to all nodes after each change.  It has only hashes of the tokens, and comments in it stay.
+    `coord access` stores access tokens in the cluster instead, and needs no file.
 
     docs/access.md explains the roles.
     """
@@ -121,33 +108,11 @@ Examples:
   coord tokens add prometheus --role monitor --out prometheus.token"""
 )
 @click.argument("name", type=_TokenName())
-@click.option("--role", type=click.Choice(_ROLES), help="What the token allows.  Each role also has the rights of those before it.")
-@click.option(
-    "-n",
-    "--namespace",
-    "namespaces",
-    multiple=True,
-    help="Allow only paths in this namespace, such as /shop.  Repeat it for each one.  [default: all namespaces]",
-)
-@click.option("--expires", type=_Expiry(), help=f"When the tokens of NAME expire: after a duration (90d), on a date, or {_NEVER}.")
-@click.option(
-    "--out", type=click.Path(dir_okay=False, path_type=Path), help="Write the token into this new file instead of printing it."
-)
-@click.option("--token-only", is_flag=True, help="Print the token instead of a URL, for Prometheus and the HTTP API.")
+@new_token_options
 @_add_file_options
 @output_option
 @pass_settings
-def add(
-    settings: Settings,
-    name: str,
-    role: str | None,
-    namespaces: tuple[str, ...],
-    expires: datetime | str | None,
-    out: Path | None,
-    token_only: bool,
-    file: Path | None,
-    config_file: Path | None,
-) -> None:
+def add(settings: Settings, /, token_only: bool, file: Path | None, config_file: Path | None, **options: Any) -> None:
     """Make an access token for NAME and print it.  It cannot be shown again.
 
     If the cluster has a secret, the command prints the whole URL for the program instead.  It takes the rest of it from COORD_URL,
@@ -158,26 +123,19 @@ def add(
 
     Exit code 6: NAME has the maximum number of tokens, or the file of --out exists.
     """
-    from coord_core.access.entries import NAMESPACES_MAX
+    from coord_core.access.entries import describe
     from coord_core.cli.access_file import changing
 
-    _check_name(name)
-    spaces = tuple(map(_check_namespace, namespaces or filter(None, [settings.namespace])))
-    if len(spaces) > NAMESPACES_MAX:
-        raise CommandFailed(Exit.USAGE, f"{name} may have {NAMESPACES_MAX} namespaces, not {len(spaces)}: use a path above them")
-    if out is not None and out.exists():
-        raise CommandFailed(Exit.CONFLICT, f"{out} already exists, and a program may use it; give --out a new file")
-    path, token = _access_file(file, config_file), secrets.token_hex(32)
-    cluster = None if token_only else _cluster_with_secret(settings)
+    new, path = NewToken.checked(settings, **options), _access_file(file, config_file)
+    cluster, is_new_file = None if token_only else _cluster_with_secret(settings), not path.exists()
     with changing(path) as access:
-        entry = _entry_with_new_token(access.get(name), token, name, role, spaces, expires)
-        access.put(entry, None if out is None else {out: f"{token}\n".encode()})
-    url = cluster and _url_for(cluster, entry, token, out)
-    if settings.output in ("json", "jsonl"):
-        write_json(_token_row(entry) | ({"token": token} if out is None else {"file": str(out)}) | ({"url": url} if url else {}))
-    elif url or out is None:
-        click.echo(url or token)
-    settings.note(f"coord: {path}: {_describe_token(entry)}; copy this file to all nodes")
+        entry = _with_new_token(access.get(new.name), new)
+        access.put(entry, new.files)
+    new.print(settings, entry.as_entry(), cluster)
+    settings.note(f"coord: {path}: {describe(entry.as_entry())}; copy this file to all nodes")
+    if is_new_file:
+        settings.note("coord: this file is new, so do not copy it over one that the nodes have.  `coord access add` needs no file")
+    _warn_of_missing_names(settings, path)
 
 
 @tokens.command(epilog="Example:  coord tokens ls --config /etc/coord/coord.toml")
@@ -192,14 +150,7 @@ def ls(settings: Settings, file: Path | None, config_file: Path | None) -> None:
     from coord_core.config.access import read_access_file
 
     path = _require_file(_access_file(file, config_file))
-    columns: dict[str, Callable[[Any], object]] = {
-        "name": lambda row: row["name"],
-        "role": lambda row: row["role"],
-        "namespaces": lambda row: ",".join(row["namespaces"]) or "(all)",
-        "tokens": lambda row: row["tokens"],
-        "expires": lambda row: row["expires"] and row["expires"] + (" (expired)" if row["expired"] else ""),
-    }
-    write_rows(settings, "tokens", [_token_row(entry) for entry in read_access_file(path)], columns, file=str(path))
+    write_rows(settings, "tokens", [row_of(each.as_entry()) for each in read_access_file(path)], COLUMNS, file=str(path))
 
 
 @tokens.command(
@@ -215,14 +166,16 @@ Examples:
 def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_file: Path | None) -> None:
     """Remove NAME and all its tokens from the access file.
 
-    Exit code 5: the file has no NAME.
+    Exit code 5: the file has no NAME.  Exit code 6: the cluster answers, and also stores NAME (`coord access import`).
     """
     from coord_core.cli.access_file import changing
 
     path = _require_file(_access_file(file, config_file))
     with changing(path) as access:
         if (entry := access.get(name)) is None:
-            raise CommandFailed(Exit.NOT_FOUND, f"{path} has no token for {name}")
+            raise CommandFailed(
+                Exit.NOT_FOUND, f"{path} has no token for {name}; `coord access revoke` is for those in the cluster"
+            )
         if not old:
             access.remove(name)
         elif entry.hashes[1:]:
@@ -232,11 +185,12 @@ def revoke(settings: Settings, name: str, old: bool, file: Path | None, config_f
         settings.note(f"coord: {path}: removed {removed} token{'s'[: removed > 1]} of {name}; copy this file to all nodes")
     else:
         settings.note(f"coord: {path}: {name} has only one token, so there is nothing to remove")
+    _warn_of_missing_names(settings, path, revoked=name)
+    _check_not_stored(settings, name, old=old)
 
 
 def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
     """Return the URL of the cluster if it has all that a program must trust."""
-    from coord_core.cli.own_node import for_programs, own_secrets
     from coord_core.cli.target import target_of
     from coord_core.errors import InvalidUrl
 
@@ -244,86 +198,44 @@ def _cluster_with_secret(settings: Settings) -> "ClientUrl | None":
         url = target_of(Settings(settings.url)).url
     except InvalidUrl:
         return None  # an invalid URL is no error here, because this command does not connect
-    if url.trust and (own := own_secrets()) and url.trust in [each.trust for each in own.secrets]:
-        return for_programs(url, own)
-    return url if url.trust else None
+    return url_of_programs(settings, url) if url.trust else None
 
 
-def _url_for(cluster: "ClientUrl", entry: "NamedToken", token: str, file: Path | None) -> str:
-    """Return the URL of a program with this token.  It has a namespace if the token has only one."""
-    from coord_core.cli.target import format_url
-    from coord_core.client.url import ClientUrl
-
-    namespace = entry.rights.namespaces[0] if len(entry.rights.namespaces) == 1 else ""
-    url = ClientUrl(cluster.addresses, namespace, tls=True, trust=cluster.trust)
-    return format_url(replace(url, token=token) if file is None else replace(url, token_file=str(file.absolute())))
-
-
-def _check_name(name: str) -> None:
-    from coord_core.config.validation import NAME
-
-    if not NAME.fullmatch(name) or name == CLUSTER_TOKEN:
-        raise CommandFailed(
-            Exit.USAGE,
-            f"{name!r} is not a valid name: use 1 to 64 letters, digits, dots, dashes or underscores, and not {CLUSTER_TOKEN!r}",
-        )
-
-
-def _entry_with_new_token(
-    old: "NamedToken | None", token: str, name: str, role: str | None, namespaces: tuple[str, ...], expires: datetime | str | None
-) -> "NamedToken":
-    """Return the entry of `name` with one more token.  What is not given stays as it was."""
-    from coord_core.access.entries import HASHES_MAX, hash_of
+def _with_new_token(old: "NamedToken | None", new: NewToken) -> "NamedToken":
     from coord_core.config.access import NamedToken
 
-    if role is None and old is None:
-        raise CommandFailed(Exit.USAGE, f"--role is missing, because {name} has no token yet; roles: {', '.join(_ROLES)}")
-    hashes = () if old is None else old.hashes
-    if len(hashes) == HASHES_MAX:
-        raise CommandFailed(
-            Exit.CONFLICT,
-            f"{name} has {HASHES_MAX} tokens, which is the maximum; `coord tokens revoke {name} --old` removes old ones",
-        )
-    if old is not None:
-        role, namespaces = role or old.rights.role.name, namespaces or old.rights.namespaces
-        expires = expires or old.expires
-    ends = expires if isinstance(expires, datetime) else None
-    if ends is not None and ends <= datetime.now(UTC):
-        raise CommandFailed(Exit.USAGE, f"the tokens of {name} expired on {_format_date(ends)}; give a new date with --expires")
-    return NamedToken(Rights(name, Role[str(role).upper()], namespaces), (*hashes, hash_of(token)), ends)
+    new.check_against(None if old is None else old.as_entry(), "coord tokens")
+    old = old or NamedToken(Rights(new.name, Role.MONITOR), ())
+    rights = Rights(new.name, ROLES[new.role] if new.role else old.rights.role, new.namespaces or old.rights.namespaces)
+    expires = new.expires or old.expires
+    return NamedToken(rights, (*old.hashes, new.hash), expires if isinstance(expires, datetime) else None)
+
+
+def _warn_of_missing_names(settings: Settings, path: Path, revoked: str = "") -> None:
+    """Warn if the file would lock out programs that this machine's node accepts."""
+    from coord_core.config.access import read_access_file
+
+    if (installed := _installed_file()) is not None and installed != path:
+        with suppress(CoordError):  # only root may read it
+            used, edited = ({each.rights.name for each in read_access_file(file)} for file in (installed, path))
+            if missing := ", ".join(sorted(used - edited - {revoked})):
+                settings.note(f"coord: warning: this node uses {installed}.  If you replace it with {path}, you revoke {missing}")
+
+
+def _check_not_stored(settings: Settings, name: str, *, old: bool) -> None:
+    from coord_core.cli.commands.access import stored_in_cluster
+
+    entry = None
+    if settings.url or _installed_file():
+        with suppress(CoordError, click.UsageError):  # this command needs no cluster
+            entry = stored_in_cluster(settings).get(name)
+    if entry is not None and len(entry.hashes) > old:
+        advice = f"run `coord access revoke {name}{' --old' * old}`"
+        raise CommandFailed(Exit.CONFLICT, f"{name} still has access, because the cluster stores it, too: {advice}")
 
 
 def _require_file(path: Path) -> Path:
     if not path.exists():
-        raise CommandFailed(Exit.NOT_FOUND, f"{path} is missing: make a token with `coord tokens add`, or give --file")
+        advice = "give --file, or make it with `coord tokens add`.  For the tokens in the cluster, use `coord access`"
+        raise CommandFailed(Exit.NOT_FOUND, f"{path} is missing: {advice}")
     return path
-
-
-def _check_namespace(given: str) -> str:
-    """Check a namespace.  An empty one may come from an unset variable, so it must not mean all namespaces."""
-    if not (name := given.strip("/")) or "//" in name:
-        raise CommandFailed(Exit.USAGE, f"{given!r} is not a namespace, such as /shop; for all namespaces, leave out --namespace")
-    return f"/{name}"
-
-
-def _token_row(entry: "NamedToken") -> dict[str, Any]:
-    return {
-        "name": entry.rights.name,
-        "role": entry.rights.role.name.lower(),
-        "namespaces": list(entry.rights.namespaces),
-        "tokens": len(entry.hashes),
-        "expires": None if entry.expires is None else entry.expires.isoformat().replace("+00:00", "Z"),
-        "expired": entry.expires is not None and entry.expires <= datetime.now(UTC),
-    }
-
-
-def _describe_token(entry: "NamedToken") -> str:
-    count, where = len(entry.hashes), ", ".join(entry.rights.namespaces) or "all namespaces"
-    until = "" if entry.expires is None else f", until {_format_date(entry.expires)}"
-    return (
-        f"{entry.rights.name} has {count} token{'s'[: count > 1]} with the role {entry.rights.role.name.lower()} in {where}{until}"
-    )
-
-
-def _format_date(when: datetime) -> str:
-    return f"{when:%Y-%m-%d}"

@@ -5,28 +5,30 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from coord_core.client.runtime.direct_request import send_direct_request
 from coord_core.client.runtime.tls import NodeTls
+from coord_core.client.runtime.url_check import two_clusters
 from coord_core.client.token import Token
 from coord_core.client.url import split_address
-from coord_core.errors import CoordError, ProtocolError
+from coord_core.errors import CoordError, ProtocolError, Unavailable
 from coord_core.health.report import ClusterReport, NodeReport, is_same_process, own_address
 from coord_core.protocol.messages import GetStatus, NodeStatus
 from coord_core.wire.happy_eyeballs import look_up
 
 #: Timeout for resolving a host name.
 _DNS_TIMEOUT_S = 3.0
+_PLAIN = GetStatus(1)
 
 
 async def ask_cluster(
-    addresses: Iterable[str], tokens: Sequence[Token], tls: NodeTls | None, timeout_s: float | None, samples_ms: int = 0
+    addresses: Iterable[str], tokens: Sequence[Token], tls: NodeTls | None, timeout_s: float | None, request: GetStatus = _PLAIN
 ) -> ClusterReport:
     """Query the addresses and every member that they name.  A node that does not answer in time is reported as `Unavailable`.
 
-    `samples_ms`: as in `GetStatus`.
+    `request`: what each node is asked.
     """
     reports: dict[str, NodeReport] = {}
     waiting = list(dict.fromkeys(addresses))
     while waiting:
-        for report in await asyncio.gather(*(ask_node(address, tokens, tls, timeout_s, samples_ms) for address in waiting)):
+        for report in await asyncio.gather(*(ask_node(address, tokens, tls, timeout_s, request) for address in waiting)):
             reports[report.address] = report
         waiting = _unqueried_addresses(reports.values())
     found = without_duplicates(reports.values())
@@ -37,11 +39,11 @@ async def ask_cluster(
 
 
 async def ask_node(
-    address: str, tokens: Sequence[Token], tls: NodeTls | None, timeout_s: float | None, samples_ms: int = 0
+    address: str, tokens: Sequence[Token], tls: NodeTls | None, timeout_s: float | None, request: GetStatus = _PLAIN
 ) -> NodeReport:
     """Query the status of one node."""
     try:
-        answer = await send_direct_request(address, tokens, tls, GetStatus(1, samples_ms), timeout_s)
+        answer = await send_direct_request(address, tokens, tls, request, timeout_s)
     except CoordError as error:
         return NodeReport(address, None, error)
     if not isinstance(answer, NodeStatus):
@@ -107,3 +109,16 @@ def without_aliases(reports: Sequence[NodeReport], ips: Mapping[str, Collection[
         return any((ip, port) in silent for ip in ips.get(report.address, ()))
 
     return tuple(report for report in reports if not is_alias(report))
+
+
+def check_single_cluster(report: ClusterReport) -> None:
+    """Raise an error unless it is clear which cluster the addresses mean.  A foreign node may have the address of a member."""
+    if not report.members:
+        raise next(
+            (node.error for node in report.nodes if node.error is not None),
+            Unavailable("no node answered: check the addresses in the URL, and that the nodes run"),
+        )
+    own = {member.client_address for member in report.members}
+    if foreign_node := next((node for node in report.foreign if node.address not in own), None):
+        first = next(node for node in report.nodes if node.status in report.answered)
+        raise two_clusters(first.address, foreign_node.address, is_copy=foreign_node in report.copies)

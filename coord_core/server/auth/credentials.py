@@ -26,7 +26,7 @@ from coord_core.config import ServerConfig, certificate_error
 from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, parse_access, read_access_text
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig, Unavailable
-from coord_core.protocol.access import IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, RecordCredentials
+from coord_core.protocol.access import BEHIND, IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, RecordCredentials
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
 from coord_core.server.auth.tls_contexts import Contexts, FromSecret, accepting, accepting_anybody, dialling, expires
@@ -333,7 +333,7 @@ class Credentials:
             return named.rights
         if (rights := table.rights_of(shown)) is not None:
             if freshness is Freshness.BEHIND:
-                raise Unavailable("this node is behind its leader, so it cannot check the token")
+                raise Unavailable(BEHIND)
             _check_not_expired(table.by_name[rights.name])
             return rights
         if may_be_stored and freshness is not Freshness.CURRENT:
