@@ -1,4 +1,4 @@
-"""The upgrade guide in docs/access.md, step by step: from one shared token to roles, while programs hold locks."""
+"""The upgrade guide in docs/access-files.md, step by step: from one shared token to roles, while programs hold locks."""
 
 import secrets
 from pathlib import Path
