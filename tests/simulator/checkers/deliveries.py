@@ -79,6 +79,8 @@ class DeliveryChecks:
     def __init__(self) -> None:
         self._topics: dict[str, Topic] = {}
         self._places: dict[bytes, tuple[Topic, int]] = {}
+        # A request that is sent again gets the same answer, but deletes nothing.
+        self._deletions: set[tuple[int, int]] = set()
         self._index = 0
         self._time_ms = 0
         self._subscriptions = 0
@@ -99,8 +101,9 @@ class DeliveryChecks:
                 self._record_published(path, [payload], applied.result)
             case TopicAppend(path=path, messages=messages), Published(revision=revision) if path in TOPICS and revision == index:
                 self._record_published(path, [message.payload for message in messages], applied.result)
-            case TopicDelete(path=path), Done() if self._topics.pop(path, None) is not None:
-                self.seen["deleted"] += 1
+            case TopicDelete(path=path), Done() if (command.attachment, command.request) not in self._deletions:
+                self._deletions.add((command.attachment, command.request))
+                self.seen["deleted"] += self._topics.pop(path, None) is not None
 
     def _record_published(self, path: str, payloads: Sequence[bytes], where: Published) -> None:
         topic = self._topics.get(path)
