@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from coord_core.config.secret import new_secret
 from coord_core.protocol.members import Member
 from coord_core.raft.messages import Configuration
 from coord_core.replica import ReplicaStatus
 from coord_core.server.progress import COUNTED_MAX, STARTING, Progress, joiner_progress, lag_of, member_progress
 from coord_core.server.systemd import Reporter, notify_systemd
 from coord_core.types import LogIndex, NodeId, Term
+from tests.support.servers import Nodes
+from tests.support.waiting import until_async
 
 
 @pytest.fixture
@@ -111,3 +114,15 @@ def test_follower_that_is_far_behind_reports_what_it_lacks(missing: int, is_copy
     status = replace(follower_status(), leader=leader, heard_commit=LogIndex(missing), is_copying=is_copying)
     assert lag_of(status) == lag
     assert member_progress(status, [], set()).line == f"follows n2 in term 4, {lag}"
+
+
+async def test_first_founder_does_not_report_waiting_while_another_node_refuses_it(tmp_path: Path, caplog) -> None:
+    nodes = Nodes(tmp_path)
+    try:
+        (other,) = await nodes.cluster("n2", secret=(new_secret(),))
+        first = await nodes.start("n1", founders=("n1", "n2"), join=(other.peer_address,), secret=(new_secret(),))
+        await until_async(lambda: "another secret" in caplog.text and not first.progress().awaits_nodes, "a refused founder")
+        await nodes.stop("n2")
+        await until_async(lambda: first.progress().awaits_nodes, "a founder that waits")
+    finally:
+        await nodes.stop_all()

@@ -140,9 +140,12 @@ class NewNode:
     def progress(self) -> Progress | None:
         """Return what this node is doing; None before it forms or joins a cluster."""
         search, founders = self._search, self._admission.founders
-        if founders is None or (search is not None and search.clusters()):
-            return joiner_progress(search.answers) if search is not None and search.answers else None
-        return founder_progress(founders.missing() or ([] if search is None else founders.unknown(search.unsettled())))
+        if search is None:
+            return None
+        # A founder waits for the others only once it knows that none of them has a cluster, or refuses it.
+        if founders is None or search.clusters() or None in search.answers.values():
+            return joiner_progress(search.answers) if search.answers else None
+        return founder_progress(founders.missing() or founders.unknown(search.unsettled()))
 
     # --- incoming connections -----------------------------------------------------------------------------------------------------
 
