@@ -92,7 +92,7 @@ def dev(
         cluster.start()
         _wait_for_leader(cluster)
         _announce_cluster(settings, cluster, runs_command=bool(command))
-        return _run_command(cluster, command, blocked) if command else _monitor_nodes(settings, cluster)
+        return _run_command(settings, cluster, command, blocked) if command else _monitor_nodes(settings, cluster)
     except _StartInterrupted as stopped:
         return 0 if not command else 128 + stopped.signum
     finally:
@@ -170,8 +170,14 @@ def _wait_for_leader(cluster: LocalCluster) -> None:
             raise _StartInterrupted(signal.sigwait(pending))
 
 
+def _url_of(settings: Settings, cluster: LocalCluster) -> str:
+    from coord_core.cli.target import target_of
+
+    return target_of(Settings(url_of(cluster.plans), settings.namespace)).text
+
+
 def _announce_cluster(settings: Settings, cluster: LocalCluster, *, runs_command: bool) -> None:
-    url = url_of(cluster.plans)
+    url = _url_of(settings, cluster)
     rows = [{"name": node.plan.name, "pid": node.pid, "listen": node.plan.listen} for node in cluster.nodes]
     if settings.output in ("json", "jsonl"):
         write_json({"url": url, "nodes": rows, "data": str(cluster.directory)})
@@ -216,7 +222,7 @@ def _report_exited_nodes(cluster: LocalCluster) -> None:
         click.echo(f"coord: {node.how_it_ended()}.  To have all nodes again, restart `coord dev`", err=True)
 
 
-def _run_command(cluster: LocalCluster, command: tuple[str, ...], blocked: set[int]) -> int:
+def _run_command(settings: Settings, cluster: LocalCluster, command: tuple[str, ...], blocked: set[int]) -> int:
     """Run COMMAND and return its exit code.  `blocked`: the signals that were blocked when this process started."""
     parent = os.getpid()
 
@@ -224,7 +230,7 @@ def _run_command(cluster: LocalCluster, command: tuple[str, ...], blocked: set[i
         die_with_parent(parent, signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
-    environment = command_environment({"COORD_URL": url_of(cluster.plans)})
+    environment = command_environment({"COORD_URL": _url_of(settings, cluster)})
     try:
         process = subprocess.Popen(command_line(command), env=environment, close_fds=False, preexec_fn=bind_to_parent)
     except OSError as error:

@@ -52,6 +52,13 @@ def test_dev_survives_being_suspended_during_the_start() -> None:
 
 
 @pytest.mark.more
+def test_url_has_the_namespace_of_the_option() -> None:
+    done = coord("-n", "shop", "-o", "json", "dev", "--nodes", "1", "--", "printenv", "COORD_URL")
+    first, url = done.stdout.splitlines()
+    assert (json.loads(first)["url"], url.endswith("/shop")) == (url, True)
+
+
+@pytest.mark.more
 def test_audit_log_is_published(start_dev: StartDev) -> None:
     with coord_core.connect(start_dev("--nodes", "1").url) as client:
         client.lock("/a").break_(client.lock("/a").acquire().token, "it hangs")
