@@ -21,6 +21,8 @@ _SOCKET = "coord-service"
 _START_S_MAX = 90
 UNIT = Path("/etc/systemd/system/coord.service")
 _PID = Path(HERE, "pid")
+#: The last status that the node has reported before it was ready.
+_STATUS = Path(HERE, "status")
 
 
 def located(text: str) -> str:
@@ -64,7 +66,10 @@ def start() -> int:
         end = time.monotonic() + _START_S_MAX
         while node.poll() is None and time.monotonic() < end:
             with contextlib.suppress(TimeoutError):
-                if b"READY=1" in channel.recv(65536).splitlines():
+                said = dict(line.split("=", 1) for line in channel.recv(65536).decode().splitlines())
+                if "STATUS" in said:
+                    _STATUS.write_text(said["STATUS"])
+                if "READY" in said:
                     return 0
     print(f"Job for coord.service failed: {node.returncode}", file=sys.stderr)
     return 1
@@ -87,6 +92,9 @@ def reload() -> int:
 if __name__ == "__main__":
     if sys.argv[1:] in (["daemon-reload"], ["--quiet", "enable", "coord"]):
         sys.exit(not UNIT.exists())
+    if sys.argv[1] == "show":
+        print(f"ActiveState={'active' if main_pid() else 'failed'}\nStatusText={_STATUS.read_text() if _STATUS.exists() else ''}")
+        sys.exit()
     verb, name = sys.argv[1:]
     assert name == "coord"
     sys.exit({"start": start, "stop": stop, "restart": lambda: stop() or start(), "reload": reload}[verb]())

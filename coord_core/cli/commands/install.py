@@ -1,18 +1,24 @@
 """`coord install`: runs a node as a service of systemd.
 
 Rules: everything is checked before anything is changed.  A file with other content is replaced only with --force: it may have the
-cluster's only secret, or settings that somebody has added.
+cluster's only secret, or settings that somebody has added.  The command fails if the node would not get a part of its input, or
+cannot work.
 """
 
 import json
 import os
 import pwd
+import re
+import select
 import shutil
+import socket
+import stat
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -22,9 +28,11 @@ import click
 from coord_core.cli.commands.server import config_options, flags_by_key
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.settings import Settings, pass_settings
+from coord_core.errors import AuthenticationFailed, InvalidConfig
 
 if TYPE_CHECKING:
     from coord_core.config import ServerConfig
+    from coord_core.health.report import NodeReport
 
 USER: Final = "coord"
 UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
@@ -32,6 +40,13 @@ UNIT_FILE: Final = Path("/etc/systemd/system/coord.service")
 _SECRET_FILES: Final = ("secret", "engine")
 #: Interval between two reads of the log of a starting node.
 _POLL_INTERVAL_S: Final = 2.0
+#: How long a node may take to start on a database.  systemd itself waits for as long as the database cannot be reached.
+_DATABASE_S_MAX: Final = 60.0
+#: How long to wait for a leader after the start, before saying that the node waits for others.
+_SETTLE_S: Final = 3.0
+#: How long to wait for a secret on stdin if none is needed.  `ssh` keeps stdin open, and writes nothing.
+_STDIN_S_MAX: Final = 3.0
+_STDIN_BYTES_MAX: Final = 4096
 #: If one of these variables is set, the environment contains the settings of a node.
 _NODE_VARIABLES: Final = frozenset({"COORD_NODES", "COORD_NAME", "COORD_ENGINE", "COORD_ENGINE_FILE"})
 
@@ -54,7 +69,8 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     It takes the cluster's secret from COORD_SECRET or /etc/coord/secret, or else asks for it.  Then it makes the user `coord`,
     writes the unit, and starts or restarts the node.
 
-    Exit code 6: a file exists with other content.
+    Exit code 1: the service is installed, but its node does not work.  Exit code 6: a file exists with other content, or stdin or
+    the environment has a secret or a setting that the node would not get.
     """
     from coord_core.cli.own_node import CONFIG_FILE
     from coord_core.cli.systemd_unit import unit_text
@@ -75,11 +91,13 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
         )
     else:
         config, files = _read_installed_config(config_file), {}
-        _check_same_secret(config)
+        _check_environment(settings, config, config_file)
     files[UNIT_FILE] = unit_text(config, config_file)
     if only_print:
         click.echo(files[UNIT_FILE], nl=False)
         return
+    _check_stdin(settings, config)
+    _check_token_file(settings, config)
     other = [
         str(file) for file, text in files.items() if file.exists() and file.read_text(errors="replace").split() != text.split()
     ]
@@ -89,8 +107,12 @@ def install(settings: Settings, /, force: bool, only_print: bool, config_file: P
     _write_config_files(config, files)
     _run_system_command("systemctl", "daemon-reload")
     _run_system_command("systemctl", "--quiet", "enable", "coord")
-    _restart_service(settings)
-    settings.note(f"coord: node {config.name} runs as the service coord, with {config_file}; `coord status` shows the cluster")
+    _restart_service(settings, config)
+    caveat = _check_node(settings, config)
+    status = "coord status" if config_file == CONFIG_FILE else f"COORD_CONFIG={config_file} coord status"
+    settings.note(f"coord: node {config.name} runs as the service coord, with {config_file}; `{status}` shows the cluster")
+    if caveat:
+        settings.note(f"coord: {caveat}")
 
 
 def _check_machine() -> None:
@@ -105,36 +127,109 @@ def _read_installed_config(file: Path) -> "ServerConfig":
     from coord_core.config import file_errors, read_settings
     from coord_core.config.validation import refuse
 
-    config, _, faults = read_settings(file)
+    config, origins, faults = read_settings(file)
+    relative = [key for key, path in _given_paths(config, origins).items() if not os.path.isabs(path)]
+    faults += [f"{file}: {key} must be an absolute path, because the service starts in another directory" for key in relative]
     refuse(faults + file_errors(config))
     return config
 
 
-def _check_same_secret(config: "ServerConfig") -> None:
-    """The service does not get this environment, so a secret there would have no effect."""
-    from coord_core.cli.own_node import own_secrets
+def _given_paths(config: "ServerConfig", origins: Mapping[str, str]) -> dict[str, str]:
+    from coord_core.config.load import DEFAULT, OPTIONS, value_of
+    from coord_core.config.values import parse_path
 
-    is_given = os.environ.keys() & {"COORD_SECRET", "COORD_SECRET_FILE"}
-    if is_given and (own := own_secrets()) and not set(own.config.secrets()) <= set(config.secrets()):
-        advice = "write it into the file that secret_file names, or give all settings again, with --force"
-        raise CommandFailed(Exit.CONFLICT, f"the node's settings do not have the secret of this environment: {advice}")
+    keys = [key for key, origin in origins.items() if origin != DEFAULT and OPTIONS[key][1] is parse_path]
+    return {key: path for key in keys if (path := value_of(config, key))}
+
+
+def _check_environment(settings: Settings, config: "ServerConfig", file: Path) -> None:
+    """The service does not get this environment, so the file must have the same settings."""
+    from coord_core.cli.own_node import node_environment
+    from coord_core.config.load import read_settings, value_of
+
+    environ = {name: value for name, value in node_environment().items() if value}
+    wanted, origins, faults = read_settings(file, environ=environ)
+
+    def is_in_file(key: str) -> bool:
+        with suppress(InvalidConfig):
+            if key in ("secret", "secret_file"):
+                return set(wanted.secrets()) <= set(config.secrets())
+            if key in ("engine", "engine_file"):
+                return (wanted.engine if key == "engine" else wanted.engine_url()) == config.engine_url()
+            path = _given_paths(wanted, origins).get(key)
+            return bool((os.path.abspath(path) if path else value_of(wanted, key)) == value_of(config, key))
+        return False
+
+    invalid = {name: fault for fault in faults if (name := fault.split()[0].rstrip(":")) in environ}
+    for fault in invalid.values():
+        settings.note(f"coord: warning: {fault}")
+    if ignored := [name for key, name in origins.items() if name in environ and (name in invalid or not is_in_file(key))]:
+        advice = "unset that, or write it into the node's files, or give all settings again, with --force"
+        raise CommandFailed(Exit.CONFLICT, f"the service reads only {file}, and would ignore {', '.join(ignored)}: {advice}")
+
+
+def _check_token_file(settings: Settings, config: "ServerConfig") -> None:
+    """`coord server` takes the global --token-file and its variable as a setting, so say that this command does not."""
+    if not settings.token_file or config.token_file == Path(os.path.abspath(settings.token_file)):
+        return
+    what = f"{settings.token_file} counts as your own token file, so the node does not get it: its setting is token_file"
+    if settings.token_file != os.environ.get("COORD_TOKEN_FILE") or not (config.has_secret or config.tokens()):
+        raise click.UsageError(what)
+    settings.note(f"coord: {what}")
+
+
+def _check_stdin(settings: Settings, config: "ServerConfig") -> None:
+    """Raise an error if stdin starts with something like a secret that the node does not have."""
+    from coord_core.config.text_files import without_comments
+
+    if (text := _peek_stdin()) is None:
+        settings.note(f"coord: stdin is not read, because nothing has come within {_STDIN_S_MAX:g} s")
+    elif re.match(r"\S*(secret-|[0-9a-f]{32})", text := without_comments(text.removeprefix("\ufeff"))):
+        found = set(re.findall(r"coord-secret-\w*", text))
+        if not found or not found <= set(config.secrets()):
+            advice = "to replace the node's secret, give all settings again, with --force"
+            if not config.has_secret:
+                advice = "beside tls.cert or insecure, it needs the setting secret_file"
+            raise CommandFailed(Exit.CONFLICT, f"the node's settings do not have the secret on stdin: {advice}")
+
+
+def _peek_stdin() -> str | None:
+    """Return the start of stdin; None if nothing comes.  It stays unread: it may be the rest of a script that runs this command."""
+    import ctypes
+
+    if sys.stdin is None or sys.stdin.isatty():
+        return ""
+    with suppress(OSError):  # `nohup` makes stdin unreadable
+        source = sys.stdin.fileno()
+        if not select.select([source], [], [], _STDIN_S_MAX)[0]:
+            return None
+        if stat.S_ISFIFO(mode := os.fstat(source).st_mode):
+            reading, writing = os.pipe()
+            with open(reading, "rb") as copy, open(writing, "wb"):
+                data = copy.read(max(0, ctypes.CDLL(None).tee(source, writing, ctypes.c_size_t(_STDIN_BYTES_MAX), 0)))
+        elif stat.S_ISSOCK(mode):
+            with socket.socket(fileno=os.dup(source)) as connection:
+                data = connection.recv(_STDIN_BYTES_MAX, socket.MSG_PEEK)
+        else:
+            data = os.pread(source, _STDIN_BYTES_MAX, os.lseek(source, 0, os.SEEK_CUR))
+        return data.decode(errors="replace")
+    return ""
 
 
 def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], str]) -> "tuple[ServerConfig, dict[Path, str]]":
     """Return the settings of the flags and the environment, and the files that the service needs for them."""
+    from coord_core.cli.own_node import node_environment
     from coord_core.config import OPTIONS, file_errors, read_settings
     from coord_core.config.load import DEFAULT, value_of
+    from coord_core.config.text_files import Unreadable, read_text, without_comments
     from coord_core.config.validation import refuse
-    from coord_core.config.values import parse_path
 
-    # Ignore COORD_TOKEN_FILE: it holds the user's own access token, which would get all rights if it became a node's setting.
-    environ = {name: value for name, value in os.environ.items() if name != "COORD_TOKEN_FILE"}
+    environ = node_environment()  # the user's own access token would get all rights if it became a node's setting
     config, origins, faults = read_settings(environ=environ, flags=flags)
     if origins and not (origins.keys() & {"secret", "secret_file", "tls.cert", "insecure"}):
         environ["COORD_SECRET"] = secret()
     # Paths must be absolute, because the service starts in another directory.
-    paths = [key for key, origin in origins.items() if origin != DEFAULT and OPTIONS[key][1] is parse_path]
-    absolute = {key: os.path.abspath(path) for key in paths if (path := value_of(config, key))}
+    absolute = {key: os.path.abspath(path) for key, path in _given_paths(config, origins).items()}
     config, origins, faults = read_settings(environ=environ, flags={**flags, **absolute})
     refuse(faults + file_errors(config))
     values = {key: value_of(config, key) for key in OPTIONS if origins.get(key, DEFAULT) != DEFAULT}
@@ -143,8 +238,11 @@ def _new_settings(file: Path, flags: Mapping[str, object], secret: Callable[[], 
     for key, lines in (("secret", config.secrets()), ("engine", [config.engine_url()] if config.has_engine else [])):
         if lines:
             values.pop(key, None)
-            values[f"{key}_file"] = str(file.with_name(key))
-            files[file.with_name(key)] = "".join(f"{line}\n" for line in lines)
+            values[f"{key}_file"] = str(copy := file.with_name(key))
+            files[copy] = "".join(f"{line}\n" for line in lines)
+            with suppress(Unreadable):
+                if without_comments(read_text(copy)).split() == [*lines]:
+                    files[copy] = copy.read_text()  # keep its comments
     files[file] = "# The settings of this node: `coord server --help` lists all.  After a change, run `systemctl restart coord`.\n"
     files[file] += "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
     return config, files
@@ -193,12 +291,13 @@ def _write_config_files(config: "ServerConfig", files: Mapping[Path, str]) -> No
         file.chmod(0o600 if file.name in _SECRET_FILES else 0o644)
 
 
-def _restart_service(settings: Settings) -> None:
+def _restart_service(settings: Settings, config: "ServerConfig") -> None:
     """Restart the service, and print the node's warnings: with a wrong secret or database, it retries, and systemd
     shows nothing.
     """
     asking = ["journalctl", "--quiet", "--unit=coord", "--priority=warning", "--output=cat", f"--since=@{time.time():.3f}"]
     shown: set[str] = set()
+    deadline = time.monotonic() + _DATABASE_S_MAX
     with subprocess.Popen(["systemctl", "restart", "coord"], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as restart:
         while restart.returncode is None:
             with suppress(subprocess.TimeoutExpired):
@@ -208,14 +307,67 @@ def _restart_service(settings: Settings) -> None:
                     if line not in shown:
                         shown.add(line)
                         settings.note(line)
+            if config.has_engine and time.monotonic() > deadline:
+                restart.terminate()  # the node goes on trying
     if restart.returncode:
-        advice = "`journalctl -u coord` says why.  To correct a setting, run this command again with --force"
-        raise CommandFailed(Exit.FAILED, f"the service coord is installed, but has not started: {advice}")
+        raise _not_working(f"it has not started ({_service_state()[1] or 'it has ended at once'})")
 
 
-def _run_system_command(*command: str) -> None:
+def _check_node(settings: Settings, config: "ServerConfig") -> str:
+    """Ask the started node and the others.  Raise an error if it cannot work; return why it may not serve programs yet."""
+    from coord_core.cli.own_node import url_from_files, with_secret
+    from coord_core.cli.target import ask_addresses
+    from coord_core.config.derived import Derived
+
+    url = with_secret(url_from_files(config), Derived(config.secrets()[0])) if config.has_secret else url_from_files(config)
+    url = replace(url, addresses=tuple(dict.fromkeys((config.advertise or config.listen, *url.addresses))))
+    deadline = time.monotonic() + _SETTLE_S
+    while True:
+        own, *others = ask_addresses(settings, url).nodes
+        if (own.status is not None and own.status.leader) or time.monotonic() >= deadline:
+            break
+        time.sleep(_SETTLE_S / 10)
+    is_active, doing = _service_state()
+    if not is_active:
+        raise _not_working(f"it has stopped ({doing})")
+    if (status := own.status) is not None:
+        if status.disk in ("low", "full"):
+            raise _not_working(f"the disk of {config.data_dir} has too little free space")
+        if status.node != config.name:
+            raise _not_working(f"node {status.node} answers at its address, {own.address}")
+        if status.engine and status.leader not in ("", *url.addresses):
+            others += ask_addresses(settings, replace(url, addresses=(status.leader,))).nodes
+        for other in others:
+            if other.status is not None and other.status.cluster_id not in ("", status.cluster_id):
+                raise _not_working(f"{config.data_dir or 'its database'} has another cluster than the node at {other.address}")
+            if _is_refusal(other) and (len(status.members) == 1 or (status.engine and status.unreached)):
+                raise _not_working(f"it does not fit the other nodes ({other.error})")
+    if status is None and doing.startswith(("leads", "follows", "stands by")):
+        # This is no error: behind NAT, a machine may be unable to reach its own address.
+        return f"warning: check that programs reach the node, because this command cannot: {own.error}"
+    return "" if status and status.leader else f"it serves no programs yet, and waits for the other nodes ({doing})"
+
+
+def _is_refusal(report: "NodeReport") -> bool:
+    return report.error is not None and (isinstance(report.error, AuthenticationFailed) or "certificate" in report.error.details)
+
+
+def _service_state() -> tuple[bool, str]:
+    """Return whether the service runs, and the node's last status line."""
+    lines = _run_system_command("systemctl", "show", "--property=ActiveState,StatusText", "coord").splitlines()
+    found = dict(line.partition("=")[::2] for line in lines)
+    return found.get("ActiveState") == "active", found.get("StatusText", "")
+
+
+def _not_working(why: str) -> CommandFailed:
+    advice = "`journalctl -u coord` has its log.  To correct a setting, run this command again with --force"
+    return CommandFailed(Exit.FAILED, f"the service coord is installed, but its node does not work: {why}.  {advice}")
+
+
+def _run_system_command(*command: str) -> str:
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
     if done.returncode:
         raise CommandFailed(Exit.FAILED, f"`{' '.join(command)}` has failed: {done.stdout.strip()}")
+    return done.stdout

@@ -6,6 +6,7 @@ import os
 import pwd
 import socket
 import ssl
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -51,7 +52,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, 
     monkeypatch.setattr(install, "USER", pwd.getpwuid(os.getuid()).pw_name)
     monkeypatch.setattr(install, "_check_machine", lambda: None)
     monkeypatch.setattr(install, "_run_system_command", lambda *command: ran.append(command))
-    monkeypatch.setattr(install, "_restart_service", lambda _: ran.append(("restart",)))
+    monkeypatch.setattr(install, "_restart_service", lambda *_: ran.append(("restart",)))
+    monkeypatch.setattr(install, "_check_node", lambda *_: "")
     monkeypatch.setattr("coord_core.cli.target.ask_addresses", lambda *_: ClusterReport(()))
     monkeypatch.setattr("sys.stdin", io.StringIO(""))
     return ran
@@ -273,12 +275,89 @@ def test_install_changes_nothing_on_error_and_overwrites_only_with_force(coord, 
     coord("install", "--nodes", "h1,h2", "--force")
     monkeypatch.setenv("COORD_SECRET", B)
     assert "secret exists with other content" in coord("install", "--nodes", "h1,h2", code=Exit.CONFLICT)
-    assert "do not have the secret of this environment" in coord("install", code=Exit.CONFLICT)
+    assert "would ignore COORD_SECRET" in coord("install", code=Exit.CONFLICT)
     (tmp_path / "etc/secret").write_bytes(b"\xff")
     assert "secret exists with other content" in coord("install", "--nodes", "h1,h2", code=Exit.CONFLICT)
     (tmp_path / "etc/secret").write_text(A)
     config = load_config(tmp_path / "etc/coord.toml")
     assert (config.secrets(), config.nodes) == ((A,), ("h1", "h2"))
+
+
+@pytest.fixture
+def installed(coord, machine, monkeypatch) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(A))
+    coord("install", "--nodes", "h1")
+    machine.clear()
+
+
+@pytest.fixture(params=["pipe", "socket", "file"])
+def stdin(request, monkeypatch):
+    """Puts text on stdin, and returns its descriptor."""
+
+    def feed(text: str) -> int:
+        if request.param == "file":
+            writing, reading = os.open("in", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), os.open("in", os.O_RDONLY)
+        else:
+            reading, writing = os.pipe() if request.param == "pipe" else [each.detach() for each in socket.socketpair()]
+        os.write(writing, text.encode())
+        os.close(writing)
+        monkeypatch.setattr("sys.stdin", files.enter_context(os.fdopen(reading)))
+        return reading
+
+    with ExitStack() as files:
+        yield feed
+
+
+@pytest.mark.parametrize("line", ["", "--force", "--nodes h1", "--config etc/coord.toml", "--nodes h1 --insecure --force"])
+def test_install_refuses_a_secret_on_stdin_that_the_node_would_not_get(coord, machine, installed, stdin, line) -> None:
+    for text in (B, f"# new\nCOORD_SECRET={B}\n", A[:-1], A[3:]):
+        stdin(text)
+        assert "the secret on stdin" in coord("install", *line.split(), code=Exit.CONFLICT)
+    assert not machine
+
+
+def test_install_accepts_the_same_secret_again_and_keeps_the_comments_of_its_file(coord, installed, stdin) -> None:
+    Path("etc/secret").write_text(text := f"\ufeff# from May\n{A}\n")
+    stdin(A)
+    coord("install", "--nodes", "h1")
+    assert Path("etc/secret").read_text() == text
+    stdin(B)
+    coord("install", "--nodes", "h1", "--force")
+    assert Path("etc/secret").read_text() == f"{B}\n"
+
+
+def test_install_leaves_the_rest_of_a_script_on_stdin(coord, installed, stdin) -> None:
+    """As with `ssh h1 bash < script`."""
+    descriptor = stdin("coord status\n")
+    coord("install")
+    assert os.read(descriptor, 100) == b"coord status\n"
+
+
+@pytest.mark.parametrize("words", [(), ("--config", "etc/coord.toml")])
+@pytest.mark.parametrize("setting", ["HTTP=:7480", "DATA_DIR=/srv", "REPLACE=1", "RAFT__TICK=soon", "SECRET=x", "SECRET_FILE=x"])
+def test_install_refuses_a_variable_that_the_node_would_not_get(coord, machine, installed, monkeypatch, words, setting) -> None:
+    name, value = f"COORD_{setting}".split("=")
+    monkeypatch.setenv(name, value)
+    assert f"would ignore {name}" in coord("install", *words, code=Exit.CONFLICT)
+    assert not machine
+
+
+def test_install_accepts_variables_that_agree_with_the_file(coord, installed, monkeypatch) -> None:
+    for name, value in {"SECRET": A, "NODES": "h1", "URL": URL, "TOKEN_FILE": "mine", "RAFT__TICK": "0.05s"}.items():
+        monkeypatch.setenv(f"COORD_{name}", value)
+    coord("install", "--config", "etc/coord.toml")
+
+
+def test_install_does_not_drop_the_only_token_file(coord, monkeypatch) -> None:
+    words = ("install", "--nodes", "h1", "--insecure")
+    assert "token_file" in coord("--token-file", "token", *words, code=Exit.USAGE)
+    monkeypatch.setenv("COORD_TOKEN_FILE", "token")
+    assert "token_file" in coord(*words, code=Exit.USAGE)
+
+
+def test_install_refuses_a_file_with_relative_paths(coord) -> None:
+    Path("own.toml").write_text('name = "n1"\ndata_dir = "data"\n')
+    assert "data_dir must be an absolute path" in coord("install", "--config", "own.toml", code=Exit.USAGE)
 
 
 def test_unit_exposes_only_the_needed_parts_of_a_home_directory(coord, monkeypatch: pytest.MonkeyPatch) -> None:
