@@ -198,6 +198,6 @@ class Administrator:
 
     def back_up(self) -> None:
         self.do("n2", "install -d -o coord -m 700 /var/backups/coord")
-        saving = "/opt/coord/bin/coord backup save --from /var/lib/coord --to /var/backups/coord/monday.backup"
+        saving = "/opt/coord/bin/coord backup save --to /var/backups/coord/monday.backup"
         self.do("n2", f"sudo -u coord {saving}")
         self.do("n2", "coord backup verify /var/backups/coord/*.backup")

@@ -55,11 +55,13 @@ def shell(script: str, directory: Path) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_nightly_backup_script_deletes_old_backups_only_after_it_has_saved_one(tmp_path: Path):
-    (script,) = re.findall(r"```sh\n(#!/bin/sh\n.*?)```", (ROOT / "docs/maintenance.md").read_text(), re.DOTALL)
-    for there, here in {"/var/backups/coord": tmp_path, "/var/lib/coord": tmp_path / "n1", "/opt/coord": sys.prefix}.items():
+def test_nightly_backup_deletes_old_backups_only_after_it_has_saved_one(tmp_path: Path):
+    commands = re.findall(r"^ExecStart=(.*)$", (ROOT / "deploy/systemd/coord-backup.service").read_text(), re.MULTILINE)
+    (tmp_path / "coord.toml").write_text(f'name = "n1"\ndata_dir = "{tmp_path}/n1"\n')
+    script = "\n".join(["export COORD_CONFIG=coord.toml", *commands]).replace("%%", "%").replace("$$", "$")
+    for there, here in {"/var/backups/coord": tmp_path, "/opt/coord": sys.prefix}.items():
         script = script.replace(there, str(here))
-    old, recent = tmp_path / "old.backup", tmp_path / "recent.backup"
+    old, recent = tmp_path / "2020-01-01-030000.backup", tmp_path / "2020-01-04-030000.backup"
     for file, days in ((old, 16), (recent, 13)):
         file.touch()
         os.utime(file, (time.time() - days * 86400,) * 2)
@@ -69,7 +71,7 @@ def test_nightly_backup_script_deletes_old_backups_only_after_it_has_saved_one(t
 
     with production_node(tmp_path):
         done = shell(script, tmp_path)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")  # cron mails any output
+    assert done.returncode == 0, done.stderr
     assert (old.exists(), recent.exists()) == (False, True)
     (saved,) = {*tmp_path.glob("*.backup")} - {recent}
     assert coord("backup", "verify", str(saved)).returncode == 0

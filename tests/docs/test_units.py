@@ -25,6 +25,12 @@ def test_systemd_accepts_the_unit_of_a_node(tmp_path: Path) -> None:
     verify("coord.service", unit_text(ServerConfig(data_dir=Path("/srv/100% coord")), Path("/home/a b/coord.toml")), tmp_path)
 
 
+@pytest.mark.parametrize("file", sorted((ROOT / "deploy/systemd").iterdir()), ids=lambda file: file.name)
+def test_systemd_accepts_the_units_of_the_console_and_the_backup(file: Path, tmp_path: Path) -> None:
+    (tmp_path / "coord-backup.service").write_text("[Service]\nExecStart=/bin/true\n")
+    verify(file.name, file.read_text(), tmp_path)
+
+
 def verify(name: str, text: str, tmp_path: Path) -> None:
     unit = tmp_path / name
     # Replace the program, which need not be installed here.
