@@ -340,7 +340,9 @@ def _check_node(settings: Settings, config: "ServerConfig") -> str:
         for other in others:
             if other.status is not None and other.status.cluster_id not in ("", status.cluster_id):
                 raise _not_working(f"{config.data_dir or 'its database'} has another cluster than the node at {other.address}")
-            if _is_refusal(other) and (len(status.members) == 1 or (status.engine and status.unreached)):
+            is_needed = len(status.members) == 1 or (status.engine and other.address == status.leader)
+            # Of several secrets, the other node may have only one that was not tried.
+            if is_needed and _is_refusal(other) and len(config.secrets()) <= 1:
                 raise _not_working(f"it does not fit the other nodes ({other.error})")
     if status is None and doing.startswith(("leads", "follows", "stands by")):
         # This is no error: behind NAT, a machine may be unable to reach its own address.
