@@ -169,8 +169,10 @@ def with_all_nodes(settings: Settings, url: ClientUrl) -> ClientUrl:
     elif not any(each.leader for each in cluster.answered):
         settings.note("coord: warning: the URL may lack nodes, because those that answer know no leader")
     elif gone := [each for each in kept if each not in members + answering]:
-        settings.note(f"coord: the URL leaves out {', '.join(gone)}, where the cluster has no node")
-        kept = [each for each in kept if each not in gone]
+        # If the cluster has fewer nodes than the URL, the others may have yet to join, as after a restore.
+        are_replaced = len(members) >= len(kept)
+        settings.note(f"coord: the URL {'leaves out' if are_replaced else 'has'} {', '.join(gone)}, where the cluster has no node")
+        kept = [each for each in kept if not (are_replaced and each in gone)]
     return replace(url, addresses=tuple(dict.fromkeys(kept if is_complete else kept + members)))
 
 

@@ -97,6 +97,13 @@ async def test_url_keeps_a_member_that_is_down_and_loses_an_address_of_no_member
     assert silent in capsys.readouterr().err
 
 
+async def test_url_keeps_nodes_that_have_yet_to_join(nodes, silent, capsys):
+    """As after a restore."""
+    (node,) = await nodes.cluster("n1", secret=(SECRET,))
+    assert await completed(url_of(silent, node.client_address)) == url_of(silent, node.client_address)
+    assert silent in capsys.readouterr().err
+
+
 async def test_url_keeps_other_names_of_the_nodes(nodes):
     addresses = await start(nodes)
     names = [each.replace("127.0.0.1", "localhost") for each in addresses]
