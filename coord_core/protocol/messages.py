@@ -418,8 +418,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     expired_sessions: tuple[ExpiredSession, ...] = ()
     #: The wrong settings that this node has found in the shared database.
     database_problems: tuple[DatabaseProblem, ...] = ()
-    #: The access tokens, if the client has requested them and has full rights.
-    access: AccessPage | None = None
+    # The access tokens, if `coord access` has requested them and has full rights.  They are no part of the public interface.
+    _access: AccessPage | None = None
 
     @property
     def votes(self) -> bool:

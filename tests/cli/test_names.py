@@ -70,7 +70,7 @@ OTHERS = {
     ),
     *("parking call-next", "parking drop", "recover", "server", "sessions kill", "status", "tls client", "tls init", "tls node"),
     *("init", "install", "tls ca", "url"),
-    *("tokens add", "tokens ls", "tokens revoke"),
+    *("access add", "access import", "access ls", "access revoke", "tokens add", "tokens ls", "tokens revoke"),
     *("topic create", "topic delete", "topic publish", "topic seek", "topic subscribe"),
 }
 

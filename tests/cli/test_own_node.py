@@ -1,13 +1,9 @@
 """Commands on a node use its settings, and the URLs that they print have all nodes and the namespace."""
 
 import asyncio
-import io
 import json
-import os
-from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -15,33 +11,18 @@ import pytest
 from coord_core.cli import own_node, target
 from coord_core.cli.authority import Authority
 from coord_core.cli.exits import Exit
-from coord_core.cli.main import run
 from coord_core.cli.settings import Settings
 from coord_core.client.url import ClientUrl, parse_url
 from coord_core.config import TlsConfig
 from coord_core.config.derived import Derived
 from coord_core.config.secret import new_secret
 from coord_core.server.ports import reserve
-from tests.simulator.disks.shared_memory import SharedMemory
-from tests.support.servers import TIMEOUT_S, Nodes
+from tests.cli.on_a_node import configure, coord, run_here
+from tests.support.servers import TIMEOUT_S
+
+pytestmark = pytest.mark.usefixtures("machine")
 
 SECRET = new_secret()
-
-
-@pytest.fixture(autouse=True)
-def machine(tmp_path, monkeypatch):
-    for name in [name for name in os.environ if name.startswith("COORD_")]:
-        monkeypatch.delenv(name)
-    monkeypatch.setattr(own_node, "CONFIG_FILE", tmp_path / "coord.toml")
-    monkeypatch.setattr(target, "ASK_S", TIMEOUT_S)
-    monkeypatch.setattr("coord_core.cli.logs._configure_logging", Mock())
-
-
-@pytest.fixture
-async def nodes(request, tmp_path):
-    nodes = Nodes(tmp_path, engine=SharedMemory() if getattr(request, "param", "") == "database" else None)
-    yield nodes
-    await nodes.stop_all()
 
 
 @pytest.fixture
@@ -49,21 +30,6 @@ def silent():
     """An address at which nothing answers."""
     with reserve("127.0.0.1") as port:
         yield f"127.0.0.1:{port.getsockname()[1]}"
-
-
-def configure(**settings):
-    own_node.CONFIG_FILE.write_text("".join(f'{key.replace("__", ".")} = "{value}"\n' for key, value in settings.items()))
-
-
-def run_here(*words, code=0):
-    with redirect_stdout(io.StringIO()) as out, redirect_stderr(io.StringIO()) as err:
-        found = run(["--timeout", f"{TIMEOUT_S}s", *map(str, words)])
-    assert found == code, err.getvalue()
-    return SimpleNamespace(stdout=out.getvalue(), stderr=err.getvalue())
-
-
-async def coord(*words, code=0):
-    return await asyncio.to_thread(run_here, *words, code=code)
 
 
 async def start(nodes):

@@ -1,5 +1,6 @@
 """`coord init`: makes the secret of a new cluster, and the URL for its programs."""
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -31,7 +32,8 @@ def init(settings: Settings, nodes: tuple[str, ...]) -> None:
     The command writes no file and needs no node, so it can run anywhere.  Give the secret only to the nodes, with `coord install`
     or `coord server`.  The URL has a token that gives access to everything: keep it like a password, too.
 
-    The URL has the namespace of --namespace or COORD_URL.  If NODES belong to the cluster in use, it also has its other nodes.
+    The URL has the namespace of --namespace or COORD_URL.  If NODES belong to the cluster in use, it also has its other nodes,
+    and the command lists the access tokens that stay valid with the new secret.
     """
     from coord_core.cli.own_node import with_secret
     from coord_core.cli.target import format_url
@@ -67,8 +69,19 @@ def _complete_url(settings: Settings, addresses: tuple[str, ...]) -> "ClientUrl"
         present = target_of(settings).url if settings.url or own_config_file() else ClientUrl(())
         if known := tuple(each for each in addresses if each in present.addresses):
             addresses = tuple(dict.fromkeys(addresses + with_all_nodes(settings, replace(present, addresses=known)).addresses))
+            _list_stored_tokens(settings)
             if not namespace and not settings.url:
                 settings.note("coord: the new URL has no namespace.  If your programs use one, run `coord --namespace NAME init`")
     except (CoordError, click.UsageError) as error:
         settings.note(f"coord: warning: the new URL may lack the nodes and the namespace in use: {error.message}")
     return ClientUrl(addresses, f"/{namespace.strip('/')}".rstrip("/"))
+
+
+def _list_stored_tokens(settings: Settings) -> None:
+    """A secret is often changed because its URL has leaked, and a thief may have added an access token."""
+    from coord_core.access.entries import to_review
+    from coord_core.cli.commands.access import stored_in_cluster
+
+    with suppress(CoordError):  # the nodes list them, too, when they drop the old secret
+        for line in to_review(stored_in_cluster(settings).values(), "coord: these access tokens stay valid with a new secret"):
+            settings.note(line)

@@ -1,1 +1,4 @@
-"""Queries and commands for operators: `status`, `listing`, `airflow_claims`; `oneshot` changes the cluster without a session."""
+"""Queries and commands for operators.
+
+`status`, `listing`, `access` and `airflow_claims` ask the cluster.  `oneshot` changes it without a session.
+"""

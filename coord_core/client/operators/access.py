@@ -91,7 +91,7 @@ async def _ask(url: ClientUrl, first: str, timeout_s: float) -> ClusterReport:
 
 
 def _pages(cluster: ClusterReport) -> dict[str, AccessPage]:
-    return {status.node: status.access for status in cluster.answered if status.access is not None}
+    return {status.node: status._access for status in cluster.answered if status._access is not None}
 
 
 def _check_answers(cluster: ClusterReport) -> None:

@@ -284,7 +284,7 @@ class ClientConnection:
         # The list of access tokens is large, too.
         if (first := asked[0].access_from) is not None and rights.are_full:
             self.counts_as_use = False
-            answers[0] = msgspec.structs.replace(answers[0], access=self._clients.access_page(first))
+            answers[0] = msgspec.structs.replace(answers[0], _access=self._clients.access_page(first))
         self._write(answers)
 
     # --- responses ----------------------------------------------------------------------------------------------------------------

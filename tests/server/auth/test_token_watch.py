@@ -107,8 +107,8 @@ async def test_only_an_administrator_gets_the_list_and_it_has_no_hashes(cluster)
     anna = await RawClient.connect_and_greet(cluster.leader.client_address, token=ANNA)
     for client in (anna, cluster.admin):
         client.send_message(GetStatus(1, access_from=""))
-    assert (await anna.next_message()).access is None
-    page = (await cluster.admin.next_message()).access
+    assert (await anna.next_message())._access is None
+    page = (await cluster.admin.next_message())._access
     assert [(row.entry.name, row.connections) for row in page.rows] == [("anna", (1,)), ("cluster", (0,))]
     assert hash_of(ANNA) not in repr(page)
 
