@@ -47,10 +47,12 @@ def recover(settings: Settings, source: Path | str, target: Path | str | None, n
     \b
     - never start a node on its old directory again;
     - let the other nodes join on empty directories;
-    - restart all programs that were connected to the old cluster.
+    - restart all programs that were connected to the old cluster;
+    - revoke the listed access tokens that must no longer work.
 
     New fencing tokens are greater than all earlier ones, if this machine's clock is correct.
     """
+    from coord_core.access.entries import to_review
     from coord_core.cli.own_node import own_config
     from coord_core.server.recovery.recovery import recover as recover_cluster
 
@@ -58,6 +60,8 @@ def recover(settings: Settings, source: Path | str, target: Path | str | None, n
     if (config := own_config()) and config.data_dir and isinstance(target, Path) and config.data_dir.resolve() == target.resolve():
         own_name = config.name
     found = recover_cluster(source, target, name=name or own_name)
+    for line in to_review(found.access, "these access tokens are valid in the new cluster, even if you have revoked them since"):
+        settings.note(line)
     if settings.output in ("json", "jsonl"):
         write_json(
             {
