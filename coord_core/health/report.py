@@ -116,6 +116,12 @@ def own_address(status: NodeStatus) -> str:
     return status.client_address or next((member.client_address for member in status.members if member.name == status.node), "")
 
 
+def is_tunnelled(report: ClusterReport) -> bool:
+    """Return whether only one node has answered, and not at its own address: as through a tunnel or a load balancer."""
+    answers = [(each.address, each.status) for each in report.nodes if each.status is not None]
+    return len(answers) == 1 and all(address != own_address(status) for address, status in answers)
+
+
 def is_same_process(one: NodeStatus, other: NodeStatus) -> bool:
     """Return whether two answers come from one node, and not from a node and its copy.  Nodes on a database have no copies."""
     if (one.cluster_id, one.node) != (other.cluster_id, other.node):

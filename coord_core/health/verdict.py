@@ -6,6 +6,9 @@ of a cluster then shows it, too.
 
 The report may have the responses of all nodes, or only the status of the node that runs the checks.  So each check uses what the
 nodes report about themselves, and for nodes that were not queried, what the others report about them.
+
+That this machine cannot reach a node does not prove that it is down, so the leader's word counts more.  And nothing proves that a
+majority is lost for good: it may work on behind a partition.  So no finding advises to restore the cluster.
 """
 
 import time
@@ -14,7 +17,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 from functools import cached_property
 
-from coord_core.health.report import ClusterReport, NodeReport
+from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
 from coord_core.protocol.members import START_EMPTY
 from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
@@ -25,6 +28,8 @@ CONNECTIONS_SHARE = 0.9
 CERTIFICATE_DAYS = 30
 #: A member that is unreachable for longer than this may never come back.
 AWAY_MS_MAX = 24 * 3600 * 1000
+#: Clocks of nodes that differ by more than this are reported.  The nodes answer at different times, so it must be generous.
+CLOCKS_MS_MAX = 10 * 60 * 1000
 
 
 class Level(IntEnum):
@@ -55,6 +60,7 @@ class FindingKind(StrEnum):
     COPY = "copy_of_node"
     DOWN = "node_down"
     UNREACHED = "node_unreached"
+    UNREACHABLE_HERE = "unreachable_here"
     DISK_HANGS = "disk_hangs"
     DISK_SLOW = "disk_slow"
     DISK_LOW = "disk_low"
@@ -67,6 +73,7 @@ class FindingKind(StrEnum):
     STATE_REPLACED = "state_replaced"
     LOST_ENTRIES = "lost_entries"
     CERTIFICATE = "certificate_expires"
+    CLOCKS = "different_clocks"
     CONNECTIONS = "many_connections"
     ACCESS_FILES = "different_access_files"
     UNUSED_FILES = "unused_files"
@@ -167,17 +174,46 @@ class _ClusterSummary:
         self.leader = report.leader
 
     @cached_property
-    def down(self) -> Mapping[str, str]:
-        """By name: the members that do not answer, with the reason."""
+    def silent(self) -> Mapping[str, str]:
+        """By name: the members that do not answer here, with the reason."""
         up = {status.node for status in self.answered}
         asked = {report.address: why_down(report, self.report) for report in self.report.nodes}
         said = {name: why for status in self.answered for name, why in status.unreached.items()}
         found = {}
         for member in self.report.members:
-            why = asked.get(member.client_address, said.get(member.name, ""))
+            why = asked.get(member.client_address) or said.get(member.name, "")
             if member.name not in up and why:
                 found[member.name] = without_address(why, member.client_address, member.peer_address)
         return found
+
+    @cached_property
+    def witness(self) -> NodeStatus | None:
+        """The node whose word about the others counts: the leader, or else a node that reaches one."""
+        names = {member.client_address: member.name for member in self.report.members}
+        following = (status for status in self.answered if status.leader and names.get(status.leader) not in status.unreached)
+        return self.leader or next(following, None)
+
+    @cached_property
+    def vouched_for(self) -> frozenset[str]:
+        """The names of the members that the witness is in contact with."""
+        if (witness := self.witness) is None:
+            return frozenset()
+        names = (member.name for member in self.report.members) if witness.heard is None else witness.heard
+        return frozenset(names).difference(witness.unreached)
+
+    @cached_property
+    def down(self) -> Mapping[str, str]:
+        """`silent`, without the members that run, and to which only this machine cannot connect."""
+        closed = {each.address for each in self.report.nodes if each.error is not None and each.error.details.get("unconnected")}
+        running = {each.name for each in self.report.members if each.client_address in closed} & self.vouched_for
+        return {name: why for name, why in self.silent.items() if name not in running}
+
+    @cached_property
+    def lacks_quorum(self) -> bool:
+        """A leader steps down soon after it has lost its quorum, so a node that reaches one shows that there is a quorum."""
+        if self.witness is not self.leader:
+            return False
+        return sum(name not in self.down or name in self.vouched_for for name in self.report.voters) < self.majority
 
     @cached_property
     def unusable(self) -> list[str]:
@@ -237,17 +273,16 @@ def _check_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         what = f"this URL works with only {len(voters) - len(down)} of {len(voters)} nodes, so programs with it may get no lock"
         to_do = f"Give {' and '.join(facts.unusable)} the secret, the tokens or the certificates that the other nodes have"
         yield Finding(what, to_do, kind=FindingKind.NO_QUORUM)
-    elif len(voters) - len(down) < facts.majority:
+    elif facts.lacks_quorum:
         yield Finding(
-            f"no quorum: {len(down)} of {len(voters)} nodes are down, so nobody can get a lock, and programs lose what they hold "
-            "when their lease ends",
-            f"Start {' or '.join(down)} again.  If the data of a majority is lost for good, make a new cluster with "
-            "`coord recover`",
+            f"no quorum: {len(down)} of {len(voters)} nodes are down or cut off, so nobody can get a lock here, and programs lose "
+            "what they hold when their lease ends",
+            f"Start {' or '.join(down)} again.  If they run, check the network: they may go on working behind a partition.  "
+            "docs/failures.md says what to do if their data is lost",
             kind=FindingKind.NO_QUORUM,
         )
     elif (leader := _unreachable_leader_name(facts)) and not _has_leader(facts):
-        to_do = f"Try again in a few seconds.  If it stays so, check the network between this machine and {leader}"
-        yield Finding(f"{leader} leads, and does not answer here, so nobody here can get a lock", to_do, kind=FindingKind.NO_LEADER)
+        yield _leader_unreachable(facts, leader)
     elif not _has_leader(facts):
         to_do = "Try again in a few seconds.  If it stays so, the nodes cannot reach each other: see their logs"
         yield Finding("no leader at the moment, so nobody can get a lock: the nodes elect one", to_do, kind=FindingKind.NO_LEADER)
@@ -255,6 +290,15 @@ def _check_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         yield _leader_not_ready(facts.leader)
     elif facts.leader is not None and facts.leader.refuses:
         yield Finding(f"new commands are refused: {facts.leader.refuses}", kind=FindingKind.REFUSES)
+
+
+def _leader_unreachable(facts: _ClusterSummary, name: str) -> Finding:
+    to_do = f"Try again in a few seconds.  If it stays so, check the network between this machine and {name}"
+    if name in facts.unusable:
+        to_do = f"Correct {name}, as another finding says, or stop it: then another node takes over"
+    elif is_tunnelled(facts.report):
+        to_do = f"Let your tunnel or load balancer lead to {name}"
+    return Finding(f"{name} leads, and does not answer here, so nobody here can get a lock", to_do, kind=FindingKind.NO_LEADER)
 
 
 def _leader_not_ready(leader: NodeStatus) -> Finding:
@@ -270,6 +314,8 @@ def _check_database_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         what = f"{facts.engine} does not answer, so nobody can get a lock"
         to_do = f"Check {facts.engine}, and the network between it and the nodes.  The cluster continues when it answers"
         yield Finding(what, to_do, kind=FindingKind.NO_DATABASE)
+    elif (leader := _unreachable_leader_name(facts)) and leader not in facts.down and not _has_leader(facts):
+        yield _leader_unreachable(facts, leader)
     elif not _has_leader(facts):
         to_do = f"Try again in a few seconds.  If it stays so, see the logs of the nodes, and check {facts.engine}"
         yield Finding("no leader at the moment, so nobody can get a lock: a node takes over", to_do, kind=FindingKind.NO_LEADER)
@@ -301,7 +347,7 @@ def database_finding(problem: DatabaseProblem, *, is_in_force: bool = False, nod
 def _unreachable_leader_name(facts: _ClusterSummary) -> str:
     """Return the name of the leader if all nodes that answer name the same one, and it does not answer; otherwise nothing."""
     named = {status.leader for status in facts.answered}
-    return next((each.name for each in facts.report.members if {each.client_address} == named and each.name in facts.down), "")
+    return next((each.name for each in facts.report.members if {each.client_address} == named and each.name in facts.silent), "")
 
 
 def _has_leader(facts: _ClusterSummary) -> bool:
@@ -393,14 +439,14 @@ def _check_access_files(facts: _ClusterSummary) -> Iterator[Finding]:
         yield Finding(
             "it has no access file, but other nodes have one",
             "Set access_file and restart the node",
-            NOTICE,
+            WARNING,
             FindingKind.ACCESS_FILES,
             name,
         )
     if len(using) > 1:
         groups = "; ".join(" and ".join(names) for names in using.values())
         what = f"the nodes have different access files ({groups}), so a token that was revoked may still work"
-        yield Finding(what, "Copy the newest one to all nodes", NOTICE, FindingKind.ACCESS_FILES)
+        yield Finding(what, "Copy the newest one to all nodes", WARNING, FindingKind.ACCESS_FILES)
 
 
 def _check_old_releases(facts: _ClusterSummary) -> Iterator[Finding]:
@@ -459,6 +505,17 @@ def _check_nodes_down(facts: _ClusterSummary) -> Iterator[Finding]:
             # listed as members.  Otherwise, the address in the URL is wrong.
             what = f"no node answers there: {why}" if facts.engine else f"{why}; {NO_MEMBER}"
             yield Finding(what, "", WARNING if facts.engine else NOTICE, FindingKind.DOWN, report.address)
+
+
+def _check_routes(facts: _ClusterSummary) -> Iterator[Finding]:
+    """Yield the members that run, but to which this machine cannot connect."""
+    level, to_do = WARNING, "Programs on this machine need it when it leads: `coord doctor` finds out what is in the way"
+    if is_tunnelled(facts.report):
+        level, to_do = NOTICE, "That is normal through a tunnel or a load balancer, which must follow the leader"
+    for member in facts.report.members:
+        if (why := facts.silent.get(member.name)) and member.name not in facts.down:
+            what = f"it is connected to the cluster, but this machine cannot reach it at {member.client_address}: {why}"
+            yield Finding(what, to_do, level, FindingKind.UNREACHABLE_HERE, member.name)
 
 
 def why_down(report: NodeReport, cluster: ClusterReport) -> str:
@@ -606,13 +663,24 @@ def _check_certificates(facts: _ClusterSummary) -> Iterator[Finding]:
             yield Finding(f"its certificate expires on {day}", "Install a new one", NOTICE, FindingKind.CERTIFICATE, status.node)
 
 
+def _check_clocks(facts: _ClusterSummary) -> Iterator[Finding]:
+    """Yield a warning if the nodes' clocks differ widely."""
+    clocks = sorted((status.clock_ms, status.node) for status in facts.answered if status.clock_ms >= 0)
+    if clocks and (ms := clocks[-1][0] - clocks[0][0]) > CLOCKS_MS_MAX:
+        what = (
+            f"the clock of {clocks[-1][1]} is {show_duration(ms // 1000)} ahead of that of {clocks[0][1]}, so access tokens and "
+            "certificates expire at the wrong time"
+        )
+        yield Finding(what, "Let all machines set their clocks by NTP", WARNING, FindingKind.CLOCKS)
+
+
 def _check_unloaded_files(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield nodes that keep using old access tokens or certificates, because the new files are damaged."""
     for status in facts.answered:
         if status.unused_files:
             what = f"it goes on with its old tokens or certificates, because changed files cannot be used: {status.unused_files}"
             to_do = "Correct the files.  Until then, a revoked token may still work, and the node may not start again"
-            yield Finding(what, to_do, NOTICE, FindingKind.UNUSED_FILES, status.node)
+            yield Finding(what, to_do, WARNING, FindingKind.UNUSED_FILES, status.node)
 
 
 def _check_connections(facts: _ClusterSummary) -> Iterator[Finding]:
@@ -632,6 +700,7 @@ _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_foreign_nodes,
     _check_node_copies,
     _check_nodes_down,
+    _check_routes,
     _check_unreachable_peers,
     _check_disks,
     _check_slow_disks,
@@ -640,6 +709,7 @@ _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_fault_tolerance,
     _check_long_outages,
     _check_certificates,
+    _check_clocks,
     _check_unloaded_files,
     _check_connections,
     _check_old_releases,

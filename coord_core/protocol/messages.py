@@ -418,6 +418,9 @@ class NodeStatus(_Message, frozen=True, tag=24):
     expired_sessions: tuple[ExpiredSession, ...] = ()
     #: The wrong settings that this node has found in the shared database.
     database_problems: tuple[DatabaseProblem, ...] = ()
+    #: From a leader: the names of the other members that have answered it lately, or that stand by.  None: the node does not lead,
+    #: or runs an earlier release.
+    heard: tuple[str, ...] | None = None
     # The access tokens, if `coord access` has requested them and has full rights.  They are no part of the public interface.
     _access: AccessPage | None = None
 

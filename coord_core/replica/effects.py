@@ -101,6 +101,8 @@ class ReplicaStatus:
     slow_disks: Mapping[NodeId, int] = field(default_factory=dict)
     #: On a leader: the nodes that need a snapshot, because the leader's log no longer has the entries that they lack.
     copying: tuple[NodeId, ...] = ()
+    #: On a leader: the nodes that have answered it within an election timeout or two.
+    heard: tuple[NodeId, ...] = ()
     #: Whether this node is receiving a snapshot from its leader.
     is_copying: bool = False
     #: Whether this node rejects its leader's entries, because the leader's log contradicts entries that this node has committed.

@@ -260,6 +260,7 @@ class Replica:
             low_disks=tuple(filter(self._health.is_low, self._membership.members)),
             slow_disks=self._health.slow_disks(),
             copying=tuple(peer.node_id for peer in self._raft.progress() if peer.state is ProgressState.SNAPSHOT),
+            heard=tuple(peer.node_id for peer in self._raft.progress() if peer.is_active and peer.node_id != self._raft.node_id),
             is_copying=self._snapshots.is_receiving,
             contradicts_leader=self._raft.forgotten is not None,
             machine_version=self.machine.version,

@@ -291,6 +291,7 @@ class MemberNode:
             low_disks=names_of(known.low_disks),
             slow_disks={each.name: known.slow_disks[each.node_id] for each in known.members if each.node_id in known.slow_disks},
             copying=names_of(known.copying),
+            heard=names_of(known.heard) if known.role == "leader" else None,
             lag=lag_of(known),
             lost=known.lost,
             process_id=self._identity.process_id,

@@ -1,9 +1,11 @@
 """Health findings, from the responses of all nodes or of a single one."""
 
+from itertools import product
+
 import msgspec
 import pytest
 
-from coord_core.errors import AuthenticationFailed
+from coord_core.errors import AuthenticationFailed, Unavailable
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
 from coord_core.health.verdict import ERROR, NO_MEMBER, NOTICE, WARNING, FindingKind, Verdict, judge, judge_own
@@ -39,8 +41,8 @@ def test_a_node_of_another_cluster_counts_as_down() -> None:
     assert "--join ADDRESS --replace, without --init" in text
 
 
-def test_lost_quorum_report_mentions_recovery_as_the_last_resort() -> None:
-    """Restarting the nodes comes first.  A node's own verdict equals that of a client that has queried all nodes."""
+def test_lost_quorum_report_advises_a_restart_and_no_recovery() -> None:
+    """The others may work on behind a partition.  A node's own verdict equals that of a client that has queried all nodes."""
     unreached = {name: f"{name}:7400 cannot be reached: Connection refused" for name in ("n2", "n3")}
     for found in (
         verdict(node_report("n1", role="candidate", leader=""), unreachable_report("n2"), unreachable_report("n3")),
@@ -48,8 +50,9 @@ def test_lost_quorum_report_mentions_recovery_as_the_last_resort() -> None:
     ):
         (error,) = found.errors
         assert error.kind is FindingKind.NO_QUORUM
-        assert "2 of 3 nodes are down, so nobody can get a lock, and programs lose what they hold" in error.what
-        assert error.to_do.index("Start n2 or n3 again") < error.to_do.index("coord recover")
+        assert "2 of 3 nodes are down or cut off, so nobody can get a lock here, and programs lose what they hold" in error.what
+        assert error.to_do.startswith("Start n2 or n3 again")
+        assert "coord recover" not in error.text
         assert found.tolerates == 0
         assert [each.what for each in found.of_kind(FindingKind.DOWN)] == [
             "it does not answer at n2:7400: Connection refused",
@@ -62,6 +65,61 @@ def test_leader_unreachable_only_from_the_checking_host_is_reported() -> None:
     (error,) = verdict(unreachable_report("n1"), node_report("n2", leader="n1:7400"), node_report("n3", leader="n1:7400")).errors
     assert error.kind is FindingKind.NO_LEADER
     assert error.what.startswith("n1 leads, and does not answer here")
+
+
+@pytest.mark.parametrize("more", [{}, ON_DATABASE], ids=["disks", "database"])
+@pytest.mark.parametrize("address", ["n1:7400", "tunnel:7400"])
+def test_leader_that_answers_is_believed_about_nodes_that_this_machine_cannot_reach(address: str, more: dict) -> None:
+    """All combinations of what the leader hears, and of what this machine sees of the others."""
+    views = {
+        "answers": lambda name: node_report(name, **more),
+        "hangs": unreachable_report,
+        "closed": lambda name: NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)),
+    }
+    for heard, seen in product([(), ("n2",), ("n2", "n3"), None], product(views, repeat=2)):
+        leader = NodeReport(address, node_report("n1", heard=heard, **more).status, None)
+        found = verdict(leader, *(views[how](name) for name, how in zip(("n2", "n3"), seen, strict=True)))
+        state = dict(zip(("n2", "n3"), seen, strict=True))
+        afar = [name for name in (state if heard is None else heard) if state[name] == "closed"]
+        down = [name for name, how in state.items() if how != "answers" and name not in afar]
+        assert found.works == (bool(more) or heard != () or len(down) < 2)
+        assert found.tolerates == max(0, (2 if more else 1) - len(down))
+        assert [each.node for each in found.of_kind(FindingKind.DOWN)] == down
+        level = NOTICE if address == "tunnel:7400" and "answers" not in seen else WARNING
+        assert [(each.node, each.level) for each in found.of_kind(FindingKind.UNREACHABLE_HERE)] == [(name, level) for name in afar]
+
+
+@pytest.mark.parametrize("more", [{}, ON_DATABASE], ids=["disks", "database"])
+def test_node_that_reaches_its_leader_is_believed(more: dict) -> None:
+    closed = [NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)) for name in ("n1", "n3")]
+    (error,) = verdict(NodeReport("tunnel:7400", own("n2", **more), None), *closed).errors
+    assert error.text.endswith("so nobody here can get a lock.  Let your tunnel or load balancer lead to n1")
+
+
+def test_node_that_is_down_is_seen_if_all_nodes_advertise_a_load_balancer() -> None:
+    members = tuple(msgspec.structs.replace(each, client_address="balancer:7400") for each in MEMBERS)
+    leader = own("n1", members=members, leader="balancer:7400", heard=("n2",), unreached={"n3": "refused"})
+    found = verdict(NodeReport("balancer:7400", leader, None))
+    assert (found.works, found.tolerates, [each.node for each in found.of_kind(FindingKind.DOWN)]) == (True, 0, ["n3"])
+
+
+def test_leader_with_a_certificate_that_is_refused_should_be_corrected_or_stopped() -> None:
+    refused = NodeReport("n1:7400", None, Unavailable("certificate is not yet valid", certificate=True))
+    (error,) = verdict(refused, node_report("n2"), node_report("n3")).errors
+    assert error.to_do.startswith("Correct n1, as another finding says, or stop it")
+
+
+@pytest.mark.parametrize(("ahead_ms", "count"), [(60_000, 0), (7_200_000, 1), (-7_200_000, 1)])
+def test_clocks_that_differ_widely_are_a_warning(ahead_ms: int, count: int) -> None:
+    found = verdict(node_report("n1", clock_ms=10**12 + ahead_ms), node_report("n2", clock_ms=10**12), node_report("n3"))
+    assert [(each.kind, "2 h 0 m ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
+
+
+@pytest.mark.parametrize("fault", [{"unused_files": "secret_file is invalid"}, {"access_file": "none"}, {"access_file": "b"}])
+def test_credentials_that_can_lock_programs_out_are_a_warning(fault: dict) -> None:
+    """So `coord status --check` fails."""
+    found = verdict(node_report("n1", access_file="a"), node_report("n2", access_file="a"), node_report("n3", **fault))
+    assert [each.level for each in found.findings] == [WARNING]
 
 
 def test_nodes_without_a_leader_are_reported_as_electing_one() -> None:

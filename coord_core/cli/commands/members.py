@@ -154,7 +154,7 @@ async def _fetch_members_and_approvals(settings: Settings) -> "tuple[ClusterRepo
 
 async def _fetch_open_approvals(client: "AsyncClient", report: "ClusterReport") -> "list[Approval]":
     """Return the approved nodes that have not joined yet; none if the cluster does not answer, or this client may not know."""
-    if report.elected is not None:
+    if report.leader is not None:
         with suppress(CoordError, TimeoutError):
             async with asyncio.timeout(_APPROVALS_TIMEOUT_S):
                 return await Approvals(client, report.members).open()
@@ -204,7 +204,7 @@ async def _remove_member(settings: Settings, name: str, *, force: bool) -> list[
     async with _root_namespace_client(settings) as client:
         report = await _fetch_raft_cluster_report(client, settings)
         approvals = Approvals(client, report.members)
-        if all(member.name != name for member in report.members) and report.elected and await approvals.withdraw(name):
+        if all(member.name != name for member in report.members) and report.leader and await approvals.withdraw(name):
             return []
         await _send_admin_request(client, settings, RemoveMember(_find_node_id(report, name), force))
         try:

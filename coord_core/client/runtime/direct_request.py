@@ -47,11 +47,11 @@ async def send_direct_request(
         async with asyncio.timeout(timeout_s):
             answer = await request.ask(message, welcome_s)
     except TimeoutError:
-        raise Unavailable(f"{shown_address(address)}{request.why_silent}") from None
+        raise Unavailable(f"{shown_address(address)}{request.why_silent}", **request.error_details) from None
     except CoordError:
         raise  # re-raise the node's error unchanged, even an `InvalidRequest`, which is also a `ValueError`
     except (OSError, ValueError) as error:
-        details = {"certificate": True} if isinstance(error, ssl.SSLCertVerificationError) else {}
+        details = {"certificate": True} if isinstance(error, ssl.SSLCertVerificationError) else request.error_details
         raise Unavailable(f"{shown_address(address)}: {reason_of(error, tls)}", **details) from error
     finally:
         if request.welcomed is not None:
@@ -80,6 +80,11 @@ class DirectRequest:
     def is_accepted(self) -> bool:
         """Whether the other machine has accepted a connection."""
         return self._connection is not None
+
+    @property
+    def error_details(self) -> dict[str, bool]:
+        """If no connection was accepted, the failure may be the network's, and says nothing about the node."""
+        return {} if self.is_accepted else {"unconnected": True}
 
     async def welcome(self) -> Welcome:
         """Only greet the node, and return its answer.  Raises `OSError`, `ValueError` for an invalid host, or its refusal."""

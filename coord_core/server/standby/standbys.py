@@ -75,5 +75,6 @@ class Standbys:
     def complete(self, status: ReplicaStatus) -> ReplicaStatus:
         """Return the status with the present members, in an order that does not change with the owner."""
         leader = None if status.leader is None else self._owner
-        members = [self._owner, *(handler.member for handler in self._connected)]
-        return replace(status, leader=leader, members=tuple(sorted(members, key=lambda it: (it.name, it.client_address))))
+        standbys = [handler.member for handler in self._connected]
+        members = tuple(sorted((self._owner, *standbys), key=lambda it: (it.name, it.client_address)))
+        return replace(status, leader=leader, members=members, heard=tuple(each.node_id for each in standbys))

@@ -287,7 +287,7 @@ def test_wait_option_also_limits_the_wait_for_a_quorum(start_dev: StartDev) -> N
 
     for more, seconds in ((("--no-wait",), 5.0), (("--wait", "3s"), 3.0)):
         last = until(lambda more=more, seconds=seconds: refused(more, seconds), what="an answer")  # type: ignore[misc]
-        assert "/quorum not acquired: no quorum: 2 of 3 nodes are down, so nobody can get a lock" in last
+        assert "/quorum not acquired: no quorum: 2 of 3 nodes are down or cut off, so nobody can get a lock" in last
         assert all(addresses[name] in last for name in lost)
         assert "coord dev" not in last
     with waiting(dev, "/quorum", "true") as (waiter, line):

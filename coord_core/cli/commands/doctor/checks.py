@@ -34,6 +34,7 @@ from coord_core.cli.durations import show_duration
 from coord_core.client.url import ClientUrl, shown_address
 from coord_core.config.certificates import shown_by
 from coord_core.config.pem import load_authorities, load_pair
+from coord_core.config.validation import host_of
 from coord_core.config.values import is_loopback
 from coord_core.errors import AuthenticationFailed, RetryableError
 from coord_core.health.verdict import (
@@ -96,6 +97,8 @@ def _check_host_names(facts: Facts) -> Iterator[CheckResult]:
     """Does each host name have an address, and one to which others can connect?"""
     for endpoint in {endpoint.host: endpoint for endpoint in facts.endpoints}.values():
         host, addresses = endpoint.shown_host, list(endpoint.connections)
+        if facts.is_behind_tunnel(endpoint):
+            continue
         if endpoint.name_error:
             to_do = "Correct the name, or add it to DNS or /etc/hosts; /etc/resolv.conf has the name servers"
             yield Finding(f"{host} has no address on this machine: {endpoint.name_error}", to_do)
@@ -107,18 +110,30 @@ def _check_host_names(facts: Facts) -> Iterator[CheckResult]:
 
 
 def _wrongly_resolves_to_loopback(facts: Facts, endpoint: ExaminedAddress) -> bool:
-    """Whether a host name wrongly resolves to loopback here.  Debian writes `127.0.1.1 NAME` into /etc/hosts, for example."""
+    """Whether a host name resolves to loopback here, and that does harm.
+
+    Debian writes `127.0.1.1 NAME` into /etc/hosts.  That is harmless if the node of this machine listens on all addresses.
+    """
     if is_loopback(endpoint.host) or not endpoint.connections or not all(map(is_loopback, endpoint.connections)):
         return False
-    return any(other.host != endpoint.host and not is_loopback(other.host) for other in facts.endpoints)
+    if all(other.host == endpoint.host or is_loopback(other.host) for other in facts.endpoints):
+        return False
+    if facts.node is not None:
+        config = facts.node.config
+        if endpoint.host in map(host_of, (config.listen, config.peer_listen)):
+            return True
+        if endpoint.host in map(host_of, (config.advertise, config.peer_advertise)):
+            return False
+    return not endpoint.is_open or any(facts.member_at(endpoint) in status.unreached for status in facts.cluster.answered)
 
 
 def _check_ports(facts: Facts) -> Iterator[CheckResult]:
     """Does a node of coord answer at each address, and if not, what is in the way?"""
     answering = []
+    afar = [endpoint for endpoint in facts.endpoints if facts.is_behind_tunnel(endpoint)]
     for endpoint in facts.endpoints:
-        if not endpoint.connections:
-            continue  # the check of host names reports this address
+        if not endpoint.connections or endpoint in afar:
+            continue  # the check of host names reports an address that does not resolve
         if not endpoint.is_open:
             yield _closed_port_finding(facts, endpoint)
         elif fault := _response_finding(facts, endpoint):
@@ -128,6 +143,8 @@ def _check_ports(facts: Facts) -> Iterator[CheckResult]:
             yield from _check_unresponsive_ips(endpoint)
     if answering:
         yield Passed(f"{', '.join(answering)} {'answer' if len(answering) > 1 else 'answers'}")
+    if afar:
+        yield Passed(f"{', '.join(map(facts.name_of, afar))}: up, but out of reach, as is normal with a tunnel or a load balancer")
 
 
 def _closed_port_finding(facts: Facts, endpoint: ExaminedAddress) -> Finding:
@@ -135,6 +152,9 @@ def _closed_port_finding(facts: Facts, endpoint: ExaminedAddress) -> Finding:
     where, port = facts.name_of(endpoint), endpoint.address.rpartition(":")[2]
     level = _node_down_level(facts)
     results = set(endpoint.connections.values())
+    if facts.member_at(endpoint) in facts.running:
+        to_do = f"Let the firewall accept TCP connections to port {port} from here, or correct the node's `listen` or `advertise`"
+        return Finding(f"{where} cannot be reached from here ({', '.join(sorted(results))}), although the node runs", to_do, level)
     if REFUSED in results:
         to_do = "Start the node there; `journalctl -u coord` says why it has stopped.  If it runs, compare its `listen`"
         return Finding(f"{where} refuses connections: the machine is up, but nothing listens on port {port}", to_do, level)
@@ -271,7 +291,7 @@ def _check_quorum(facts: Facts) -> Iterator[CheckResult]:
     yield from findings
     if not findings:
         voters = () if any(status.engine for status in facts.cluster.answered) else facts.cluster.voters
-        up = sum(not voters or status.node in voters for status in facts.cluster.answered)
+        up = sum(not voters or name in voters for name in facts.running)
         more = f"{facts.verdict.tolerates} more may fail" if len(facts.cluster.members) > 1 else "it is the only one"
         yield Passed(f"{up} of {len(voters) or up} nodes are up; {more}")
 
@@ -280,8 +300,9 @@ def _check_nodes(facts: Facts) -> Iterator[CheckResult]:
     """What do the nodes report about themselves and each other: disks, certificates, access files, repairs, unfinished upgrades?"""
     if facts.verdict is None:
         return
-    # The `quorum` check reports cluster-wide findings, and the `ports` check reports nodes that do not respond.
-    findings = [each for each in facts.verdict.findings if each.kind not in (*CLUSTER_KINDS, FindingKind.DOWN)]
+    # The checks `quorum`, `ports` and `clocks` report these.
+    elsewhere = (*CLUSTER_KINDS, FindingKind.DOWN, FindingKind.UNREACHABLE_HERE, FindingKind.CLOCKS)
+    findings = [each for each in facts.verdict.findings if each.kind not in elsewhere]
     yield from findings
     if not findings:
         yield Passed("those that answer report no trouble")

@@ -22,8 +22,8 @@ from coord_core.client.token import Token, read_tokens
 from coord_core.client.url import ClientUrl
 from coord_core.config import ServerConfig, file_errors, read_settings
 from coord_core.errors import AuthenticationFailed, CoordError, InvalidConfig, Unavailable
-from coord_core.health.report import ClusterReport
-from coord_core.health.verdict import Verdict, judge
+from coord_core.health.report import ClusterReport, is_tunnelled
+from coord_core.health.verdict import FindingKind, Verdict, judge
 from coord_core.protocol.messages import DatabaseProblem
 from coord_core.storage.engine import name_of, open_engine
 from coord_core.storage.shared import ChecksSettings
@@ -88,12 +88,26 @@ class Facts:
         """The result of the health checks; None if no node responds."""
         return judge(self.cluster) if self.cluster.answered else None
 
-    def name_of(self, endpoint: ExaminedAddress) -> str:
-        """Return an address with the name of its member, if that is known: `h1:7400 (n1)`."""
-        name = next(
+    @property
+    def running(self) -> set[str]:
+        """The names of the members that have answered, here or to another node."""
+        afar = () if self.verdict is None else self.verdict.of_kind(FindingKind.UNREACHABLE_HERE)
+        return {status.node for status in self.cluster.answered} | {finding.node for finding in afar}
+
+    def member_at(self, endpoint: ExaminedAddress) -> str:
+        """Return the name of the member with this address; empty if there is none."""
+        return next(
             (each.name for each in self.cluster.members if endpoint.address in (each.client_address, each.peer_address)), ""
         )
-        return f"{endpoint.shown} ({name})" if name else endpoint.shown
+
+    def name_of(self, endpoint: ExaminedAddress) -> str:
+        """Return an address with the name of its member, if that is known: `h1:7400 (n1)`."""
+        return f"{endpoint.shown} ({name})" if (name := self.member_at(endpoint)) else endpoint.shown
+
+    def is_behind_tunnel(self, endpoint: ExaminedAddress) -> bool:
+        """Whether a running member has this address, and this machine reaches the cluster only in another way."""
+        is_unused = not endpoint.is_open and endpoint.address not in self.url.addresses
+        return is_unused and is_tunnelled(self.cluster) and self.member_at(endpoint) in self.running
 
 
 def own_node(config_file: Path | None) -> OwnNode | None:

@@ -89,7 +89,7 @@ class ExaminedAddress:
     def silence(self) -> NodeReport:
         """Return why no node was asked there."""
         why = self.name_error or ", ".join(set(self.connections.values())) or "no answer in time"
-        return NodeReport(self.address, None, Unavailable(f"{self.address}: {why}"))
+        return NodeReport(self.address, None, Unavailable(f"{self.address}: {why}", unconnected=not self.is_open))
 
 
 class Survey:

@@ -113,7 +113,7 @@ async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, 
 
     await nodes.stop("n2")
     (found, *_) = findings(await examined(url), "quorum")
-    assert found.startswith("no quorum: 2 of 3 nodes are down, so nobody can get a lock")
+    assert found.startswith("no quorum: 2 of 3 nodes are down or cut off, so nobody can get a lock")
 
 
 async def test_node_of_another_cluster_does_not_count_as_a_member(nodes: Nodes) -> None:

@@ -12,10 +12,13 @@ import pytest
 from coord_core.cli.commands.doctor import survey
 from coord_core.cli.commands.doctor.checks import CHECKS
 from coord_core.cli.commands.doctor.command import AbandonableThreads
+from coord_core.cli.commands.doctor.facts import OwnNode
+from coord_core.config import ServerConfig
 from coord_core.server.ports import reserve
 from tests.cli.commands.doctor.run_checks import examined, examined_quickly, failed_checks, findings, passed_texts
 from tests.support.authority import Authority
 from tests.support.servers import Nodes
+from tests.support.waiting import until_async
 
 Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 
@@ -121,6 +124,29 @@ async def test_host_name_that_resolves_to_loopback_is_reported(hosts: dict[str, 
     with reserve("127.0.1.1", closed_port):
         facts = await examined(f"coord://h1:{closed_port},h2:{closed_port}")
     assert findings(facts, "names")[0].startswith("h1 is 127.0.1.1 here, to which no other machine can connect")
+
+
+@pytest.mark.parametrize("listen", [None, ":7400", "h1:7400"])
+async def test_own_name_on_loopback_is_reported_only_if_the_node_listens_there(nodes: Nodes, hosts, listen) -> None:
+    """None: the user may not read the node's settings."""
+    (node,) = await nodes.cluster("n1")
+    hosts.update(h1=["127.0.0.1"], h2=[])
+    address = node.client_address.replace("127.0.0.1", "h1")
+    own = listen and OwnNode(ServerConfig(listen=listen, advertise=address), None, [])
+    assert bool(findings(await examined(f"coord://{address},h2:7400", own), "names")) == (listen == "h1:7400")
+
+
+async def test_closed_port_of_a_node_that_runs_does_not_advise_to_start_it(three_nodes: Nodes, closed_port: int) -> None:
+    first = three_nodes.running["n1"]
+    with reserve("127.0.0.1") as kept:
+        own = f"127.0.0.1:{kept.getsockname()[1]}"
+        await three_nodes.start(
+            "n4", join=(first.peer_address,), listen=own, peer_advertise=own, advertise=f"127.0.0.1:{closed_port}"
+        )
+        leader = await three_nodes.leader_after_startup()
+        await until_async(lambda: "n4" in leader.status().heard)
+        (found,) = findings(await examined(f"coord://{first.client_address}"), "ports")
+    assert "(n4) cannot be reached from here (refused), although the node runs" in found
 
 
 async def test_host_with_one_working_and_one_dead_ip_address_gets_a_warning(nodes: Nodes, hosts: dict[str, list[str]]) -> None:
