@@ -23,6 +23,9 @@ T = TypeVar("T")
 #: The order of the curve P-256 (NIST SP 800-186, 3.2.1.3).
 _CURVE_ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _AUTHORITY_VALID_FROM: Final = datetime(2000, 1, 1, tzinfo=UTC)
+#: Certificates are valid from this long before they are made, so that clients can use a leader whose clock is ahead.  With the
+#: longest lifetime, it stays below the 825 days that Apple's systems allow.
+_BACKDATED: Final = timedelta(days=365)
 
 
 class Derived:
@@ -56,7 +59,7 @@ class Derived:
             with suppress(ValueError):
                 host_name(host)
                 usable.append(host)
-        return issue(self._build_authority_certificate, self._key, kind, name, usable, datetime.now(UTC) + lifetime)
+        return issue(self._build_authority_certificate, self._key, kind, name, usable, datetime.now(UTC) + lifetime, _BACKDATED)
 
 
 def authority_of(trust: str) -> str:
@@ -79,7 +82,8 @@ def _encode_base32(data: bytes) -> str:
 class Renewed(Generic[T]):
     """Holds a value with a short-lived certificate, and recreates it on access once a third of the lifetime is over.
 
-    There is no timer.  So the certificate is right, too, after the machine has slept or its clock was corrected.
+    There is no timer.  So the certificate is right, too, after the machine has slept or its clock was corrected.  If the clock goes
+    back, the certificate stays while it is valid: the clock may be wrong now, and a new one would have expired for everybody else.
     """
 
     def __init__(self, make: Callable[[], T], lifetime: timedelta) -> None:
@@ -90,7 +94,7 @@ class Renewed(Generic[T]):
     def get(self) -> T:
         """Return the value, renewed if that is due.  Any thread may call this."""
         now = datetime.now(UTC)
-        if not self._made[0] <= now < self._made[0] + self._renew_after:
+        if not self._made[0] - _BACKDATED / 2 <= now < self._made[0] + self._renew_after:
             with suppress(OSError):  # if too many files are open, keep the old value; the next call tries again
                 self._made = now, self._make()
         return self._made[1]

@@ -46,7 +46,13 @@ def authority_certificate(
 
 
 def issue(
-    authority: x509.Certificate, signer: SigningKey, kind: str, name: str, hosts: Iterable[str], ends: datetime
+    authority: x509.Certificate,
+    signer: SigningKey,
+    kind: str,
+    name: str,
+    hosts: Iterable[str],
+    ends: datetime,
+    backdated: timedelta = CLOCK_SKEW,
 ) -> tuple[bytes, bytes]:
     """Return a new certificate and its key, as PEM, for incoming and outgoing connections.
 
@@ -54,7 +60,7 @@ def issue(
     """
     key, names = new_key(), [x509.UniformResourceIdentifier(kind + name), *map(host_name, dict.fromkeys(hosts))]
     certificate = (
-        _certificate_builder(name, authority.subject, key.public_key(), datetime.now(UTC) - CLOCK_SKEW, ends)
+        _certificate_builder(name, authority.subject, key.public_key(), datetime.now(UTC) - backdated, ends)
         .add_extension(_authority_key_identifier(authority), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coord_core.config.model import LimitsConfig, RaftTimes, ServerConfig, SnapshotsConfig, StorageConfig, TlsConfig
-from coord_core.config.own_address import defaults_of
+from coord_core.config.own_address import defaults_of, with_ports
 from coord_core.config.secret import SECRET
 from coord_core.config.text_files import Unreadable, parse_toml, read_text
 from coord_core.config.validation import faults_of, refuse
@@ -228,7 +228,7 @@ def _build_config(given: Mapping[str, tuple[str, object]], faults: list[str]) ->
             sections[section][name] = parse(value)
         except ValueError as error:
             faults.append(f"{origin}: {error}{'' if _is_secret(key, value) else f', not {value!r}'}")
-    return ServerConfig(
+    config = ServerConfig(
         **sections[""],
         raft=RaftTimes(**sections["raft"]),
         limits=LimitsConfig(**sections["limits"]),
@@ -236,3 +236,4 @@ def _build_config(given: Mapping[str, tuple[str, object]], faults: list[str]) ->
         storage=StorageConfig(**sections["storage"]),
         tls=TlsConfig(**sections["tls"]),
     )
+    return with_ports(config)

@@ -7,7 +7,7 @@ which it reaches the database.  All of these are defaults, which the settings th
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -39,9 +39,8 @@ class NodeEntry:
 def entry_of(text: str) -> NodeEntry:
     """Return what `[NAME=]HOST[:PORT]` means.  Raises `ValueError`."""
     name, _, address = text.rpartition("=")
-    has_port = not address.endswith("]") and address.count(":") > 0 and (address.count(":") == 1 or address.startswith("["))
     try:
-        host, port = parse_address(address if has_port else f"{address}:{DEFAULT_PORT}")
+        host, port = parse_address(address if _has_port(address) else f"{address}:{DEFAULT_PORT}")
     except ValueError:
         host, port = "", 0
     if host in WILDCARDS or not port or not all(each.isascii() and (each.isalnum() or each in "._-:") for each in host):
@@ -50,6 +49,25 @@ def entry_of(text: str) -> NodeEntry:
     if not NAME.fullmatch(name):
         raise ValueError("expected NAME=HOST, with a name of 1 to 64 letters, digits, dots, dashes or underscores")
     return NodeEntry(name, host, port)
+
+
+def _has_port(address: str) -> bool:
+    return not address.endswith("]") and (address.count(":") == 1 or address.startswith("["))
+
+
+def with_ports(config: "ServerConfig") -> "ServerConfig":
+    """Give advertised addresses without a port that of their entry in `nodes`, or else that on which the node listens."""
+
+    def complete(address: str, listen: str) -> str:
+        if not address or _has_port(address):
+            return address
+        host = address.strip("[]")
+        ports = [each.port for each in map(entry_of, config.nodes) if each.host == host]
+        own_port = DEFAULT_PORT if host_of(listen) is None else parse_address(listen)[1]
+        return format_address(host, ports[0] if len(ports) == 1 else own_port)
+
+    for_nodes = complete(config.peer_advertise, config.peer_listen or config.listen)
+    return replace(config, advertise=complete(config.advertise, config.listen), peer_advertise=for_nodes)
 
 
 def parse_nodes(value: object) -> tuple[str, ...]:
@@ -93,11 +111,14 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
         host = _reachable_host(config) if host_of(listen) in WILDCARDS and not config.advertise else ""
         return {"listen": listen} | ({"advertise": format_address(host, parse_address(listen)[1])} if host else {})
     if entries and config.advertise:
-        raise ValueError(f"nodes does not have {config.advertise}, which is this node (advertise): add it")
+        raise ValueError(
+            f"advertise {config.advertise} is none of nodes, but it must be this node's own address there: correct one of them.  "
+            "A load balancer needs no advertise: write its address only into the programs' URL"
+        )
     if entries:
         raise ValueError(
             f"nodes has no address of this machine ({socket.gethostname()}): add it.  If others reach the machine by an address "
-            "that it does not have itself, as behind NAT, set advertise to that address and the port"
+            "that it does not have itself, as behind NAT, set advertise to that address"
         )
     return {}
 

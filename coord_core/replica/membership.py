@@ -360,6 +360,7 @@ class Membership:
             )
         same_name = [member for member in self.in_force if member.name == caller.name]
         if not same_name:
+            self._check_no_voter_is_lost(caller)
             self._check_approved(caller, NO_INDEX)
             if len(self.in_force) >= MEMBERS_MAX:
                 raise LimitExceeded(
@@ -386,6 +387,16 @@ class Membership:
             f"{who} was removed from this cluster, and its data directory cannot be used again.  To add the machine again, "
             "start it with --join on an empty directory"
         )
+
+    def _check_no_voter_is_lost(self, caller: PeerIdentity) -> None:
+        """Raise an error if a node with a new name may be meant to replace a voter.  The node retries until that one is removed."""
+        lost = [self._node_name(node) for node in self._raft.configuration.voters if not self._is_active(node)]
+        if caller.replaces and lost:
+            raise Unavailable(
+                f"node {caller.name!r} should replace a node, but no member has its name.  If it takes the place of "
+                f"{' or '.join(lost)}, which does not answer, run `coord members remove {lost[0]}`: then it joins.  To add it as a "
+                "further node, start it without replace"
+            )
 
     def _check_approved(self, caller: PeerIdentity, since: int) -> None:
         """Raise an error if the caller was not approved after the entry `since`.  The node retries until it is."""

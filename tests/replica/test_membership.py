@@ -176,6 +176,32 @@ def test_failed_node_can_be_replaced_but_a_node_that_still_responds_cannot():
     assert lost not in nodes.voters()
 
 
+def test_replacement_with_a_new_name_waits_until_the_lost_node_is_removed():
+    """A name follows from the address.  With a fourth voter beside the lost one, the cluster would tolerate no failure."""
+    nodes = GrowingCluster()
+    leader, lost = nodes.elect(), nodes.follower()
+    nodes.crash(lost)
+    nodes.advance(1_000)
+    nodes.replicas[leader].join(new_node_identity("n4", replaces=True))
+    nodes.wait(lambda: bool(nodes.turned_away))
+    ((_, error),) = nodes.turned_away
+    assert isinstance(error, Unavailable), "the node tries again"
+    assert f"coord members remove n{lost}" in error.message
+    nodes.request_change(leader, RemoveMember(NodeId(lost)))
+    nodes.wait(lambda: lost not in nodes.voters())
+    joined = nodes.add_node(new_node_identity("n4", replaces=True))
+    nodes.wait(lambda: joined in nodes.voters())
+    assert len(nodes.voters()) == 3
+
+
+def test_node_with_a_leftover_replace_joins_a_cluster_that_has_lost_no_node():
+    """As after a restore, or when a Helm release grows."""
+    nodes = GrowingCluster()
+    nodes.elect()
+    joined = nodes.add_node(new_node_identity("n4", replaces=True))
+    nodes.wait(lambda: joined in nodes.voters())
+
+
 def test_replacement_completes_despite_a_leadership_transfer_in_between():
     """Until then both majorities are needed and no other change is possible, so it must not wait for the next command."""
     nodes = GrowingCluster()

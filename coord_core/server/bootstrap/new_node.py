@@ -89,6 +89,10 @@ class NewNode:
             bootstrap.identity.node_id,
             ", ".join(member.name for member in bootstrap.members),
         )
+        listed = {self._config.name, *self._config.founders}
+        if self._config.replace and self._config.nodes and (others := sorted({each.name for each in bootstrap.members} - listed)):
+            advice = "If this node was meant to take the place of one of them, run `coord members remove NAME`"
+            logger.warning("the cluster still has %s, which `nodes` does not list.  %s", ", ".join(others), advice)
         return restored
 
     async def _form_or_join(self, settings: ConnectionSettings, listen_s: float) -> Bootstrap:

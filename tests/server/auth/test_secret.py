@@ -243,8 +243,18 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, by: timedelta) -> None:
         monkeypatch.setattr(module, "datetime", Shifted)
 
 
+@pytest.mark.quick(2)
+@pytest.mark.parametrize("days", [30, -30, 0.1, 360])
+async def test_new_clients_can_use_a_leader_whose_clock_has_jumped(nodes: Nodes, monkeypatch, days: float) -> None:
+    await nodes.cluster("n1", secret=(A,))
+    for by in (timedelta(days=days), timedelta()):
+        shift_clock(monkeypatch, by)
+        async with coord_core.AsyncClient(url_of(nodes, A)) as client:
+            await client.value("/v").set(b"1")
+
+
 @pytest.mark.quick(1)
-@pytest.mark.parametrize("days", [1, -8])
+@pytest.mark.parametrize("days", [400, -8])
 async def test_wrong_clock_is_reported_and_needs_no_restart_when_corrected(nodes: Nodes, monkeypatch, days: int) -> None:
     shift_clock(monkeypatch, timedelta(days=days))
     await nodes.cluster("n1", secret=(A,))

@@ -280,6 +280,17 @@ async def test_node_with_a_lost_disk_finds_its_cluster_although_its_join_address
     await until_async(all_vote(identical, "n2", "n3", "n4"), "three voters")
 
 
+async def test_replacement_with_a_new_name_warns_if_the_old_node_still_runs(identical: IdenticalNodes, caplog) -> None:
+    await identical.form()
+    names = ("n1", "n2", "n4")
+    listed = tuple(f"{name}={identical.config(name).listen}" for name in names)
+    new = await identical.start(
+        "n4", nodes=listed, founders=names, join=identical.settings["join"][:2], replace=True, insecure=True
+    )
+    await new.wait_formed()
+    assert "the cluster still has n3, which `nodes` does not list" in caplog.text
+
+
 async def test_removed_initial_member_with_the_init_setting_logs_why_it_waits(
     identical: IdenticalNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
