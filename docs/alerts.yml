@@ -163,6 +163,15 @@ groups:
             {{ $labels.instance }} has {{ $value }} clients. At limits.client_connections_max, more programs get no session: close some
             clients, or raise the limit
 
+      - alert: CoordFilesUnusable
+        expr: coord_findings{kind="unused_files"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            {{ $labels.instance }} cannot use a changed secret, token file, access file or certificate, and may not start again.
+            `coord status` names the file: correct it
+
       - alert: CoordCertificateEnds
         expr: coord_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }

@@ -42,7 +42,7 @@ tls:
 # Allow nodes without a token or TLS.  Then every pod that reaches the nodes has access to everything.
 insecure: false
 
-# Name of a secret.  Its key `access.toml` has the access file: see docs/access.md.
+# Name of a secret.  Its key `access.toml` has the access file: see docs/access-files.md.
 accessSecret: ""
 
 # Other settings, as in `coord server --help`.  For example: raft.heartbeat: 100ms
