@@ -118,8 +118,9 @@ class Machine:
         path.write_text(located(text))
 
     def close(self) -> None:
-        self._first.kill()
-        self._first.communicate()
+        if self._first.returncode is None:
+            self._first.kill()
+            self._first.communicate()
 
 
 class Terminal:
