@@ -164,13 +164,13 @@ groups:
             clients, or raise the limit
 
       - alert: CoordFilesUnusable
-        expr: coord_findings{kind="unused_files"} > 0
+        expr: coord_findings{kind=~"unused_files|cannot_take_over"} > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: >-
-            {{ $labels.instance }} cannot use a changed secret, token file, access file or certificate, and may not start again.
-            `coord status` names the file: correct it
+            A secret, token file, access file or certificate of {{ $labels.instance }} is wrong, so the node may not take over or
+            start again. `coord status` says what to correct
 
       - alert: CoordCertificateEnds
         expr: coord_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400

@@ -147,6 +147,10 @@ class NewToken:
             write_json(row_of(entry) | where | ({"url": url} if url else {}))
         elif url or self.out is None:
             click.echo(url or self.text)
+        if url and settings.url is None and settings.namespace is None and not entry.namespaces:
+            settings.note(
+                "coord: this URL has no namespace.  If the program uses one, add it after the last node: HOST/NAME?trust=..."
+            )
 
     def _url(self, cluster: "ClientUrl", allowed: tuple[str, ...]) -> str:
         """The URL has the namespace in use if the token may use it, and otherwise the token's only one."""

@@ -77,6 +77,7 @@ class FindingKind(StrEnum):
     CONNECTIONS = "many_connections"
     ACCESS_FILES = "different_access_files"
     UNUSED_FILES = "unused_files"
+    MISFIT = "cannot_take_over"
     OLD_RELEASE = "upgrade_incomplete"
 
 
@@ -249,10 +250,15 @@ class _ClusterSummary:
         return {name: lag for name, lag in known.items() if name not in self.down}
 
     @cached_property
+    def misfits(self) -> Mapping[str, str]:
+        """By name: the standbys whose credentials keep them from taking over, with the reason."""
+        return {status.node: status.misfit for status in self.answered if status.misfit}
+
+    @cached_property
     def spare(self) -> int:
         """How many more nodes may fail.  A node that stores nothing now cannot replace another one."""
         everybody = [member.name for member in self.report.members] if self.engine else self.report.voters
-        unable = {*self.down, *self.hung, *self.low, *self.behind}
+        unable = {*self.down, *self.hung, *self.low, *self.behind, *self.misfits}
         return max(0, sum(name not in unable for name in everybody) - self.majority)
 
     @property
@@ -316,6 +322,9 @@ def _check_database_availability(facts: _ClusterSummary) -> Iterator[Finding]:
         yield Finding(what, to_do, kind=FindingKind.NO_DATABASE)
     elif (leader := _unreachable_leader_name(facts)) and leader not in facts.down and not _has_leader(facts):
         yield _leader_unreachable(facts, leader)
+    elif not _has_leader(facts) and len(facts.misfits) == len(facts.answered):
+        what = f"no node can take over, so nobody can get a lock: the credentials of {' and '.join(facts.misfits)} do not fit"
+        yield Finding(what, "Correct them, as `coord status` says, or start the former owner again", kind=FindingKind.NO_LEADER)
     elif not _has_leader(facts):
         to_do = f"Try again in a few seconds.  If it stays so, see the logs of the nodes, and check {facts.engine}"
         yield Finding("no leader at the moment, so nobody can get a lock: a node takes over", to_do, kind=FindingKind.NO_LEADER)
@@ -412,7 +421,7 @@ def _steps_to_restore_tolerance(facts: _ClusterSummary) -> list[str]:
     # Collect the nodes that run but are faulty, so that the advice is not to start them.  Another finding describes their fault.
     foreign = {report.address for report in facts.report.foreign}
     faulty = [member.name for member in facts.report.members if member.name in facts.down and member.client_address in foreign]
-    faulty += facts.unusable
+    faulty += [*facts.unusable, *facts.misfits]
     faulty += [name for name in {**facts.hung, **dict.fromkeys(sorted(facts.low))} if name not in facts.down]
     stopped = [name for name in facts.down if name not in faulty]
     steps = [f"start {' and '.join(stopped)}"] if stopped else []
@@ -438,7 +447,7 @@ def _check_access_files(facts: _ClusterSummary) -> Iterator[Finding]:
     for name in without if using else ():
         yield Finding(
             "it has no access file, but other nodes have one",
-            "Set access_file and restart the node",
+            "Set access_file and restart the node, or go on removing it from the others",
             WARNING,
             FindingKind.ACCESS_FILES,
             name,
@@ -447,6 +456,11 @@ def _check_access_files(facts: _ClusterSummary) -> Iterator[Finding]:
         groups = "; ".join(" and ".join(names) for names in using.values())
         what = f"the nodes have different access files ({groups}), so a token that was revoked may still work"
         yield Finding(what, "Copy the newest one to all nodes", WARNING, FindingKind.ACCESS_FILES)
+
+
+def _check_standbys(facts: _ClusterSummary) -> Iterator[Finding]:
+    for name, why in facts.misfits.items():
+        yield Finding(f"it will not take over: {why}", "", WARNING, FindingKind.MISFIT, name)
 
 
 def _check_old_releases(facts: _ClusterSummary) -> Iterator[Finding]:
@@ -714,4 +728,5 @@ _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_connections,
     _check_old_releases,
     _check_access_files,
+    _check_standbys,
 )

@@ -421,6 +421,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     #: From a leader: the names of the other members that have answered it lately, or that stand by.  None: the node does not lead,
     #: or runs an earlier release.
     heard: tuple[str, ...] | None = None
+    #: From a standby: why its credentials keep it from taking over, and what to do.  Empty: they fit.
+    misfit: str = ""
     # The access tokens, if `coord access` has requested them and has full rights.  They are no part of the public interface.
     _access: AccessPage | None = None
 

@@ -286,7 +286,8 @@ def test_nodes_with_different_access_files_are_reported() -> None:
     assert texts(
         verdict(node_report("n1", access_file="a"), node_report("n2", access_file="b"), node_report("n3", access_file="none"))
     ) == [
-        "n3: it has no access file, but other nodes have one.  Set access_file and restart the node",
+        "n3: it has no access file, but other nodes have one.  Set access_file and restart the node, or go on removing it from "
+        "the others",
         "the nodes have different access files (n1; n2), so a token that was revoked may still work.  Copy the newest one to all "
         "nodes",
     ]

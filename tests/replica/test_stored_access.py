@@ -17,6 +17,7 @@ from coord_core.protocol.streams import Subscribe
 from coord_core.protocol.values import ValueGet, ValueSet
 from coord_core.raft.messages import Append
 from coord_core.replica.access_view import Freshness
+from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.wire.codec import encode_command
 from tests.replica.harness import OWNER, Driver, call
 from tests.replica.nodes import Nodes
@@ -157,3 +158,15 @@ def test_member_without_an_access_file_leads_only_while_no_member_with_one_runs(
     assert "no access file" in do(nodes, Administer(1, TransferLeadership(without))).message
     nodes.crash(with_file)
     assert add(nodes, "anna")
+
+
+def test_member_with_an_access_file_and_little_space_does_not_get_the_leadership():
+    """It would refuse all new commands."""
+    nodes = Cluster()
+    without = nodes.elect()
+    nodes.crash(with_file := without % 3 + 1)
+    nodes.has_access_file = True
+    nodes.start(with_file)
+    nodes.replicas[with_file].disk_space_changed(DiskSpace(SpaceLevel.LOW, 3_000_000))
+    nodes.advance(10_000)
+    assert nodes.elect() == without

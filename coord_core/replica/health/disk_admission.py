@@ -193,9 +193,9 @@ class DiskAdmission:
             return
 
 
-def _unfitness(space: DiskSpace, *, has_access_file: bool) -> tuple[bool, bool, SpaceLevel]:
-    """Return what speaks against a node as the leader, the worst first."""
-    return space.level is SpaceLevel.FULL, not has_access_file, space.level
+def _unfitness(space: DiskSpace, *, has_access_file: bool) -> tuple[SpaceLevel, bool]:
+    """Return what speaks against a node as the leader, the worst first: with little space, it refuses all new commands."""
+    return space.level, not has_access_file
 
 
 def _advice_for_causes(short: list[str], silent: list[str], hung: list[str]) -> str:

@@ -200,7 +200,7 @@ class ClusterHealth:
             return "its disk does not answer, so it cannot store its vote"
         peer_health = self.others.get(node)
         if peer_health is not None and self.has_access_file and not peer_health.has_access_file:
-            return "it has no access file, so it would refuse the programs in it.  Set access_file there"
+            return "it has no access file, unlike the leader.  Set access_file there, or remove it on all nodes"
         return "it has no state yet, so it cannot answer clients" if peer_health is not None and peer_health.lacks_state else ""
 
     # --- events ------------------------------------------------------------------------------------------------------------------

@@ -52,9 +52,7 @@ class Standby:
         self._watch = OwnerWatch(own, parts.credentials, parts.config.limits, self)
         self._takeover = Takeover(own.name, own.client_address, storage, self._watch, self._on_owner_observed, silence)
         self._takeover.is_allowed = False
-        # Why this node's credentials keep it from taking over; empty if they fit.
-        self._misfit = ""
-        # Whether they have ever fitted.  If this node has been part of its cluster already, it was the owner.
+        # Whether this node's credentials have ever fitted.  If this node has been part of its cluster already, it was the owner.
         self._has_fitted = parts.formed.is_set()
         self._following: asyncio.Task[None] | None = None
         self._parts = parts
@@ -89,15 +87,16 @@ class Standby:
     def _check_credentials(self) -> None:
         """Raises `InvalidConfig` if they have never fitted.  Otherwise the node waits: its files may be the next to be changed."""
         recorded = self._follower.credentials
-        before, self._misfit = self._misfit, _misfit(self._parts, recorded)
-        if self._misfit and not self._has_fitted:
+        before, misfit = self._clients.misfit, _misfit(self._parts, recorded)
+        self._clients.misfit = misfit
+        if misfit and not self._has_fitted:
             self._takeover.is_allowed = False
-            raise InvalidConfig(self._misfit, faults=[self._misfit])
+            raise InvalidConfig(misfit, faults=[misfit])
         self._has_fitted |= bool(recorded.index)
-        if self._misfit and self._misfit != before:
-            logger.error("node %s will not take over: %s", self._parts.config.name, self._misfit)
-        if self._takeover.is_allowed == bool(self._misfit):
-            self._takeover.is_allowed = not self._misfit
+        if misfit and misfit != before:
+            logger.error("node %s will not take over: %s", self._parts.config.name, misfit)
+        if self._takeover.is_allowed == bool(misfit):
+            self._takeover.is_allowed = not misfit
             self._takeover.wake()
 
     def _on_owner_observed(self, owner: Ownership) -> None:
@@ -148,8 +147,8 @@ class Standby:
         owner = self._owner
         if owner is None or self.hangs_s():
             return Progress("waits for the database of its cluster", advances=True)
-        if self._misfit:
-            return Progress(f"will not take over: {self._misfit}")
+        if self._clients.misfit:
+            return Progress(f"will not take over: {self._clients.misfit}")
         if not owner.name:
             return Progress("waits for a heartbeat of the owner, or takes over the storage", advances=True)
         if not self._follower.has_caught_up:

@@ -63,6 +63,8 @@ class StandbyClients:
         self.nodes: tuple[Member, ...] = ()
         #: Why this standby has no connection to the active node; empty if it has one.
         self.owner_unreached = ""
+        #: As in `NodeStatus`.
+        self.misfit = ""
         self._hangs_s, self._problems = hangs_s, problems
 
     # --- connections --------------------------------------------------------------------------------------------------------------
@@ -134,6 +136,7 @@ class StandbyClients:
             epoch=self.owner.epoch,
             database_problems=self._problems(),
             connections_max=self._clients.limits.client_connections_max,
+            misfit=self.misfit,
         )
 
     def _members(self) -> tuple[Member, ...]:

@@ -1,6 +1,7 @@
 """`coord access`, and what the other commands say about stored access tokens."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -66,6 +67,15 @@ async def test_url_has_a_namespace_that_the_token_may_use(start, allowed, expect
     for command in ("access", "tokens"):
         url = await add("worker", "--role", "use", *(f"-n{each}" for each in allowed), command=command)
         assert parse_url(url).namespace == expected
+
+
+async def test_url_that_is_made_on_a_node_says_that_it_has_no_namespace(start, monkeypatch):
+    """A program that has one would take other locks with this URL."""
+    (node,) = await start()
+    monkeypatch.delenv("COORD_URL")
+    configure(nodes=node.client_address, secret_file=install(Path("secret"), SECRET))
+    assert "has no namespace" in (await coord("access", "add", "worker", "--role", "use")).stderr
+    assert "has no namespace" not in (await coord("access", "add", "shop", "--role", "use", "-n", "/shop")).stderr
 
 
 async def test_token_is_changed_while_its_program_holds_a_lock(start, tmp_path):

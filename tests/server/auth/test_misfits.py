@@ -7,6 +7,8 @@ import pytest
 from coord_core.access.entries import hash_of
 from coord_core.config.secret import new_secret
 from coord_core.errors import InvalidConfig
+from coord_core.health.report import ClusterReport, NodeReport
+from coord_core.health.verdict import WARNING, FindingKind, judge, judge_own
 from coord_core.protocol.access import AddAccess
 from coord_core.server.standby import engine_node, log_follower, takeover
 from tests.simulator.disks.shared_memory import SharedMemory
@@ -100,8 +102,12 @@ async def test_running_standby_waits_for_the_new_secret_and_then_takes_over(shar
     install(tmp_path / "a", NEW)
     owner.read_credentials()
     await until_async(lambda: "will not take over" in standby.progress().line)
+    found = judge(ClusterReport(tuple(NodeReport(each.client_address, each.status(), None) for each in (owner, standby))))
+    assert (found.tolerates, [(each.node, each.kind) for each in found.at_least(WARNING)]) == (0, [("b", FindingKind.MISFIT)])
+    assert "Correct b" in found.of_kind(FindingKind.NO_SPARE)[0].to_do
     await sharing.stop("a")
     await until_async(lambda: not standby.status().leader)
+    assert "no node can take over" in judge_own(standby.status()).stopped_by
     assert "will not take over" in standby.progress().line
     install(tmp_path / "b", NEW)
     standby.read_credentials()
