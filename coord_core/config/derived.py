@@ -83,7 +83,7 @@ class Renewed(Generic[T]):
     """Holds a value with a short-lived certificate, and recreates it on access once a third of the lifetime is over.
 
     There is no timer.  So the certificate is right, too, after the machine has slept or its clock was corrected.  If the clock goes
-    back, the certificate stays while it is valid: the clock may be wrong now, and a new one would have expired for everybody else.
+    back by up to half a year, the certificate stays: the clock may be wrong now, and a new one would have expired for others.
     """
 
     def __init__(self, make: Callable[[], T], lifetime: timedelta) -> None:

@@ -43,12 +43,16 @@ def entry_of(text: str) -> NodeEntry:
         host, port = parse_address(address if _has_port(address) else f"{address}:{DEFAULT_PORT}")
     except ValueError:
         host, port = "", 0
-    if host in WILDCARDS or not port or not all(each.isascii() and (each.isalnum() or each in "._-:") for each in host):
+    if host in WILDCARDS or not port or not _is_host(host):
         raise ValueError("expected the addresses of the nodes, with commas between them: HOST, HOST:PORT or NAME=HOST:PORT")
     name = name or host.replace(":", "-").lstrip("-") + ("" if port == DEFAULT_PORT else f"-{port}")
     if not NAME.fullmatch(name):
         raise ValueError("expected NAME=HOST, with a name of 1 to 64 letters, digits, dots, dashes or underscores")
     return NodeEntry(name, host, port)
+
+
+def _is_host(text: str) -> bool:
+    return bool(text) and all(each.isascii() and (each.isalnum() or each in "._-:") for each in text)
 
 
 def _has_port(address: str) -> bool:
@@ -59,12 +63,12 @@ def with_ports(config: "ServerConfig") -> "ServerConfig":
     """Give advertised addresses without a port that of their entry in `nodes`, or else that on which the node listens."""
 
     def complete(address: str, listen: str) -> str:
-        if not address or _has_port(address):
-            return address
         host = address.strip("[]")
         ports = [each.port for each in map(entry_of, config.nodes) if each.host == host]
+        if _has_port(address) or not _is_host(host) or host.isdigit() or len(ports) > 1:
+            return address  # validation reports it, unless it is complete or empty
         own_port = DEFAULT_PORT if host_of(listen) is None else parse_address(listen)[1]
-        return format_address(host, ports[0] if len(ports) == 1 else own_port)
+        return format_address(host, ports[0] if ports else own_port)
 
     for_nodes = complete(config.peer_advertise, config.peer_listen or config.listen)
     return replace(config, advertise=complete(config.advertise, config.listen), peer_advertise=for_nodes)
@@ -110,6 +114,8 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
         listen = config.listen if is_given("listen") else f":{DEFAULT_PORT}"
         host = _reachable_host(config) if host_of(listen) in WILDCARDS and not config.advertise else ""
         return {"listen": listen} | ({"advertise": format_address(host, parse_address(listen)[1])} if host else {})
+    if entries and config.advertise and not _has_port(config.advertise):
+        raise ValueError(f"advertise {config.advertise} does not say which of nodes this is: write HOST:PORT")
     if entries and config.advertise:
         raise ValueError(
             f"advertise {config.advertise} is none of nodes, but it must be this node's own address there: correct one of them.  "

@@ -188,19 +188,13 @@ class _ClusterSummary:
         return found
 
     @cached_property
-    def witness(self) -> NodeStatus | None:
-        """The node whose word about the others counts: the leader, or else a node that reaches one."""
-        names = {member.client_address: member.name for member in self.report.members}
-        following = (status for status in self.answered if status.leader and names.get(status.leader) not in status.unreached)
-        return self.leader or next(following, None)
-
-    @cached_property
     def vouched_for(self) -> frozenset[str]:
-        """The names of the members that the witness is in contact with."""
-        if (witness := self.witness) is None:
-            return frozenset()
-        names = (member.name for member in self.report.members) if witness.heard is None else witness.heard
-        return frozenset(names).difference(witness.unreached)
+        """The names of the members that the leader has heard from.  If it has not answered: its own, if the others reach it."""
+        if self.leader is not None:
+            return frozenset(self.leader.heard or ()).difference(self.leader.unreached)
+        followed = {status.leader for status in self.answered}
+        names = frozenset(member.name for member in self.report.members if member.client_address in followed)
+        return names.difference(*(status.unreached for status in self.answered))
 
     @cached_property
     def down(self) -> Mapping[str, str]:
@@ -212,9 +206,12 @@ class _ClusterSummary:
     @cached_property
     def lacks_quorum(self) -> bool:
         """A leader steps down soon after it has lost its quorum, so a node that reaches one shows that there is a quorum."""
-        if self.witness is not self.leader:
+        missing = self.down.keys() - self.vouched_for
+        if self.leader is None and self.vouched_for:
             return False
-        return sum(name not in self.down or name in self.vouched_for for name in self.report.voters) < self.majority
+        if self.leader is not None and self.leader.heard is None:  # an earlier release
+            missing &= self.leader.unreached.keys()
+        return len({*self.report.voters} - missing) < self.majority
 
     @cached_property
     def unusable(self) -> list[str]:
@@ -323,8 +320,8 @@ def _check_database_availability(facts: _ClusterSummary) -> Iterator[Finding]:
     elif (leader := _unreachable_leader_name(facts)) and leader not in facts.down and not _has_leader(facts):
         yield _leader_unreachable(facts, leader)
     elif not _has_leader(facts) and len(facts.misfits) == len(facts.answered):
-        what = f"no node can take over, so nobody can get a lock: the credentials of {' and '.join(facts.misfits)} do not fit"
-        yield Finding(what, "Correct them, as `coord status` says, or start the former owner again", kind=FindingKind.NO_LEADER)
+        what = f"no leader, so nobody can get a lock, and the credentials of {' and '.join(facts.misfits)} allow no takeover"
+        yield Finding(what, "Correct them, as `coord status` says, or start another node", kind=FindingKind.NO_LEADER)
     elif not _has_leader(facts):
         to_do = f"Try again in a few seconds.  If it stays so, see the logs of the nodes, and check {facts.engine}"
         yield Finding("no leader at the moment, so nobody can get a lock: a node takes over", to_do, kind=FindingKind.NO_LEADER)
@@ -508,8 +505,8 @@ def _check_nodes_down(facts: _ClusterSummary) -> Iterator[Finding]:
         if places[name] in refusing:
             yield Finding(f"it {why}", "", WARNING, FindingKind.DOWN, name)
         elif name in facts.unusable:
-            to_do = "Give it the secret that the other nodes have, or a certificate like theirs, and check its clock"
-            yield Finding(f"it runs, but cannot be verified: {why}", to_do, WARNING, FindingKind.DOWN, name)
+            correct = "Give it the secret that the other nodes have, or a certificate like theirs, and check its clock"
+            yield Finding(f"it runs, but cannot be verified: {why}", correct, WARNING, FindingKind.DOWN, name)
         elif places[name] not in foreign:
             yield Finding(f"it does not answer at {places[name]}: {why}", to_do, WARNING, FindingKind.DOWN, name)
     for report in facts.report.nodes:
@@ -525,7 +522,7 @@ def _check_routes(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield the members that run, but to which this machine cannot connect."""
     level, to_do = WARNING, "Programs on this machine need it when it leads: `coord doctor` finds out what is in the way"
     if is_tunnelled(facts.report):
-        level, to_do = NOTICE, "That is normal through a tunnel or a load balancer, which must follow the leader"
+        level, to_do = NOTICE, "That is normal through a tunnel or a load balancer.  If you use none, check the firewall"
     for member in facts.report.members:
         if (why := facts.silent.get(member.name)) and member.name not in facts.down:
             what = f"it is connected to the cluster, but this machine cannot reach it at {member.client_address}: {why}"
@@ -570,11 +567,8 @@ def _check_unreachable_peers(facts: _ClusterSummary) -> Iterator[Finding]:
 
 
 def _check_long_outages(facts: _ClusterSummary) -> Iterator[Finding]:
-    away_ms: dict[str, int] = {}
-    for status in facts.answered:
-        for name, ms in status.unreached_ms.items():
-            away_ms[name] = max(ms, away_ms.get(name, 0))
-    for name, ms in away_ms.items():
+    """Yield members that the leader has long been unable to reach.  A follower's word is not enough to advise a removal."""
+    for name, ms in () if facts.leader is None else facts.leader.unreached_ms.items():
         if name in facts.down and ms > AWAY_MS_MAX:
             to_do = f"If it does not come back, replace it (`coord server --replace`), or run `coord members remove {name}`"
             yield Finding(f"no node has reached it for {show_duration(ms / 1000)}", to_do, NOTICE, FindingKind.LONG_AWAY, name)

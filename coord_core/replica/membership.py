@@ -393,9 +393,9 @@ class Membership:
         lost = [self._node_name(node) for node in self._raft.configuration.voters if not self._is_active(node)]
         if caller.replaces and lost:
             raise Unavailable(
-                f"node {caller.name!r} should replace a node, but no member has its name.  If it takes the place of "
-                f"{' or '.join(lost)}, which does not answer, run `coord members remove {lost[0]}`: then it joins.  To add it as a "
-                "further node, start it without replace"
+                f"node {caller.name!r} should replace a node, but no member has its name.  It joins when all voters answer, and "
+                f"there is no answer from {', '.join(lost)}.  Start what is down.  Only for a node that is lost for good, run "
+                f"`coord members remove {lost[0] if len(lost) == 1 else 'NAME'}`"
             )
 
     def _check_approved(self, caller: PeerIdentity, since: int) -> None:

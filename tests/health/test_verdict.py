@@ -80,7 +80,7 @@ def test_leader_that_answers_is_believed_about_nodes_that_this_machine_cannot_re
         leader = NodeReport(address, node_report("n1", heard=heard, **more).status, None)
         found = verdict(leader, *(views[how](name) for name, how in zip(("n2", "n3"), seen, strict=True)))
         state = dict(zip(("n2", "n3"), seen, strict=True))
-        afar = [name for name in (state if heard is None else heard) if state[name] == "closed"]
+        afar = [name for name in heard or () if state[name] == "closed"]
         down = [name for name, how in state.items() if how != "answers" and name not in afar]
         assert found.works == (bool(more) or heard != () or len(down) < 2)
         assert found.tolerates == max(0, (2 if more else 1) - len(down))
@@ -94,6 +94,13 @@ def test_node_that_reaches_its_leader_is_believed(more: dict) -> None:
     closed = [NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)) for name in ("n1", "n3")]
     (error,) = verdict(NodeReport("tunnel:7400", own("n2", **more), None), *closed).errors
     assert error.text.endswith("so nobody here can get a lock.  Let your tunnel or load balancer lead to n1")
+
+
+def test_word_of_one_follower_is_not_enough() -> None:
+    """Neither to call a leader alive that another cannot reach, nor to advise a removal."""
+    closed = NodeReport("n1:7400", None, Unavailable("refused", unconnected=True))
+    found = verdict(closed, node_report("n2"), node_report("n3", unreached={"n1": "refused"}, unreached_ms={"n1": 10**9}))
+    assert [each.kind for each in found.findings if each.node == "n1"] == [FindingKind.DOWN]
 
 
 def test_node_that_is_down_is_seen_if_all_nodes_advertise_a_load_balancer() -> None:

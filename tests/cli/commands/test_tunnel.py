@@ -6,13 +6,17 @@ from contextlib import ExitStack
 import pytest
 
 from coord_core.cli.exits import Exit
+from coord_core.config import RaftTimes
 from coord_core.server.ports import reserve
 from tests.cli.on_a_node import coord
+from tests.server.membership import all_vote
 from tests.support.waiting import until_async
 
 pytestmark = pytest.mark.usefixtures("machine")
 
 NAMES = ("n1", "n2", "n3")
+#: The first leader stays, however busy the machine is.
+NO_ELECTIONS = RaftTimes(election_timeout_ms=30_000)
 
 
 @pytest.fixture
@@ -22,11 +26,13 @@ async def tunnels(nodes):
         free = [f"127.0.0.1:{ports.enter_context(reserve('127.0.0.1')).getsockname()[1]}" for _ in range(6)]
         real = dict(zip(NAMES, free, strict=False))
         for name, closed in zip(NAMES, free[3:], strict=True):
-            own = real[name]
-            await nodes.start(name, listen=own, peer_advertise=own, advertise=closed, founders=NAMES, join=tuple(free[:3]))
+            addresses = {"listen": real[name], "peer_advertise": real[name], "advertise": closed}
+            # A sole founder leads without waiting for an election.
+            joining = {"init": True} if name == "n1" else {"join": (real["n1"],)}
+            await nodes.start(name, **addresses, **joining, raft=NO_ELECTIONS)
         leader = await nodes.leader_after_startup()
-        await until_async(lambda: len(leader.status().heard) == 2)
-        yield {name: f"coord://{real[name]}" for name in sorted(NAMES, key=lambda name: name != leader.config.name)}
+        await until_async(lambda: len(leader.status().heard) == 2 and all_vote(nodes, *NAMES)())
+        yield {name: f"coord://{address}" for name, address in real.items()}
 
 
 async def status(url, code=0):

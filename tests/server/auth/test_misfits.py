@@ -107,7 +107,7 @@ async def test_running_standby_waits_for_the_new_secret_and_then_takes_over(shar
     assert "Correct b" in found.of_kind(FindingKind.NO_SPARE)[0].to_do
     await sharing.stop("a")
     await until_async(lambda: not standby.status().leader)
-    assert "no node can take over" in judge_own(standby.status()).stopped_by
+    assert "the credentials of b allow no takeover" in judge_own(standby.status()).stopped_by
     assert "will not take over" in standby.progress().line
     install(tmp_path / "b", NEW)
     standby.read_credentials()

@@ -18,7 +18,7 @@ from coord_core.server.ports import reserve
 from tests.cli.commands.doctor.run_checks import examined, examined_quickly, failed_checks, findings, passed_texts
 from tests.support.authority import Authority
 from tests.support.servers import Nodes
-from tests.support.waiting import until_async
+from tests.support.waiting import TIMEOUT_S
 
 Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 
@@ -143,9 +143,11 @@ async def test_closed_port_of_a_node_that_runs_does_not_advise_to_start_it(three
         await three_nodes.start(
             "n4", join=(first.peer_address,), listen=own, peer_advertise=own, advertise=f"127.0.0.1:{closed_port}"
         )
-        leader = await three_nodes.leader_after_startup()
-        await until_async(lambda: "n4" in leader.status().heard)
-        (found,) = findings(await examined(f"coord://{first.client_address}"), "ports")
+        await three_nodes.leader_after_startup()
+        async with asyncio.timeout(TIMEOUT_S):
+            while "n4" not in (facts := await examined(f"coord://{first.client_address}")).running:
+                await three_nodes.leader()
+    (found,) = findings(facts, "ports")
     assert "(n4) cannot be reached from here (refused), although the node runs" in found
 
 
