@@ -36,7 +36,7 @@ from coord_core.client.tricks.coroutines import mark_for_asyncio
 from coord_core.client.url import ClientUrl, hides_url
 from coord_core.client.view import SessionView
 from coord_core.errors import InvalidRequest, OutcomeUnknown, SessionClosed, Superseded
-from coord_core.health.report import ClusterReport
+from coord_core.health.report import ClusterReport, is_tunnelled
 from coord_core.protocol.administration import Administration, TransferLeadership
 from coord_core.protocol.commands import CloseAttachment, HandOff
 from coord_core.protocol.locks import ListCursor
@@ -201,6 +201,8 @@ class AsyncClient(AsyncResourceFactory):
             request = TransferLeadership(max(others, key=lambda node: leader.matched.get(node, 0), default=NodeId(0)))
         foreign = {node.address for node in report.foreign}
         addresses = [member.client_address for member in report.members if member.client_address not in foreign]
+        if is_tunnelled(report):
+            addresses = [node.address for node in report.nodes if node.status is not None]
         await administer(
             addresses, self._core._get_resolver().tokens(), self._core._get_tls(), request, math.inf if left is None else left
         )

@@ -117,6 +117,9 @@ class SessionView:
         """Show this session from now on."""
         self._session = session
 
+    def _token_refusal(self) -> str:
+        return "" if self._session is None else self._session.token_refusal
+
     def _state_listeners(self) -> tuple[Callable[[SessionState], object], ...]:
         return tuple(self._listeners.values())
 

@@ -488,7 +488,7 @@ class Upgrade:
     def of(cls, report: ClusterReport) -> "Upgrade":
         version = max((status.machine_version for status in report.answered), default=0)
         newest = max((status.known_version for status in report.answered), default=0)
-        holding = [member.name for member in report.members if member.machine_version < newest] if newest > version else []
+        holding = [member.name for member in report.members if member.machine_version < newest] if newest > version > 0 else []
         knowing = {status.node for status in report.answered if status.known_version >= newest}
         return cls(version, newest, holding, [name for name in holding if name in knowing])
 

@@ -59,6 +59,7 @@ class Year:
         assert "by bob" in self.page("See which access tokens are in use")
         self.admin("coord access revoke metrics")
         assert holder.process.wait(TIMEOUT_S) == Exit.LEASE_LOST
+        assert "refused the token" in holder.output_lines()[-1]
         assert [self.code("coord status", url) for url in (bob, self.thief)] == [Exit.AUTH] * 2
         self.check_holders()
 

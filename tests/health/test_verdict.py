@@ -96,6 +96,11 @@ def test_node_that_reaches_its_leader_is_believed(more: dict) -> None:
     assert error.text.endswith("so nobody here can get a lock.  Let your tunnel or load balancer lead to n1")
 
 
+def test_standby_alone_reports_no_unfinished_upgrade() -> None:
+    """It does not know the cluster's machine version."""
+    assert judge_own(own("n2", role="standby", known_version=7, **ON_DATABASE)).of_kind(FindingKind.OLD_RELEASE) == ()
+
+
 def test_word_of_one_follower_is_not_enough() -> None:
     """Neither to call a leader alive that another cannot reach, nor to advise a removal."""
     closed = NodeReport("n1:7400", None, Unavailable("refused", unconnected=True))

@@ -255,7 +255,8 @@ class CommandLease:
             return f"an operator has ended session {details['session']}"
         if "session" in details and "by" not in details:  # the cluster reported the loss before the lease ended
             return f"session {details['session']} was ended, for example by `coord sessions kill --force`"
-        return self._revoked or self.loss
+        refusal = self._session._token_refusal()
+        return self._revoked or (f"{self.loss} ({refusal})" if refusal else self.loss)
 
 
 @contextlib.contextmanager

@@ -46,7 +46,9 @@ async def administer(
         try:
             answer = await send_direct_request(address, tokens, tls, Administer(1, request), left_s, _WELCOME_TIMEOUT_S, sent)
         except Unavailable as error:
-            last_error = error
+            # An attempt that the deadline has cut short says less than the one before it.
+            if clock() < deadline or not isinstance(last_error, Unavailable):
+                last_error = error
             continue
         if isinstance(answer, Redirect):
             last_error = Unavailable(f"{address} does not lead")

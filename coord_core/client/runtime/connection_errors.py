@@ -7,7 +7,7 @@ from coord_core.client.runtime.tls import NodeTls
 from coord_core.wire.certificates import explain_verify_error, has_other_authority
 
 CLOSED = "the node closed the connection"
-_MAY_NEED_CERTIFICATE = "a proxy in front of it may need a certificate (?cert=FILE&key=FILE)"
+_MAY_NEED_CERTIFICATE = "a proxy in front of it may need a certificate (?cert=FILE&key=FILE), or find no node that leads"
 _AUTHORITY_ADVICE = (
     "use the whole URL that `coord url` prints on a node, or name the file with the cluster's present authority with ?ca=FILE in "
     "the URL (or --cacert)"

@@ -688,9 +688,12 @@ class ClientSession:
         # A client that shares another process's session does not renew the lease, so its own stalls explain nothing.
         stall = "" if self.config.attached else self.stalls.explain(self.ttl_ms, now_ms)
         reason = stall or "the session's lease ended before the cluster answered a keep-alive; what it held is lost"
-        if self._link.last_error.by_token and self._link.phase is not Phase.READY:
-            reason += f" ({self._link.last_error.text})"
-        return reason
+        return f"{reason} ({self.token_refusal})" if self.token_refusal else reason
+
+    @property
+    def token_refusal(self) -> str:
+        """The nodes' refusal of the access token, if that is why there is no connection; otherwise empty."""
+        return self._link.last_error.text if self._link.last_error.by_token and self._link.phase is not Phase.READY else ""
 
     def _on_lease_expired(self) -> None:
         self._end_session(SessionExpired(self.why_lease_ended(self.now_ms), by=BY_LEASE), SessionState.LOST, remotely=True)

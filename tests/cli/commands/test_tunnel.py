@@ -52,11 +52,14 @@ async def test_healthy_cluster_is_healthy_through_a_tunnel_to_its_leader(tunnels
 async def test_node_that_is_down_is_seen_through_a_tunnel(nodes, tunnels):
     leader, _, lost = tunnels
     await nodes.stop(lost)
-    await until_async(lambda: lost not in nodes.running[leader].status().heard)
+    await until_async(lambda: lost in nodes.running[leader].status().unreached)
     shown = await status(tunnels[leader], Exit.DEGRADED)
     assert shown["tolerates"] == 0
     assert [each["node"] for each in shown["findings"] if each["kind"] == "node_down"] == [lost]
-    assert f"({lost}) refuses connections" in (await coord("--url", tunnels[leader], "doctor", code=Exit.FAILED)).stdout
+    assert (
+        f"({lost}) is down, and the leader cannot reach it either"
+        in (await coord("--url", tunnels[leader], "doctor", code=Exit.FAILED)).stdout
+    )
 
 
 async def test_tunnel_to_a_follower_names_the_leader_and_no_lost_quorum(tunnels):
@@ -71,3 +74,8 @@ async def test_approvals_are_listed_and_withdrawn_through_a_tunnel(tunnels):
     await coord(*members, "add", "n4")
     assert "n4 is approved" in (await coord(*members, "ls")).stderr
     assert "withdrawn" in (await coord(*members, "remove", "n4")).stderr
+
+
+async def test_member_is_removed_through_a_tunnel(nodes, tunnels):
+    await coord("--url", tunnels["n1"], "members", "remove", "n3", "--force")
+    assert [each.name for each in nodes.running["n1"].status().members] == ["n1", "n2"]

@@ -83,7 +83,7 @@ class FakeLease:
     """A session of 15 s whose lease ends at 100, and the guard of its command."""
 
     def __init__(self) -> None:
-        self.session = SimpleNamespace(ttl=15.0, lease_deadline=100.0, state=SessionState.CONNECTED, loss=None)
+        self.session = SimpleNamespace(ttl=15.0, lease_deadline=100.0, state=SessionState.CONNECTED, loss=None, _token_refusal=str)
         self.act = Act.NOTHING
         self.is_held = True
         #: When the command gets SIGKILL, and how long before that SIGTERM.

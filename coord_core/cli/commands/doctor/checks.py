@@ -37,6 +37,7 @@ from coord_core.config.pem import load_authorities, load_pair
 from coord_core.config.validation import host_of
 from coord_core.config.values import is_loopback
 from coord_core.errors import AuthenticationFailed, RetryableError
+from coord_core.health.report import is_tunnelled
 from coord_core.health.verdict import (
     CERTIFICATE_DAYS,
     CLUSTER_KINDS,
@@ -60,7 +61,10 @@ ANSWER_MS_MAX = 50.0
 _MIB = 1024 * 1024
 _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 _NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "glusterfs", "fuse.glusterfs", "fuse.sshfs", "fuse.s3fs")
-_NO_RESPONSE_ADVICE = "If it is a node, it hangs or starts: see its log.  Otherwise another program listens there"
+_NO_RESPONSE_ADVICE = (
+    "If it is a node, it hangs or starts: see its log.  A load balancer may know no leader.  "
+    "Otherwise another program listens there"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +159,10 @@ def _closed_port_finding(facts: Facts, endpoint: ExaminedAddress) -> Finding:
     if facts.member_at(endpoint) in facts.running:
         to_do = f"Let the firewall accept TCP connections to port {port} from here, or correct the node's `listen` or `advertise`"
         return Finding(f"{where} cannot be reached from here ({', '.join(sorted(results))}), although the node runs", to_do, level)
+    leader = facts.cluster.leader
+    if leader is not None and is_tunnelled(facts.cluster) and (why := leader.unreached.get(facts.member_at(endpoint))):
+        to_do = "Start the node there; `journalctl -u coord` says why it has stopped"
+        return Finding(f"{where} is down, and the leader cannot reach it either: {why}", to_do, level)
     if REFUSED in results:
         to_do = "Start the node there; `journalctl -u coord` says why it has stopped.  If it runs, compare its `listen`"
         return Finding(f"{where} refuses connections: the machine is up, but nothing listens on port {port}", to_do, level)
