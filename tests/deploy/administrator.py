@@ -27,7 +27,16 @@ SERVER = "sudo -u coord /opt/coord/bin/coord server --config /etc/coord/coord.to
 
 PAGES = "".join(
     (ROOT / "docs" / name).read_text()
-    for name in ("running.md", "authority.md", "maintenance.md", "failures.md", "access.md", "monitoring.md", "database.md")
+    for name in (
+        "running.md",
+        "authority.md",
+        "maintenance.md",
+        "failures.md",
+        "access.md",
+        "access-files.md",
+        "monitoring.md",
+        "database.md",
+    )
 )
 
 
