@@ -19,6 +19,7 @@ from sqlalchemy.pool import NullPool
 
 DIRECTORY = Path(os.environ["DEMO_DIRECTORY"])
 BROKER = DIRECTORY / "broker.sqlite"
+WORKER_PID = os.getpid()  # pool processes are forked after this import
 
 Transport.polling_interval = 0.05  # seconds; this transport has no setting for it
 
@@ -51,6 +52,13 @@ def declare_queue():
         file.execute("PRAGMA journal_mode=WAL")
     with app.connection_for_write() as connection:
         app.amqp.queues[app.conf.task_default_queue](connection.default_channel).declare()
+
+
+@signals.worker_process_init.connect
+def end_if_orphaned(**_):
+    """Celery's pool processes die with their worker, except one that was just starting when the demo killed the worker."""
+    if os.getppid() != WORKER_PID:
+        os._exit(1)
 
 
 @signals.task_postrun.connect
