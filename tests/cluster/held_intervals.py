@@ -70,7 +70,7 @@ class HttpHolder:
         #: The consoles that have renewed a lease.
         self.renewed_at: set[str] = set()
         #: Unexpected responses, which no program should get.
-        self.unexpected_responses: list[object] = []
+        self.unexpected_responses: list[tuple] = []
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._acquire_loop, daemon=True)
         self._thread.start()
@@ -114,7 +114,7 @@ class HttpHolder:
         finally:
             connection.close()
         if status not in (200, 410, 423, 503, 504):
-            self.unexpected_responses.append((method, self._path, status, body))
+            self.unexpected_responses.append((console, status, method, self._path, body))
         return status, json.loads(body) if status == 200 else None
 
     def _log_event(self, event: str, token: int, at: float) -> None:

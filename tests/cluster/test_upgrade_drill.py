@@ -124,6 +124,7 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         drill.start_believer("old", old)
         drill.start_believer("new", NEW)
         steady = drill.replace_console(old, "old")
+        old_console = drill.console
         for path, kind in HTTP_KINDS.items():
             drill.start_http(kind, path, 2)
         until(lambda: len(drill.undisturbed()) == 8, "the holders that nobody disturbs")
@@ -166,7 +167,9 @@ def test_no_two_clients_hold_a_resource_at_once_during_an_upgrade(tmp_path: Path
         until(lambda: all(each.end < math.inf for each in drill.beliefs() if each.path in CONTESTED and each.start < now))
         ended = [belief for belief in drill.beliefs() if belief.start < now]
         assert [*conflicts(ended, broken="/broken")] == []
-        assert [holder.unexpected_responses for holder in drill.http if holder.unexpected_responses] == []
+        # A console of the old release answers 500 to requests that are still open when it stops.
+        unexpected = [each for holder in drill.http for each in holder.unexpected_responses]
+        assert [each for each in unexpected if each[:2] != (old_console, 500)] == []
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from coord_core.console.api.problems import (
     UnknownMethod,
     response_of,
 )
-from coord_core.errors import AuthenticationFailed, CoordError
+from coord_core.errors import AuthenticationFailed, CoordError, OutcomeUnknown
 from coord_core.protocol.base import LABEL_BYTES_MAX, VALUE_BYTES_MAX, Owner
 from coord_core.text import parse_duration
 
@@ -193,6 +193,10 @@ class Resource:
             return
         except CoordError as error:
             response = response_of(error)
+        except asyncio.CancelledError:
+            if not request.app.state.stopping.is_set():
+                raise
+            response = response_of(OutcomeUnknown("the console has stopped, so the request may or may not have been done"))
         except Exception:
             failure = InternalError("the console has failed, so the request may or may not have been done.  Its log says why")
             await response_of(failure)(scope, receive, send)

@@ -1,6 +1,7 @@
 """Programs that use HTTP hold the same locks as Python programs, and never at the same time."""
 
 import http.client
+import socket
 import sys
 import time
 from itertools import count
@@ -13,7 +14,7 @@ from coord_core.console.api.leases import Lease, _lease_validity_s
 from coord_core.console.api.problems import NoSuchLease
 from tests.console.api.calls import KINDS, in_thread
 from tests.console.api.consoles import Console, console
-from tests.support.dev_cluster import Dev
+from tests.support.dev_cluster import TIMEOUT_S, Dev
 from tests.support.waiting import until
 
 Consoles = tuple[Console, Console]
@@ -248,6 +249,21 @@ def test_console_that_stops_ends_waiting_requests(shared_cluster: Dev, consoles:
         answer = waiting.result()
     assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
     until(lambda: not consoles[0].call_api("GET", f"locks/{name}")["waiting"], what="an empty queue")
+
+
+@pytest.mark.more
+def test_request_that_a_stopping_console_cancels_has_an_unknown_outcome(shared_cluster: Dev, name: str):
+    """This one never sends its body.  Others are cancelled because the cluster has not answered."""
+    with console(shared_cluster.url) as stopping:
+        where = urlsplit(stopping.url)
+        with socket.create_connection((where.hostname, where.port), TIMEOUT_S) as connection, connection.makefile("rb") as answer:
+            head = (
+                f"PUT /api/v1/values/{name} HTTP/1.1\r\nHost: {where.netloc}\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n"
+            )
+            connection.sendall(head.encode())
+            assert answer.readline().split()[1] == b"100"
+            stopping.process.terminate()
+            assert answer.read().split()[1] == b"504"
 
 
 @pytest.mark.quick(2)
