@@ -30,7 +30,7 @@ class AccessEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The administrator who has sent a change.  The leader fills this in, and ignores what the client has sent."""
+    """The sender of a change, which is an administrator.  The leader fills this in, and ignores what the client has sent."""
 
     #: The name of the administrator's access token, and its hash if the cluster stores it.
     name: str = ""
