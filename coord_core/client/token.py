@@ -16,7 +16,7 @@ logger = logging.getLogger("coord.client")
 _UNKNOWN_TOKEN_MESSAGES = ("the token was refused", "the token was removed from the cluster")
 
 #: The advice if a node has never known the access token.  Other nodes may know it, if this one has an older access file.
-_COPY_ADVICE = " (`coord access ls` lists all), or copy the access file that has it to all nodes"
+_COPY_ADVICE = ", or copy the access file that has it to all nodes.  `coord access ls` lists the valid names"
 
 
 def refuse_pickling(what: str = "what a client holds or uses", advice: str = "pass a client or a handle") -> NoReturn:
