@@ -189,10 +189,10 @@ class _ClusterSummary:
 
     @cached_property
     def vouched_for(self) -> frozenset[str]:
-        """The names of the members that the leader has heard from.  If it has not answered: its own, if the others reach it."""
+        """The names of the members that the leader has heard from.  Through a tunnel to a follower: that of the leader."""
         if self.leader is not None:
             return frozenset(self.leader.heard or ()).difference(self.leader.unreached)
-        followed = {status.leader for status in self.answered}
+        followed = {status.leader for status in self.answered} if is_tunnelled(self.report) else set()
         names = frozenset(member.name for member in self.report.members if member.client_address in followed)
         return names.difference(*(status.unreached for status in self.answered))
 

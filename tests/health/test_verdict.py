@@ -5,6 +5,7 @@ from itertools import product
 import msgspec
 import pytest
 
+from coord_core.client.operators.status import ask_cluster
 from coord_core.errors import AuthenticationFailed, Unavailable
 from coord_core.health.document import document
 from coord_core.health.report import ClusterReport, NodeReport, entries_behind
@@ -94,6 +95,22 @@ def test_node_that_reaches_its_leader_is_believed(more: dict) -> None:
     closed = [NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)) for name in ("n1", "n3")]
     (error,) = verdict(NodeReport("tunnel:7400", own("n2", **more), None), *closed).errors
     assert error.text.endswith("so nobody here can get a lock.  Let your tunnel or load balancer lead to n1")
+
+
+@pytest.mark.parametrize("still_heard", [(), ("n2", "n3")])
+async def test_leader_is_asked_again_if_members_have_failed_after_its_answer(monkeypatch, still_heard: tuple) -> None:
+    answers = [node_report("n1", heard=("n2", "n3")), node_report("n1", heard=still_heard)]
+
+    async def ask_node(address, *_):
+        return answers.pop(0) if address == "n1:7400" else NodeReport(address, None, Unavailable("refused", unconnected=True))
+
+    monkeypatch.setattr("coord_core.client.operators.status.ask_node", ask_node)
+    assert judge(await ask_cluster(["n1:7400"], (), None, 1.0)).works == bool(still_heard)
+
+
+def test_follower_that_has_not_noticed_the_end_of_its_leader_is_not_believed() -> None:
+    closed = [NodeReport(f"{name}:7400", None, Unavailable("refused", unconnected=True)) for name in ("n1", "n3")]
+    assert [each.kind for each in verdict(node_report("n2"), *closed).errors] == [FindingKind.NO_QUORUM]
 
 
 def test_standby_alone_reports_no_unfinished_upgrade() -> None:

@@ -9,12 +9,14 @@ from coord_core.client.runtime.url_check import two_clusters
 from coord_core.client.token import Token
 from coord_core.client.url import split_address
 from coord_core.errors import CoordError, ProtocolError, Unavailable
-from coord_core.health.report import ClusterReport, NodeReport, is_same_process, own_address
+from coord_core.health.report import ClusterReport, NodeReport, is_same_process, is_tunnelled, own_address
 from coord_core.protocol.messages import GetStatus, NodeStatus
 from coord_core.wire.happy_eyeballs import look_up
 
 #: Timeout for resolving a host name.
 _DNS_TIMEOUT_S = 3.0
+#: How long the leader gets to notice that a process has ended, before it is asked again.
+NOTICE_S = 0.2
 _PLAIN = GetStatus(1)
 
 
@@ -35,7 +37,19 @@ async def ask_cluster(
     if aliases := _possible_aliases(found):
         ips = await asyncio.gather(*(_ips_of(address) for address in aliases))
         found = without_aliases(found, dict(zip(aliases, ips, strict=True)))
+    if (leader := contradicted_leader(ClusterReport(found))) is not None:
+        await asyncio.sleep(NOTICE_S)
+        again = await ask_node(leader.address, tokens, tls, timeout_s, request)
+        found = tuple(again if report is leader else report for report in found)
     return ClusterReport(found)
+
+
+def contradicted_leader(cluster: ClusterReport) -> NodeReport | None:
+    """Return the leader's report if it has heard from a member that has not answered here: that one may have failed since."""
+    leader, answered = cluster.leader, {status.node for status in cluster.answered}
+    if leader is None or is_tunnelled(cluster) or answered.issuperset(leader.heard or ()):
+        return None
+    return next(report for report in cluster.nodes if report.status is leader)
 
 
 async def ask_node(

@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coord_core.client.operators.status import ask_node, without_aliases, without_duplicates
+from coord_core.client.operators.status import NOTICE_S, ask_node, contradicted_leader, without_aliases, without_duplicates
 from coord_core.client.runtime.tls import NodeTls
 from coord_core.client.token import Token
 from coord_core.client.url import shown_address, split_address
@@ -117,6 +117,9 @@ class Survey:
         async with asyncio.TaskGroup() as tasks:
             for address in addresses:
                 self._start_examining_address(tasks, address)
+        if (leader := contradicted_leader(self.cluster)) is not None:
+            await asyncio.sleep(NOTICE_S)
+            await self._request_status(self.endpoints[leader.address])
 
     def _start_examining_address(self, tasks: asyncio.TaskGroup, address: str, *, for_nodes: bool = False) -> None:
         if address and address not in self.endpoints:
