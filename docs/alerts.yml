@@ -177,3 +177,49 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within two weeks. Renew it"
+
+  # These need the console's /metrics, as a job of its own.
+  - name: coord-tasks
+    rules:
+      - alert: CoordTaskWaitsLong
+        expr: >-
+          max by (namespace, job, project, limit) (coord_celery_oldest_wait_seconds) > 3600
+          or max by (namespace, job, project, queue) (coord_celery_queue_stalled_seconds) > 3600
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            A task has waited for {{ $value | humanizeDuration }} for {{ or $labels.limit $labels.queue }} in {{ $labels.project }}.
+            `celery -A APP coord why` says why
+
+      - alert: CoordPeriodicTaskMissed
+        expr: max by (namespace, job, project, schedule, entry) (coord_celery_periodic_missed_seconds) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The periodic task {{ $labels.entry }} of {{ $labels.schedule }} was due {{ $value | humanizeDuration }} ago, and has not
+            succeeded since. The console says why, and can run it now
+
+      - alert: CoordQueueWithoutWorker
+        # An empty queue needs no worker.  If the app has no worker at all, the length is not known.
+        expr: >-
+          max by (namespace, job, project, app, queue) (coord_celery_queue_workers) == 0
+          unless max by (namespace, job, project, app, queue) (coord_celery_queue_messages) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The queue {{ $labels.queue }} of {{ $labels.app }} has no worker: start one"
+
+      - alert: CoordLimitPaused
+        expr: max by (namespace, job, project, limit) (coord_celery_limit_paused) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The limit {{ $labels.limit }} in {{ $labels.project }} is paused, so its tasks do not start. The console can resume it"
+
+      - alert: CoordBrokerDown
+        expr: max by (namespace, job, project, app) (coord_celery_broker_up) == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The workers of {{ $labels.app }} cannot reach their broker, so no task runs: check the broker"

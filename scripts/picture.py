@@ -10,6 +10,7 @@ import sys
 import time
 
 from celery import Celery
+from celery.schedules import crontab
 from coord_celery import Limit, init_app, limited_task, singleton_task
 
 from examples.demo.stage import ROOT, Process, Stage
@@ -35,26 +36,33 @@ def send_mail(order: int) -> None:
     time.sleep(0.02)
 
 
-@app.task(name="shop.import_prices")
-def import_prices(day: int) -> None:
-    time.sleep(0.15)
-    if day > 20:
-        raise KeyError("currency")
-
-
 @app.task(name="shop.render_video", queue="video")
 def render_video(video: int) -> None:
-    time.sleep(600)
-
-
-@singleton_task(app, name="shop.rebuild", unique_on=("account",))
-def rebuild(account: int) -> None:
     time.sleep(0.1)
 
 
-@limited_task(app, name="shop.push_contact", limits=[Limit("crm", limit=2)])
+@singleton_task(app, name="shop.bill_customers")
+def bill_customers() -> None:
+    raise OSError("no space left on device")
+
+
+@singleton_task(app, name="shop.import_prices")
+def import_prices() -> None:
+    time.sleep(0.1)
+
+
+crm = Limit("crm", limit=2)
+
+
+@limited_task(app, name="shop.push_contact", limits=[crm])
 def push_contact(contact: int) -> None:
-    time.sleep(4)
+    time.sleep(0.1)
+
+
+app.conf.beat_schedule = {
+    "nightly billing": {"task": "shop.bill_customers", "schedule": crontab(hour=3, minute=0)},
+    "prices": {"task": "shop.import_prices", "schedule": 10},
+}
 
 
 def start_worker(stage: Stage, name: str, *options: str) -> Process:
@@ -64,22 +72,18 @@ def start_worker(stage: Stage, name: str, *options: str) -> Process:
 
 
 def create_problems(stage: Stage) -> None:
-    start_worker(stage, "celery@web1", "-c", "6")
-    doomed = start_worker(stage, "video@gpu1", "-P", "threads", "-Q", "video")
-    rebuild.apply_async((4711,), queue="nowhere")
-    for number in range(300):
-        send_mail.delay(number)
-    for number in range(64):
-        rebuild.delay(number)
-    for number in range(2):
-        render_video.delay(number)
-    for day in range(28):
-        import_prices.delay(day)
-        time.sleep(0.2)
+    start_worker(stage, "celery@web1", "-c", "4")
+    start_worker(stage, "celery@web2", "-P", "threads")
+    stage.start("beat", ["-m", "celery", "-A", "scripts.picture", "beat", "-S", "coord"])
+    crm.pause("2h")
     for number in range(60):
+        send_mail.delay(number)
         push_contact.delay(number)
-    doomed.kill()
-    time.sleep(32)  # until the killed worker's session has expired, and the queued task is late
+    for number in range(214):
+        render_video.delay(number)
+    time.sleep(20)  # until the beat leads
+    stage.start("run", ["-m", "celery", "-A", "scripts.picture", "coord", "beat", "run", "nightly billing"]).wait()
+    time.sleep(25)  # until the queue without a worker is an error
 
 
 def take_picture(address: str) -> None:
@@ -87,9 +91,9 @@ def take_picture(address: str) -> None:
 
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=QUIET)
-        page = browser.new_page(viewport={"width": 1200, "height": 824})
-        page.goto(f"{address}work")
-        page.wait_for_selector("text=lost with the worker")
+        page = browser.new_page(viewport={"width": 1200, "height": 900})
+        page.goto(address)
+        page.wait_for_selector("text=has not succeeded")
         page.screenshot(path=PICTURE)
 
 

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from coord_core.errors import UnsupportedVersion, WrongType
-from coord_core.protocol.jobs import PauseInfo
+from coord_core.protocol.jobs import Pause, PauseInfo
 
 if TYPE_CHECKING:
     from coord_core.client.client import AsyncClient
@@ -39,3 +39,9 @@ async def fetch_pause_left_s(client: "AsyncClient", path: str) -> float:
         return int((await client._core.driver().ask(PauseInfo(client._core.full_path(path)))).left_ms) / 1000
     except UnsupportedVersion:  # such a cluster has no pauses
         return 0.0
+
+
+async def set_pause(client: "AsyncClient", path: str, seconds: float | None, keep_s: float = 0) -> float:
+    """Pause a path, or end its pause with None; return how many seconds are left of it, or were."""
+    pause = Pause(client._core.full_path(path), None if seconds is None else round(1000 * seconds), round(1000 * keep_s))
+    return int((await client._core.driver().run(pause, pause.path)).left_ms) / 1000

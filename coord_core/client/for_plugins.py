@@ -21,9 +21,10 @@ from coord_core.client.resources.topic_data import messages as messages
 from coord_core.client.resources.topic_data import From as From
 from coord_core.client.resources.topic_data import parse_start as parse_start
 
-# The console shows a lock without knowing its kind, and its pause.
+# The console shows a lock without knowing its kind, and shows and changes its pause.
 from coord_core.client.any_lock import fetch_any_lock_state as fetch_any_lock_state
 from coord_core.client.any_lock import fetch_pause_left_s as fetch_pause_left_s
+from coord_core.client.any_lock import set_pause as set_pause
 
 # These classes are public. But importing them from `coord_core` also loads the blocking client, which would slow down the start of
 # the console.

@@ -1,6 +1,6 @@
 """Operator actions.  An *action* first shows its consequences and asks for a reason, then runs with the visitor's access token.
 
-To add an action, write a function that returns a `Proposal`, and name it in `ACTIONS`.
+To add an action, write a function that returns a `Proposal`, and name it in `ACTIONS`.  Plugins use `operator_route`.
 
 The reason is written to an audit topic before the cluster is changed.  If that fails, nothing is done, until the visitor chooses to
 act without the record: a cluster with full disks accepts no record, but an operator must be able to remove a node.  If the action
@@ -107,7 +107,7 @@ async def break_lock(visit: Visit) -> Proposal:
         )
 
     async def act(choices: Mapping[str, str], reason: str) -> None:
-        lock = AsyncDistributedLock(core_of(visit.client), name, await _visitor_as_owner(visit))
+        lock = AsyncDistributedLock(core_of(visit.client), name, await visitor_as_owner(visit))
         await lock.break_(token, reason, wait=choices.get("when") == "wait")
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
@@ -118,7 +118,7 @@ async def break_lock(visit: Visit) -> Proposal:
     )
 
 
-async def _visitor_as_owner(visit: Visit) -> Owner:
+async def visitor_as_owner(visit: Visit) -> Owner:
     """Return the visitor as an `Owner`, which the cluster shows to the former holder and to other operators."""
     name = (await visit.health()).rights.name if visit.is_logged_in else ""
     return Owner(
@@ -396,6 +396,11 @@ def _action_endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]
         return RedirectResponse(proposal.back, HTTPStatus.SEE_OTHER)
 
     return confirm_or_act
+
+
+def operator_route(path: str, propose: Callable[[Visit], Awaitable[Proposal]]) -> Route:
+    """Return the route of an action that needs the role `operate` for the path in the field `name` of its address."""
+    return Route(path, _action_endpoint(Role.OPERATE, propose), methods=["GET", "POST"])
 
 
 def _check_rights(visit: Visit, rights: Rights, role: Role) -> None:

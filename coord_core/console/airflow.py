@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coord_core.client.for_plugins import AsyncClient, fetch_any_lock_state
-from coord_core.console.plugins import Plugin, Section, WorkProblem
+from coord_core.console.plugins import Home, Plugin, Section, WorkProblem
 from coord_core.console.rendering import duration, plural
 from coord_core.console.visit import Visit
 from coord_core.errors import WrongType
@@ -53,6 +53,13 @@ class Airflow(Plugin):
     async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         return [_describe_long_wait(visit, queue) for queue in (await self._cached_state(visit)).queues[:_PROBLEMS_MAX]]
 
+    def owns(self, path: str) -> bool:
+        return self.is_internal(path)
+
+    async def home(self, visit: Visit) -> Home | None:
+        sections = await self.work(visit)
+        return Home("Airflow's locks", sections) if sections else None
+
     async def work(self, visit: Visit) -> Sequence[Section]:
         found = await self._cached_state(visit)
         is_used = found.deployments or found.sections or found.queues
@@ -95,9 +102,7 @@ def _describe_long_wait(visit: Visit, queue: Queue) -> WorkProblem:
         if holder is None
         else f". {holder.owner.label or holder.owner.describe()} has held it for {duration(holder.since_ms / 1000)}"
     )
-    number = plural(len(queue.tasks), "Airflow task waits", "Airflow tasks wait")
-    statement = f"{number} for {queue.path}: {label} for {duration(longest_s)}{held}"
-    to_do = "If the holder hangs, mark its task as failed, or break the lock"
-    return WorkProblem(
-        "warning" if longest_s > _LONG_WAIT_S else "notice", statement, to_do, visit.link("/locks/show", name=queue.path)
-    )
+    statement = f"{plural(len(queue.tasks), 'Airflow task waits', 'Airflow tasks wait')} for {queue.path}"
+    to_do = f"{label} has waited for {duration(longest_s)}{held}. If the holder hangs, mark its task as failed, or break the lock"
+    level = "warning" if longest_s > _LONG_WAIT_S else "notice"
+    return WorkProblem(level, "airflow_waiting", statement, to_do, visit.link("/locks/show", name=queue.path))

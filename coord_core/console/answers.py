@@ -65,11 +65,12 @@ class Answers:
         fresh_s: float = FRESH_S,
         usable_s: float = 0.0,
         first_s: float = FIRST_FETCH_TIMEOUT_S,
+        wait_s: float | None = None,
     ) -> tuple[T, Outdated | None]:
         """Return the response for the cache key `question`, and an `Outdated` if it is stale because a refresh has failed.
 
         `fresh_s`: the maximum age at which a response is reused.  `usable_s`: up to this age, it is returned at once and refreshed
-        in the background.  `first_s`: how long to wait if nothing is cached yet.
+        in the background.  `first_s`: how long to wait if nothing is cached yet.  `wait_s`: how long to wait in any case.
 
         Raises the error of `ask`; a `RetryableError` only if there is no stale response.
         """
@@ -85,7 +86,7 @@ class Answers:
         entry.fetching = fetching
         if age_s < usable_s and entry.error is None:
             return cast(T, entry.value), None
-        await asyncio.wait([fetching], timeout=first_s if entry.requested_s is None else entry.refresh_timeout_s())
+        await asyncio.wait([fetching], timeout=wait_s or (first_s if entry.requested_s is None else entry.refresh_timeout_s()))
         has_ended = fetching.done() and not fetching.cancelled()  # `_evict_old_entries` may have cancelled the request
         error = entry.error if has_ended or entry.error else Unavailable("the cluster has not answered in time")
         if error is None:

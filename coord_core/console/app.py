@@ -13,7 +13,7 @@ from starlette.routing import Mount, Route
 
 from coord_core.client.arguments import full_path
 from coord_core.client.url import ClientUrl
-from coord_core.console import actions, api, login, pages
+from coord_core.console import actions, api, login, metrics, pages
 from coord_core.console.airflow import Airflow
 from coord_core.console.answers import Answers
 from coord_core.console.clients import Clients
@@ -65,6 +65,7 @@ def create_app(
         Route("/static/{name}", _serve_static_file),
         api.Api("/api/v1"),
         *login.routes,
+        *metrics.routes,
         *pages.routes,
         *(route for plugin in plugins.all for route in plugin.routes),
         *actions.routes,

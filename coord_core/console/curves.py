@@ -97,8 +97,7 @@ def curves(samples: Sequence[Sample]) -> Sequence[Curve]:
 
     return (
         _curve_from_samples("Writes", "a second", samples, per_second),
-        # Gaps of any length are allowed in this curve, because an idle cluster commits nothing for a while.
-        _curve_from_samples("Time to commit", "ms", samples, latency, math.inf),
+        _curve_from_samples("Time to commit", "ms", samples, latency),
         _curve_from_samples("Sessions", "", samples, lambda sample: sample.sessions),
         _curve_from_samples("Waiting clients", "", samples, lambda sample: sample.waiting),
     )
@@ -123,10 +122,8 @@ def changes(samples: Sequence[Sample]) -> Sequence[Change]:
     return found[::-1]
 
 
-def _curve_from_samples(
-    title: str, unit: str, samples: Sequence[Sample], value_of: Callable[[Sample], float | None], gap_ms: float = _GAP_MS
-) -> Curve:
-    return curve_of(title, unit, [(sample.time_ms, value_of(sample)) for sample in samples], gap_ms)
+def _curve_from_samples(title: str, unit: str, samples: Sequence[Sample], value_of: Callable[[Sample], float | None]) -> Curve:
+    return curve_of(title, unit, [(sample.time_ms, value_of(sample)) for sample in samples], _GAP_MS)
 
 
 def curve_of(
@@ -136,31 +133,26 @@ def curve_of(
     gap_ms: float = math.inf,
     shown: Callable[[float], str] | None = None,
 ) -> Curve:
-    """Return the curve of values at times in ms.  Values that are further apart than `gap_ms` are not connected."""
+    """Return the curve of values at times in ms.  The line has a gap at None, and between times more than `gap_ms` apart."""
     points, shown = [(time_ms, value) for time_ms, value in values if value is not None], shown or _format_value
     first_ms, last_ms = values[0][0], values[-1][0]
     since = datetime.fromtimestamp(first_ms / 1000, UTC)
     if not points:
         return Curve(title, "–", unit, "–", "", "", since)
     highest = max(value for _, value in points)
-    line, area, start = list[str](), list[str](), 0.0
-    before_ms = None
-    for time_ms, value in points:
-        x = WIDTH * (time_ms - first_ms) / max(1, last_ms - first_ms)
-        y = HEIGHT * (1 - value / highest) if highest else HEIGHT
-        if before_ms is None or time_ms - before_ms > gap_ms:
-            if area:
-                area.append(f"V{HEIGHT}H{start:.1f}Z")
-            line.append(f"M{x:.1f},{y:.1f}")
-            area.append(f"M{x:.1f},{HEIGHT}V{y:.1f}")
-            start = x
-        else:
-            line.append(f"L{x:.1f},{y:.1f}")
-            area.append(f"L{x:.1f},{y:.1f}")
-        before_ms = time_ms
-        if len(points) == 1:
-            line.append("h1")  # An SVG path with a single point would be invisible.
-    area.append(f"V{HEIGHT}H{start:.1f}Z")
+    runs, before_ms = list[list[tuple[float, float]]](), -math.inf
+    for time_ms, value in values:
+        if value is not None:
+            if time_ms - before_ms > gap_ms or before_ms == -math.inf:
+                runs.append([])
+            x = WIDTH * (time_ms - first_ms) / max(1, last_ms - first_ms)
+            runs[-1].append((x, HEIGHT * (1 - value / highest) if highest else HEIGHT))
+        before_ms = -math.inf if value is None else time_ms
+    line, area = list[str](), list[str]()
+    for (x, y), *others in runs:
+        steps = "".join(f"L{x:.1f},{y:.1f}" for x, y in others) or "h1"  # an SVG path with a single point would be invisible
+        line.append(f"M{x:.1f},{y:.1f}{steps}")
+        area.append(f"M{x:.1f},{HEIGHT}V{y:.1f}{steps}V{HEIGHT}H{x:.1f}Z")
     return Curve(title, shown(points[-1][1]), unit, shown(highest), "".join(line), "".join(area), since)
 
 

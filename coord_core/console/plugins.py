@@ -4,18 +4,20 @@ Plugins are found by the entry-point group `coord.console`.  It is no public int
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from prometheus_client.core import Metric
 from starlette.routing import Route
 
 if TYPE_CHECKING:
     from coord_core.console.visit import Visit
 
-_LEVELS = ("error", "warning", "notice")
+#: The severities of problems, the worst first.
+LEVELS = ("error", "warning", "notice")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,16 +29,52 @@ class Section:
 
 
 @dataclass(frozen=True, slots=True)
+class MenuItem:
+    path: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """What a plugin adds to every page."""
+
+    menu: Sequence[MenuItem] = ()
+    #: The names of arguments whose values no page shows (`masking`).
+    hidden: Collection[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Home:
+    """What a plugin adds to the first page, if the cluster has work of its kind."""
+
+    #: What the plugin has checked for problems, such as "2 workers and 1 queue".
+    checked: str
+    sections: Sequence[Section] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Button:
+    """A link to an action.  It is shown to visitors who have the role `operate` for `path`."""
+
+    text: str
+    link: str
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
 class WorkProblem:
     """A reason why some work does not run, for the first page."""
 
     #: The severity: "error", "warning" or "notice".
     level: str
-    #: The problem's text: sentences without the last full stop, with commands in `backquotes`.
+    #: One of a few fixed words, for the metrics.
+    kind: str
+    #: One short line, and the details with the advice: without the last full stop, with commands in `backquotes`.
     statement: str
     to_do: str
     #: The URL of the page with the details.
     link: str
+    repair: Button | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +84,7 @@ class LockNotes:
     #: The URL of the page of each holder or waiter, by its label.
     links: Mapping[str, str] = field(default_factory=dict)
     sections: Sequence[Section] = ()
+    buttons: Sequence[Button] = ()
 
 
 class Plugin:
@@ -57,6 +96,10 @@ class Plugin:
 
     def is_internal(self, path: str) -> bool:
         """Whether only the plugin's own processes wait for this lock, so that its queue is no backlog."""
+        return False
+
+    def owns(self, path: str) -> bool:
+        """Whether the plugin has made this election, group or topic for itself."""
         return False
 
     def work_at(self, path: str) -> str:
@@ -74,7 +117,17 @@ class Plugin:
         """Return the key under which work waits for a lock in one of its parking lots."""
         return None
 
+    async def frame(self, visit: "Visit") -> Frame:
+        """Raises nothing: pages are also shown during an outage."""
+        return Frame()
+
+    async def home(self, visit: "Visit") -> Home | None:
+        return None
+
     async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
+        return ()
+
+    async def metrics(self, visit: "Visit") -> Sequence[Metric]:
         return ()
 
     async def work(self, visit: "Visit") -> Sequence[Section]:
@@ -97,6 +150,9 @@ class Plugins:
     def is_internal(self, path: str) -> bool:
         return any(plugin.is_internal(path) for plugin in self.all)
 
+    def owns(self, path: str) -> bool:
+        return any(plugin.owns(path) for plugin in self.all)
+
     def work_at(self, path: str) -> str:
         return next(filter(None, (plugin.work_at(path) for plugin in self.all)), "")
 
@@ -107,10 +163,20 @@ class Plugins:
         plugin = self.of_lot(lot)
         return piece_id if plugin is None else plugin.label_of(piece_id)
 
+    async def frame(self, visit: "Visit") -> Frame:
+        found = await asyncio.gather(*(plugin.frame(visit) for plugin in self.all))
+        return Frame([item for each in found for item in each.menu], {name for each in found for name in each.hidden})
+
+    async def homes(self, visit: "Visit") -> Sequence[Home]:
+        return list(filter(None, await asyncio.gather(*(plugin.home(visit) for plugin in self.all))))
+
+    async def metrics(self, visit: "Visit") -> Sequence[Metric]:
+        return [each for own in await asyncio.gather(*(plugin.metrics(visit) for plugin in self.all)) for each in own]
+
     async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
         """Return the problems of all plugins, the most severe first."""
         found = await asyncio.gather(*(plugin.problems(visit) for plugin in self.all))
-        return sorted((each for own in found for each in own), key=lambda each: _LEVELS.index(each.level))
+        return sorted((each for own in found for each in own), key=lambda each: LEVELS.index(each.level))
 
     async def work(self, visit: "Visit") -> Sequence[Section]:
         return [each for own in await asyncio.gather(*(plugin.work(visit) for plugin in self.all)) for each in own]
@@ -121,4 +187,5 @@ class Plugins:
     async def lock(self, visit: "Visit", path: str, labels: Sequence[str]) -> LockNotes:
         found = await asyncio.gather(*(plugin.lock(visit, path, labels) for plugin in self.all))
         links = {label: link for notes in found for label, link in notes.links.items()}
-        return LockNotes(links, [each for notes in found for each in notes.sections])
+        sections = [each for notes in found for each in notes.sections]
+        return LockNotes(links, sections, [each for notes in found for each in notes.buttons])

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeVar
 import msgspec
 
 from coord_core.client.for_plugins import AsyncClient, core_of
+from coord_core.console.masking import Mask
 from coord_core.console.parked import ParkedKey, parked_keys, with_parked
 from coord_core.console.plugins import Plugins
 from coord_core.errors import Busy, CoordError, WrongType
@@ -121,7 +122,7 @@ class Searches:
         self._plugins = plugins
         self._slots = asyncio.Semaphore(SEARCHES_MAX)
 
-    async def run(self, client: AsyncClient, text: str) -> SearchResult:
+    async def run(self, client: AsyncClient, text: str, mask: Mask) -> SearchResult:
         """See `search`.  Raises `TooManySearches`."""
         try:
             async with asyncio.timeout(SEARCH_QUEUE_TIMEOUT_S):
@@ -129,17 +130,17 @@ class Searches:
         except TimeoutError:
             raise TooManySearches(f"the console runs {SEARCHES_MAX} other searches, which is its limit", limit="searches") from None
         try:
-            return await search(client, self._plugins, text)
+            return await search(client, self._plugins, text, mask)
         finally:
             self._slots.release()
 
 
-async def search(client: AsyncClient, plugins: Plugins, text: str) -> SearchResult:
+async def search(client: AsyncClient, plugins: Plugins, text: str, mask: Mask) -> SearchResult:
     """Return the locks, and the waiters, whose name, label or host contains the text, and parked work whose id does.
 
     `session:4711` finds what a session holds and waits for.
     """
-    wanted = _SearchFilter(text)
+    wanted = _SearchFilter(text, mask)
     keys = await parked_keys(client)
     others = [key for key in keys if plugins.of_lot(key.lot) is None]  # each plugin searches its own waiting tasks
     held, (waiters, is_partial), parked = await asyncio.gather(
@@ -150,7 +151,8 @@ async def search(client: AsyncClient, plugins: Plugins, text: str) -> SearchResu
 
 
 class _SearchFilter:
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, mask: Mask) -> None:
+        self._mask = mask
         session = _SESSION_QUERY.fullmatch(text.strip())
         self._session = None if session is None else int(session[1])
         self._text = text.strip().casefold()
@@ -159,13 +161,13 @@ class _SearchFilter:
         if self._session is not None:
             return row.holder is not None and row.holder.session == self._session
         owner = row.holder.owner if row.holder is not None else row.closed.owner if row.closed is not None else None
-        return self._text in row.path.casefold() or (owner is not None and self._matches_owner(owner))
+        return self.matches_name(row.path) or (owner is not None and self._matches_owner(owner))
 
     def matches(self, party: "AnyParty") -> bool:
         return party.session == self._session if self._session is not None else self._matches_owner(party.owner)
 
     def matches_name(self, name: str) -> bool:
-        return self._session is None and self._text in name.casefold()
+        return self._session is None and self._text in name.casefold() and self._text in self._mask(name).casefold()
 
     def _matches_owner(self, owner: Owner) -> bool:
         return self._text in owner.host.casefold() or self._text in owner.label.casefold() or self._text == str(owner.pid)

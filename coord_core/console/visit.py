@@ -9,6 +9,7 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from http import HTTPStatus
@@ -21,7 +22,9 @@ from coord_core.access import Role, covering
 from coord_core.client.for_plugins import AsyncClient
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S, FRESH_S, Answers, Outdated
 from coord_core.console.clients import Clients, refusal_in
-from coord_core.console.login import token_of
+from coord_core.console.login import CookieCipher, token_of
+from coord_core.console.masking import Mask
+from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
@@ -45,6 +48,10 @@ T = TypeVar("T")
 STATUS_TIMEOUT_S = 1.0
 #: Pages show a cached health state up to this age, so that they do not wait for a node that hangs.
 HEALTH_USABLE_S = 4.0
+#: How long the menu is cached, and how long the first page of a visitor waits for it.
+MENU_FRESH_S, FRAME_TIMEOUT_S = 5.0, 1.5
+#: Marks a field of an address whose value is encrypted.
+_ENCRYPTED = "~encrypted~"
 #: Maximum number of rendered pages that are cached for a second.
 PAGES_MAX = 100
 #: Seconds until a browser reloads the page.
@@ -101,14 +108,18 @@ class Page:
 
 
 class Visit:
-    def __init__(self, request: Request, client: AsyncClient, token: str) -> None:
+    def __init__(self, request: Request, client: AsyncClient, token: str, *, wait_s: float | None = None) -> None:
+        """`wait_s`: wait this long for each response of the cluster, instead of using a stale one soon."""
         self.request = request
         self.client = client
         #: Set if the page shows stale data: describes the oldest part.
         self.outdated: Outdated | None = None
         self.plugins: Plugins = request.app.state.plugins
         self._answers: Answers = request.app.state.answers
-        self._token = token
+        self._cipher: CookieCipher = request.app.state.cipher
+        self._token, self._wait_s = token, wait_s
+        #: These two are set by `read_frame`.
+        self.menu, self.mask = Menu(), Mask()
         self.is_logged_in = bool(token)
 
     async def ask(
@@ -122,10 +133,33 @@ class Visit:
     ) -> T:
         """Query the cluster, or return a response that another page has just received.  See `Answers.get`."""
         answer, outdated = await self._answers.get(
-            (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, usable_s=usable_s, first_s=first_s
+            (self._token, question),
+            lambda: ask(self.client),
+            fresh_s=fresh_s,
+            usable_s=usable_s,
+            first_s=first_s,
+            wait_s=self._wait_s,
         )
         self._record_staleness(outdated)
         return answer
+
+    async def ask_for_frame(self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
+        """As `ask`, for what every page needs.  An outage delays the page only briefly; None if nothing is known."""
+        with suppress(CoordError):
+            return (
+                await self._answers.get((self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=FRAME_TIMEOUT_S)
+            )[0]
+        return None
+
+    async def read_frame(self) -> None:
+        """Read what the menu has, and what to mask.  Without the role `read`, the cluster would log a refusal."""
+        with suppress(CoordError):
+            if (await self.health()).rights.may(Role.READ):
+                frame, unused = await asyncio.gather(
+                    self.plugins.frame(self),
+                    self.ask_for_frame("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),
+                )
+                self.menu, self.mask = menu_of(frame.menu, unused or ()), Mask(frame.hidden)
 
     async def health(self) -> Health:
         """Raises `Unavailable` if no node has ever answered."""
@@ -151,10 +185,22 @@ class Visit:
 
     def given(self, name: str, default: str = "") -> str:
         """Return a field of the URL's query."""
-        return self.request.query_params.get(name, default)
+        text = self.request.query_params.get(name, default)
+        if not text.startswith(_ENCRYPTED):
+            return text
+        # The prefix keeps a login cookie from being shown as the text of a link.
+        if not (plain := self._cipher.decrypt(text.removeprefix(_ENCRYPTED))).startswith(_ENCRYPTED):
+            raise NotFound("This link is too old, or from another console: open the page that had it again")
+        return plain.removeprefix(_ENCRYPTED)
 
     def link(self, path: str, **query: object) -> str:
+        """Return the address of a page.  Fields that the mask would change are encrypted."""
+        query |= {name: self.field(value) for name, value in query.items() if isinstance(value, str)}
         return link(path, self.request.scope.get("root_path", ""), **query)
+
+    def field(self, value: str) -> str:
+        """Return a value for an address or a form, from which `given` gets it back."""
+        return value if self.mask(value) == value else _ENCRYPTED + self._cipher.encrypt(_ENCRYPTED + value)
 
 
 async def _fetch_health(client: AsyncClient) -> Health:
@@ -197,6 +243,7 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
 
         async def answer() -> Response:
             try:
+                await visit.read_frame()
                 found = await describe(visit)
             except AuthenticationFailed as error:
                 return _redirect_to_login(request, error, had_token=bool(token))
@@ -250,8 +297,12 @@ async def _render_response(visit: Visit, found: Page) -> Response:
         "here": visit.request.url.path + (f"?{visit.request.url.query}" if visit.request.url.query else ""),
         "namespace": visit.client.namespace,
         "logged_in": visit.is_logged_in,
+        "menu": visit.menu,
+        "field": visit.field,
     }
-    return HTMLResponse(render(found.template, facts, visit.request.scope.get("root_path", "")), found.status)
+    return HTMLResponse(
+        render(found.template, facts, visit.request.scope.get("root_path", ""), visit.link, visit.mask), found.status
+    )
 
 
 def _error_page(error: CoordError) -> Page:

@@ -216,9 +216,9 @@ def _describe_since(since_ms: int) -> str:
 
 
 def _format_time_of_day(from_now_s: float) -> str:
-    """Return a time of day, with the date if it is not today."""
+    """Return a time of day and its zone, with the date if it is not today."""
     then, now = time.localtime(time.time() + from_now_s), time.localtime()
-    return time.strftime("%H:%M:%S" if then[:3] == now[:3] else "%Y-%m-%d %H:%M:%S", then)
+    return time.strftime("%H:%M:%S %Z" if then[:3] == now[:3] else "%Y-%m-%d %H:%M:%S %Z", then)
 
 
 def what_frees(state: Any, lease_left_ms: int | None) -> str:

@@ -16,6 +16,8 @@ class Form:
     #: The fields as a browser would send them if the visitor changed nothing.
     fields: dict[str, str] = field(default_factory=dict)
     options: dict[str, list[str]] = field(default_factory=dict)
+    #: The fields into which a visitor cannot type any text.
+    fixed: set[str] = field(default_factory=set)
 
 
 class PageParser(HTMLParser):
@@ -34,8 +36,11 @@ class PageParser(HTMLParser):
             self.forms.append(Form(given.get("method", "get"), given.get("action", self._url)))
         elif tag == "input" and "name" in given and (given.get("type") != "checkbox" or "checked" in given):
             self.forms[-1].fields[given["name"]] = given.get("value") or ""
+            if given.get("type") in ("hidden", "datetime-local"):
+                self.forms[-1].fixed.add(given["name"])
         elif tag == "select":
             self._select = given["name"]
+            self.forms[-1].fixed.add(self._select)
         elif tag == "option":
             value = given.get("value") or ""
             self.forms[-1].options.setdefault(self._select, []).append(value)
@@ -66,6 +71,7 @@ async def crawl(browser: Browser, *starts: str, searches: tuple[str, ...] = ()) 
         for form in page.forms:
             if form.method == "get" and form.action not in searched:
                 searched.add(form.action)
-                queries = ({name: value or text for name, value in form.fields.items()} for text in searches)
+                typed = [name for name, value in form.fields.items() if not value and name not in form.fixed]
+                queries = (form.fields | dict.fromkeys(typed, text) for text in searches)
                 waiting += [(f"{form.action}?{urlencode(query)}", url) for query in queries]
     return visited

@@ -7,6 +7,7 @@ from importlib import resources
 from importlib.util import find_spec
 
 import pytest
+from coord_celery.reports.queues import LimitReport, QueueReport
 
 import coord_core
 from tests.coord_celery.monitoring.stage import Stage, delivery
@@ -79,6 +80,23 @@ def test_open_page_updates_when_an_operator_breaks_the_lock(cluster: Dev, url: s
         assert page.input_value("header input") == "typed"
 
 
+@pytest.mark.more
+def test_table_stays_sorted_when_its_page_updates_and_times_name_their_zone(cluster: Dev, url: str, page):
+    wide = page.context.browser.new_context(timezone_id="Asia/Tokyo", locale="en-US").new_page()
+    wide.set_default_timeout(TIMEOUT_S * 1000)
+    with coord_core.connect(cluster.url) as client:
+        for name, size in {"a": 2_000, "b": 3, "c": 900}.items():
+            client.topic(f"/sorted/{name}").publish(bytes(size))
+        wide.goto(f"{url}/topics?prefix=/sorted/")
+        wide.click("thead button:has-text('Size')")
+        client.topic("/sorted/d").publish(bytes(500))
+        wide.locator("tbody th", has_text="/sorted/d").wait_for()
+        names = [name.strip() for name in wide.locator("tbody th").all_inner_texts() if "/sorted/" in name]
+        assert names == [f"/sorted/{name}" for name in "acdb"]
+        wide.goto(f"{url}/topics/show?name=/sorted/a")
+        assert wide.locator("time.moment").first.inner_text().endswith("GMT+9")
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("axe_playwright_python") is None, reason="`make test-more` installs axe-playwright-python")
 def test_pages_are_accessible(cluster: Dev, url: str, page):
@@ -117,7 +135,12 @@ def celery_pages(client) -> list[str]:
     stage.park("second")
     stage.reserve("late", key=long, ago=100)
     stage.publish(delivery("broken", "started", "failed", exception=f"Oops({long})", traceback=f"Traceback:\n  {long}", args=long))
+    stage.report(QueueReport(long, 5, filled_at=1, moved_at=1), limits=(LimitReport("crm", "/crm", True, 5, "9/m"),))
+    stage.outcomes("failed", entry=long, due=stage.was_due(600, name=long), detail=f"Oops({long})")
+    stage.outcomes("succeeded", "failed", detail=f"Oops({long})")
     return [
+        "/work/beat",
+        "/work/pause?name=/crm",
         "/work/tasks",
         "/work/task?id=broken",
         "/work/task?id=late",
@@ -141,7 +164,7 @@ def test_phone_layout_keeps_the_menu_and_important_details_visible(cluster: Dev,
         client.topic("/mails").publish(b"4711")
         client.topic("/mails").seek("sender", "earliest")
         page.goto(url)
-        assert page.evaluate("[...document.querySelectorAll('nav a')].every(a => a.getBoundingClientRect().right <= innerWidth)")
+        assert page.evaluate("[...document.querySelectorAll('nav > *')].every(a => a.getBoundingClientRect().right <= innerWidth)")
         assert "Disk free" in page.inner_text("main")
         page.goto(f"{url}/locks/show?name=/pool")
         assert page.is_visible("main a[href*='/sessions/show']")

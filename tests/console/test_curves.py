@@ -6,7 +6,15 @@ from msgspec.structs import replace
 
 import coord_core
 from coord_core.access import FULL_RIGHTS, Rights, Role
-from coord_core.console.curves import changes, curves, expired_sessions, merge_samples, without_listed_expiries, without_samples
+from coord_core.console.curves import (
+    changes,
+    curve_of,
+    curves,
+    expired_sessions,
+    merge_samples,
+    without_listed_expiries,
+    without_samples,
+)
 from coord_core.console.rendering import _environment
 from coord_core.health.report import ClusterReport
 from coord_core.machine.base.bounds import HOST_BYTES_MAX
@@ -107,3 +115,8 @@ def test_largest_possible_node_status_fits_into_one_frame():
     assert status.expired_sessions[-1].session == 2**60 + 999
     assert len(encode_messages([status])) < 0.75 * CLIENT_FRAME_BYTES_MAX
     assert kept.latest(60_000, Rights("prometheus", Role.MONITOR)) == ()
+
+
+def test_missing_values_are_gaps_and_single_points_are_visible():
+    line = curve_of("Duration", "", [(0, 1), (1, 2), (2, None), (3, 2), (4, None), (5, 1), (6, 1)]).line
+    assert line == "M0.0,50.0L100.0,0.0M300.0,0.0h1M500.0,50.0L600.0,50.0"

@@ -29,11 +29,14 @@ TOKENS = {
     "owner": ("admin", ["/shop"]),
     "user": ("use", ["/shop"]),
     "reader": ("read", ["/shop"]),
+    "prometheus": ("monitor", []),
     **{name: ("use", [namespace]) for namespace, name in PROJECTS.items()},
 }
 #: These actions need several nodes: see `test_only_administrators_of_all_namespaces_change_nodes`.
 NODE_ACTIONS = {"/nodes/lead", "/nodes/remove"}
-NON_PAGE_ROUTES = {"/livez", "/static/{name}", "/api/v1", "/login", "/logout"}
+#: The actions of the Celery plugin.  Its own tests run them.
+REPAIRS = {"/work/pause", "/work/resume", "/work/free", "/work/run"}
+NON_PAGE_ROUTES = {"/livez", "/metrics", "/static/{name}", "/api/v1", "/login", "/logout"}
 
 
 @pytest.fixture
@@ -132,7 +135,8 @@ async def test_every_link_and_form_works(start, connect, visitor, monkeypatch, t
     reached = {urlsplit(url).path for url in visited}
     allowed = {path for path, (needed, _) in actions.ACTIONS.items() if role >= needed} - NODE_ACTIONS
     assert reached & set(actions.ACTIONS) == allowed
-    assert {route.path for route in browser.app.routes} - reached <= {*actions.ACTIONS, *NON_PAGE_ROUTES}
+    assert {route.path for route in browser.app.routes} - reached <= {*actions.ACTIONS, *REPAIRS, *NON_PAGE_ROUTES}
+    assert bool(reached & REPAIRS) == (role >= Role.OPERATE)
     everything = " ".join(each.answer.text for each in visited.values())
     for project, name in PROJECTS.items():
         is_shown = covers(namespaces, project) and covers([namespace], project)
@@ -143,6 +147,7 @@ async def test_every_link_and_form_works(start, connect, visitor, monkeypatch, t
     # Each action runs once in each project, in an order in which none removes what the next one needs.
     order = ["/work/drop", "/locks/break", "/sessions/end"]
     forms = [(url, form) for url, each in visited.items() for form in each.forms if form.method == "post" and form.action == url]
+    forms = [(url, form) for url, form in forms if urlsplit(url).path not in REPAIRS]
     forms.sort(key=lambda each: order.index(path) if (path := urlsplit(each[0]).path) in order else -1)
     done = {}
     for url, form in forms:
@@ -251,3 +256,19 @@ async def test_events_page_shows_the_owners_of_expired_sessions(start, nodes: No
     await nodes.start("n1", token="the cluster's", access_file=node.config.access_file)
     await nodes.leader_after_startup()
     assert "has expired" not in (await events("root")).replace("no session has expired", "")
+
+
+async def test_repairs_need_the_role_operate_and_metrics_the_role_read(start, connect, visitor, open_console):
+    await start("n1")
+    for project in ("/shop", "/blog"):
+        await create_resources(await connect(PROJECTS[project], project), PROJECTS[project])
+    for token, project in (("user", "/shop"), ("reader", "/shop"), ("anna", "/blog")):
+        browser = await visitor(token)
+        for path in REPAIRS:
+            assert (await browser.post(f"{path}?name={project}/crm", {"reason": "mine"})).status == 403
+    scraper = open_console()
+    for headers in ({}, {"authorization": "Bearer wrong"}, {"authorization": "Basic reader"}):
+        assert (await scraper.get("/metrics", **headers)).status == 401
+    assert (await scraper.get("/metrics", authorization="Bearer prometheus")).status == 403
+    metrics = (await scraper.get("/metrics", authorization="Bearer reader")).html
+    assert ('project="/shop"' in metrics, "blog" in metrics) == (True, False)

@@ -45,7 +45,7 @@ async def test_every_page_renders_for_an_empty_cluster(browser: Browser):
     for path in ALL_PAGES:
         answer = await browser.get(path)
         assert answer.status == 200, path
-        assert "Healthy" in answer.text or "only one node" in answer.text, path
+        assert "Cluster healthy" in answer.text or "only one node" in answer.text, path
 
 
 async def test_lock_page_shows_holder_waiters_and_how_to_free_the_lock(browser: Browser, client: AsyncClient, nodes: Nodes):
@@ -199,7 +199,7 @@ async def test_search_reports_incomplete_results(
 async def test_too_many_searches_are_refused_and_other_pages_still_work(browser: Browser, monkeypatch: pytest.MonkeyPatch):
     running, done = [], asyncio.Event()
 
-    async def slow_search(client: AsyncClient, _plugins: object, text: str) -> finding.SearchResult:
+    async def slow_search(client: AsyncClient, _plugins: object, text: str, _mask: object) -> finding.SearchResult:
         running.append(text)
         await done.wait()
         return finding.SearchResult(())

@@ -40,15 +40,10 @@ async def test_work_page_shows_celery_tasks_and_schedules(nodes: Nodes, open_con
         ]
         await client.topic("/celery/events").publish_all([OutgoingMessage(json.dumps(each).encode()) for each in events])
         page = await browser.get("/work")
-        for expected in (
-            "shop.report 7",
-            "no worker of its app runs",
-            "celery beat",
-            "every minute",
-            "failed",
-            "ConnectionError()",
-        ):
+        for expected in ("shop.report 7", "no worker of its app runs", "failed", "ConnectionError()"):
             assert expected in page.text
+        for path in ("/", "/work/beat"):
+            assert re.search("every minute .* celery beat", (await browser.get(path)).text)
         assert "shop.mail (4711,) task-3" in (await browser.get(f"/work/tasks?topic={namespace}/celery/events&find=h1")).text
         parked = await browser.get(f"/work/parked?name={namespace}{lot.path}&key={lock_path('shop.report', '7')}")
         assert "task-2" in parked.text
@@ -82,7 +77,7 @@ async def test_first_page_lists_waiting_airflow_tasks(nodes: Nodes, open_console
         while not await lock.waiters():  # noqa: ASYNC110 - the cluster has no event for it
             await asyncio.sleep(0.01)
         browser = open_console()
-        assert f"1 Airflow task waits for /warehouse: {label}" in (await browser.get("/")).text
+        assert f"1 Airflow task waits for /warehouse {label} has waited" in (await browser.get("/")).text
         assert f"{label} /warehouse" in (await browser.get("/work")).text
     await waiting
     await task.close()

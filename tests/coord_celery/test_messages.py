@@ -29,6 +29,7 @@ def test_header_names_are_unchanged_from_earlier_releases() -> None:
     names = {name: value for name, value in vars(messages).items() if name.endswith("_HEADER") or name in ("RECEIVED", "DELIVERY")}
     assert names == {
         "NUMBER_HEADER": "coord_number",
+        "SCHEDULE_HEADER": "coord_schedule",
         "RESERVATION_HEADER": "coord_reservation",
         "CONDITION_HEADER": "coord_while_reserved",
         "ATTEMPT_HEADER": "coord_attempt",

@@ -79,6 +79,15 @@ tests:
       - { series: 'coord_capacity_max{job="coord-b", instance="1", kind="topics"}', values: 10000x40 }
       - { series: 'coord_capacity_used{job="coord-c", instance="1", kind="values"}', values: 790000x40 }
       - { series: 'coord_capacity_max{job="coord-c", instance="1", kind="values"}', values: 1000000x40 }
+      - { series: 'coord_celery_queue_workers{job="coord-t", app="a", queue="empty"}', values: 0x40 }
+      - { series: 'coord_celery_queue_messages{job="coord-t", app="a", queue="empty"}', values: 0x40 }
+      - { series: 'coord_celery_queue_workers{job="coord-t", app="a", queue="filled"}', values: 0x40 }
+      - { series: 'coord_celery_queue_messages{job="coord-t", app="a", queue="filled"}', values: 7x40 }
+      - { series: 'coord_celery_queue_workers{job="coord-t", app="b", queue="not measured"}', values: 0x40 }
+      - { series: 'coord_celery_broker_up{job="coord-t", instance="1", app="a"}', values: 0x40 }
+      - { series: 'coord_celery_broker_up{job="coord-t", instance="2", app="a"}', values: 0x40 }
+      - { series: 'coord_celery_oldest_wait_seconds{job="coord-t", limit="crm"}', values: 3500+15x40 }
+      - { series: 'coord_celery_periodic_missed_seconds{job="coord-t", entry="nightly"}', values: 30+15x40 }
       - { series: 'up{job="coord_g", instance="1"}', values: 0x40 }
       - { series: 'up{job="coordinator-trino", instance="1"}', values: 0x40 }
     promql_expr_test:
@@ -102,6 +111,10 @@ tests:
           - { labels: '{alertname="CoordNoLeader", job="coord-d"}', value: 1 }
           - { labels: '{alertname="CoordNoStandby", job="coord-e"}', value: 1 }
           - { labels: '{alertname="CoordNodeDown", job="coord_g"}', value: 1 }
+          - { labels: '{alertname="CoordQueueWithoutWorker", job="coord-t"}', value: 2 }
+          - { labels: '{alertname="CoordBrokerDown", job="coord-t"}', value: 1 }
+          - { labels: '{alertname="CoordTaskWaitsLong", job="coord-t"}', value: 1 }
+          - { labels: '{alertname="CoordPeriodicTaskMissed", job="coord-t"}', value: 1 }
 """
 
 
@@ -114,8 +127,8 @@ def test_manual_says_what_to_do_about_every_alert() -> None:
 
 def test_every_alert_has_a_severity() -> None:
     """Alertmanager routes by it."""
-    [group] = yaml.safe_load((ROOT / "docs" / "alerts.yml").read_text())["groups"]
-    assert {rule["labels"]["severity"] for rule in group["rules"]} == {"warning", "critical"}
+    groups = yaml.safe_load((ROOT / "docs" / "alerts.yml").read_text())["groups"]
+    assert {rule["labels"]["severity"] for group in groups for rule in group["rules"]} == {"warning", "critical"}
 
 
 @pytest.mark.more

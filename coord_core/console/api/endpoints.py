@@ -209,7 +209,7 @@ class Resource:
         if endpoint is None:
             raise UnknownMethod(request.method, [*self.endpoints, *(["HEAD"] if "GET" in self.endpoints else [])])
         reads = endpoint.method == "GET"
-        token = _bearer_token(request.headers)
+        token = bearer_token(request.headers)
         name, options, body = (
             _resource_name(request),
             _parse_options(request, endpoint.options),
@@ -232,7 +232,7 @@ class Resource:
         return Response(msgspec.json.encode(answer), headers=headers, media_type="application/json")
 
 
-def _bearer_token(headers: Headers) -> str:
+def bearer_token(headers: Headers) -> str:
     """Return the access token from the Authorization header.  Browser cookies are ignored here."""
     given = headers.getlist("authorization")
     if not given:

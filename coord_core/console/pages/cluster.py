@@ -1,8 +1,8 @@
-"""The first page: the health of the cluster, and the reasons why work does not run."""
+"""The first page: the worst problem of the cluster and of its users' work, the state of that work, and the nodes."""
 
 import asyncio
 import heapq
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -13,8 +13,9 @@ from coord_core.client.for_plugins import AsyncClient, TopicListed
 from coord_core.console.answers import REFRESH_TIMEOUT_S
 from coord_core.console.curves import HOURS, curves, merge_samples, without_samples
 from coord_core.console.pages.events import samples_of
+from coord_core.console.plugins import LEVELS, Home, WorkProblem
 from coord_core.console.search import longest_queues
-from coord_core.console.visit import Page, Visit, page
+from coord_core.console.visit import Health, Page, Visit, page
 from coord_core.errors import CoordError
 from coord_core.health.report import entries_behind
 from coord_core.health.verdict import FindingKind
@@ -30,12 +31,13 @@ _TOPICS_SHOWN, _TOPICS_MAX = 5, 10_000
 @page
 async def overview(visit: Visit) -> Page:
     health = await visit.health()
-    queues, problems = None, None
+    queues, problems, homes = None, None, None
     if health.rights.may(Role.READ):
         # Errors are ignored here: if the cluster does not answer, the page's headline shows why.
-        queues, problems = await asyncio.gather(
+        queues, problems, homes = await asyncio.gather(
             _result_or_none(visit.ask("queues", lambda client: longest_queues(client, visit.plugins), first_s=REFRESH_TIMEOUT_S)),
             _result_or_none(visit.plugins.problems(visit)),
+            _result_or_none(visit.plugins.homes(visit)),
         )
     topics: list[TopicListed] = []
     if health.rights.may(Role.READ) and health.verdict.of_kind(FindingKind.DISK_LOW, FindingKind.DISK_FULL):
@@ -54,11 +56,25 @@ async def overview(visit: Visit) -> Page:
         "silent": without_samples(samples),
         "topics": topics,
         "problems": problems,
+        "homes": homes or (),
+        "headline": _headline_of(health, problems, homes),
         # Omit locks that a plugin's tasks wait for: they appear under `problems`, with the plugin's own counts.
         "queues": None if queues is None else [row for row in queues.rows if row.path not in queues.of_plugins][:_QUEUES_SHOWN],
         "standing_by": 0 if queues is None else queues.standing_by,
     }
     return Page("cluster", facts)
+
+
+def _headline_of(health: Health, problems: Sequence[WorkProblem] | None, homes: Sequence[Home] | None) -> str:
+    """Return what the headline is about: the "cluster", the worst "problem" of the work, that it is "fine", or is "unknown"."""
+    level = health.verdict.findings[0].level.name.lower() if health.verdict.findings else "notice"
+    if health.is_outdated or not health.verdict.works or not health.rights.may(Role.READ):
+        return "cluster"
+    if problems and (level == "notice" or LEVELS.index(problems[0].level) < LEVELS.index(level)):
+        return "problem"
+    if level != "notice":
+        return "cluster"
+    return "unknown" if problems is None or homes is None else "fine" if homes else "cluster"
 
 
 async def _result_or_none(asking: Awaitable[T]) -> T | None:

@@ -31,7 +31,10 @@ async def locks(visit: Visit) -> Page:
         searches: Searches = visit.request.app.state.searches
         try:
             found = await visit.ask(
-                ("search", text), lambda client: searches.run(client, text), fresh_s=SEARCH_FRESH_S, first_s=_SEARCH_TIMEOUT_S
+                ("search", text),
+                lambda client: searches.run(client, text, visit.mask),
+                fresh_s=SEARCH_FRESH_S,
+                first_s=_SEARCH_TIMEOUT_S,
             )
         except TooManySearches as error:
             return Page("search_waits", {"q": text, "message": error.message}, status=HTTPStatus.SERVICE_UNAVAILABLE)

@@ -10,11 +10,11 @@ const everyMs = Number(document.body.dataset.refresh) * 1000;
 let paused = sessionStorage.getItem("paused") === "1";
 let timer = 0;
 
-// --- times: the server writes UTC, and the visitor reads his own time --------------------------------------------------------------
+// --- times: the server writes UTC, and visitors read their own time, with its zone -------------------------------------------------
 
 const exact = new Intl.DateTimeFormat(undefined, {dateStyle: "full", timeStyle: "long"});
-const today = new Intl.DateTimeFormat(undefined, {timeStyle: "medium"});
-const otherDay = new Intl.DateTimeFormat(undefined, {month: "short", day: "numeric", hour: "2-digit", minute: "2-digit"});
+const today = new Intl.DateTimeFormat(undefined, {hour: "2-digit", minute: "2-digit", second: "2-digit", timeZoneName: "short"});
+const otherDay = new Intl.DateTimeFormat(undefined, {month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", timeZoneName: "short"});
 
 function localize(root) {
   for (const each of root.querySelectorAll("time[datetime]")) {
@@ -23,7 +23,65 @@ function localize(root) {
     each.title = (each.className === "since" ? "Since " : "") + exact.format(when);
     if (each.className === "moment") each.textContent = (isToday ? today : otherDay).format(when);
   }
+  // The times of a new filter are in the visitor's zone.  Those of a link keep the zone that it names.
+  for (const field of root.querySelectorAll("input[name=zone][value='']")) {
+    field.value = exact.resolvedOptions().timeZone;
+    field.form.querySelector(".zone").textContent = field.value;
+  }
 }
+
+// --- sorting: a table with several pages has links in its head instead, and the server sorts it ------------------------------------
+
+const UNITS = {ms: 0.001, s: 1, m: 60, h: 3600, d: 86400, B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40};
+const collator = new Intl.Collator(undefined, {numeric: true});
+// The chosen column and direction of each table, by the text of its head.
+const orders = new Map();
+
+function valueOf(cell) {
+  const time = cell?.querySelector("time[datetime]");
+  if (time) return Date.parse(time.dateTime) * (time.className === "since" ? -1 : 1);
+  const text = (cell?.textContent ?? "").replaceAll("\u202f", "").trim();
+  if (!cell?.classList.contains("number") && !/^\d+$/.test(text)) return text === "–" ? "" : text;
+  const parts = [...text.matchAll(/(\d+(?:\.\d+)?) (ms|[smhdB]|[KMGT]iB)\b/g)];
+  if (parts.length) return parts.reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0);
+  return Number.isNaN(parseFloat(text)) ? "" : parseFloat(text);
+}
+
+function sort(table) {
+  const order = orders.get(table.tHead.textContent);
+  if (!order) return;
+  const [column, sign] = order;
+  for (const head of table.tHead.rows[0].cells) {
+    if (head.cellIndex === column) head.setAttribute("aria-sort", sign > 0 ? "ascending" : "descending");
+    else head.removeAttribute("aria-sort");
+  }
+  const rows = [...table.tBodies[0].rows].map(row => [valueOf(row.cells[column]), row]);
+  const compare = (one, other) => typeof one === "number" && typeof other === "number" ? one - other : collator.compare(one, other);
+  rows.sort(([one], [other]) => (one === "") - (other === "") || sign * compare(one, other)); // empty cells stay last
+  table.tBodies[0].append(...rows.map(([, row]) => row));
+}
+
+function makeSortable(root) {
+  for (const table of root.querySelectorAll("table:has(thead):not(:has(thead a))")) {
+    if (table.tBodies[0].rows.length < 2) continue;
+    for (const head of table.tHead.querySelectorAll("th:not(:has(.hidden))")) {
+      const button = root.createElement("button");
+      button.type = "button";
+      button.append(...head.childNodes);
+      head.append(button);
+    }
+    sort(table);
+  }
+}
+
+document.addEventListener("click", event => {
+  const head = event.target.closest("thead button")?.parentElement;
+  if (!head) return;
+  const table = head.closest("table"), sorted = head.getAttribute("aria-sort");
+  const descends = sorted ? sorted === "ascending" : head.classList.contains("number");
+  orders.set(table.tHead.textContent, [head.cellIndex, descends ? -1 : 1]);
+  sort(table);
+});
 
 // --- changing only what differs ----------------------------------------------------------------------------------------------------
 
@@ -99,6 +157,7 @@ function plan() {
 
 function decorate(root) {
   localize(root);
+  makeSortable(root);
   if (!navigator.clipboard) return; // only with HTTPS, or on this machine
   for (const command of root.querySelectorAll(".command")) {
     const button = root.createElement("button");

@@ -20,10 +20,14 @@ from coord_celery.adapter.pools import Pool, pool_of
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
+from coord_celery.events.observer import Observer
 from coord_celery.link import AppLink
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
+from coord_celery.reports.activity import Activity
+from coord_celery.reports.outcomes import Batch
+from coord_celery.reports.reporter import Reporter
 from coord_celery.running.unstarted import on_revoke_received
 from coord_celery.settings import Settings
 from coord_celery.signing import warn_of_unsigned
@@ -50,6 +54,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._session: WorkerSession | None = None
         self._child_monitor: ChildMonitor | None = None
         self._dispatcher: TaskDispatcher | None = None
+        self._reporter: Reporter | None = None
+        self._observer: Observer | None = None
         self._shared_state: SharedState | None = None
         self._ack_pipe: AckPipe | None = None
 
@@ -67,14 +73,19 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._pool is Pool.PROCESSES:
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
+        self.info = WorkerInfo.of(worker)
+        self.activity, batch = Activity(self.info.concurrency), Batch()
+        self._observer = worker.app.coord_observer = Observer(
+            batch, self.activity, self.info.id, has_texts=bool(settings.events_topic)
+        )
         self._prepare_tasks(worker, settings)
         wrap_received_commands(on_revoke_received)
         # With `-O fast`, the order of arrival is not enforced: a task can wait in a busy pool process while later tasks start.
         directory = None if self._shared_state is None else self._shared_state.path.parent
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
-        self.info = WorkerInfo.of(worker)
         self.membership = Membership(worker.app.main, self.info)
+        self._reporter = Reporter(session, self.membership, self.activity, batch)
         session.on_open = self.membership.join_later
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)
@@ -95,8 +106,9 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         `worker_deduplicate_successful_tasks`: Celery may then skip a run, and nothing would acknowledge its message.
         """
         defers_ack = (self._ack_pipe is None or worker.use_eventloop) and not worker.app.conf.worker_deduplicate_successful_tasks
+        records, observer = bool(settings.events_topic), self._observer
         for task in worker.app.tasks.values():
-            callbacks.prepare(task, defers_ack=defers_ack, pool_processes=self._ack_pipe, records=bool(settings.events_topic))
+            callbacks.prepare(task, defers_ack=defers_ack, pool_processes=self._ack_pipe, records=records, observer=observer)
 
     def listen(self, hub: Any) -> None:
         """Called whenever the worker's event loop starts."""
@@ -108,9 +120,11 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         """Called after the pool and the beat have forked."""
         assert self._session is not None
         assert self._dispatcher is not None
+        assert self._reporter is not None
         self._session.start()
         self._link.use_session(self._session)
         self._dispatcher.start()
+        self._reporter.start()
         if self._child_monitor is not None:
             self._child_monitor.start()
 
@@ -119,6 +133,8 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._link.become_producer()
         if self._dispatcher is not None:
             self._dispatcher.stop()
+        if self._reporter is not None:
+            self._reporter.stop()
         if self._session is not None:
             self._session.stop()
         if self._dispatcher is not None:

@@ -9,15 +9,16 @@ from functools import partial
 from typing import Any
 
 from celery import Celery, Task, states
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
 from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, use_request
 from coord_celery.adapter.sending import Send
 from coord_celery.adapter.tracer import Tracer, wrap_tracer
 from coord_celery.copies import acknowledge_former
 from coord_celery.definition.declaration import check_plain
+from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
-from coord_celery.messages import PARKED_HEADER, SENT_HEADER, forget_waiting, receive, turn_keys
+from coord_celery.messages import OBSERVED, PARKED_HEADER, SENT_HEADER, forget_waiting, receive, turn_keys
 from coord_celery.pool.arrival_order import give_ticket
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
@@ -76,16 +77,23 @@ def on_ended(task: Task, task_id: str, state: str | None, result: Any) -> None:
 # --- In a worker's main process ---------------------------------------------------------------------------------------------------
 
 
-def prepare(task: Task, *, defers_ack: bool, pool_processes: PoolProcesses | None = None, records: bool = False) -> None:
+def prepare(
+    task: Task,
+    *,
+    defers_ack: bool,
+    pool_processes: PoolProcesses | None = None,
+    records: bool = False,
+    observer: Observer | None = None,
+) -> None:
     """Prepare a task at the start of a worker.  `records`: whether the worker records events."""
-    record = Recording.of if records else None
+    record, observe = Recording.of if records else None, None if observer is None else observer.observe
     wrap_tracer(task, trace)
     if isinstance(task, GuardedTask):
         hooks.install(type(task))  # the program may have replaced a hook of the class since Celery bound the task
-        use_request(task, Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record))
+        use_request(task, Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record, observe))
     else:
         check_plain(task)
-        use_request(task, Duties(record=record))
+        use_request(task, Duties(record=record, observe=observe))
 
 
 def on_received(request: Any) -> bool:
@@ -101,6 +109,7 @@ def on_received(request: Any) -> bool:
         steps.on_received(request)
     if is_guarded:
         request.request_dict.setdefault(DELIVERY, "")  # the runner tells by this field that a worker has received the message
+        request.request_dict[OBSERVED] = True
         give_ticket(request)
         acknowledge_former(request.message)
     return True
@@ -149,3 +158,5 @@ def on_discarded(app: Celery, message: Any, *, unknown_task: str | None) -> None
         steps.on_discarded(app, message, unknown_task)
     if hasattr(app, "coord_link"):
         abandon(app, message.headers)
+    if (observer := getattr(app, "coord_observer", None)) is not None and (name := unknown_task or message.headers.get("task")):
+        observer.observe(name, message.headers).ended(NotRegistered(name) if unknown_task else InvalidTaskError(name), None)

@@ -100,6 +100,9 @@ PUBLISHED_HEADER = "coord_published"
 #: The name of the schedule entry for which the beat published the task.
 ENTRY_HEADER = "coord_entry"
 
+#: The path of the entry's schedule, without the namespace.  Beats of release 0.4 do not send it.
+SCHEDULE_HEADER = "coord_schedule"
+
 #: When the entry was due (ISO text, UTC).
 DUE_HEADER = "coord_due"
 
@@ -115,8 +118,8 @@ DUPLICATE_HEADER = "coord_duplicate_of"
 #: When the worker received the message, in seconds of the wall clock.
 RECEIVED = "coord_received"
 
-#: Whether the worker records the events of the message.
-RECORDED = "coord_recorded"
+#: Whether the main process wants the `Details` of the message's end.  Other releases know the field by its text, so that stays.
+OBSERVED = "coord_recorded"
 
 #: The place of the message in the order of arrival (`pool/arrival_order.py`).
 TICKET = "coord_ticket"
@@ -125,7 +128,7 @@ TICKET = "coord_ticket"
 _PER_MESSAGE_HEADERS = frozenset(
     {
         *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, RECORDED, TICKET),
+        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, OBSERVED, TICKET),
         *(STAND_IN_HEADER, SPARE_HEADER),
     }
 )

@@ -11,9 +11,12 @@
 /celery/apps/<app>/waiting               ParkingLot of all tasks that wait for their locks
 /celery/apps/<app>/workers               DistributedMembershipGroup of the app's workers (`worker/membership.py`)
 /celery/apps/<app>/definitions           DistributedValue, tells the dispatcher of a deploy (`worker/deploys.py`)
+/celery/apps/<app>/report                DistributedValue, the lengths of the queues (`reports/queues.py`)
 /celery/apps/<app>/porter                DistributedLock of the worker that sends waiting tasks; the others stand by in its queue
 /celery/replies/<task id>                DistributedValue, the queues that get a task's result with rpc://
 /celery/revoked/<00 to ff>               DistributedValue, revoked tasks (`revoked.py`)
+/celery/runs/<0 to 15>                   DistributedValue, the last outcomes of tasks (`reports/outcomes.py`)
+/celery/hidden/<argument>                DistributedValue, empty: calls hide this argument (`publishing/hidden.py`)
 /celery/workflows/<run>/...              what a running workflow has beside its lock (`workflows/pending.py`)
 """
 
@@ -31,6 +34,7 @@ ROOT = "/celery/singleton"
 LIMITED_ROOT = "/celery/limited"
 SHARED_ROOT = "/celery/shared"
 APPS = "/celery/apps"
+HIDDEN_ROOT = "/celery/hidden"
 
 #: The name of the task that starts workflows.  Every app with the plugin has it.
 WORKFLOW_TASK = "coord.workflow"
@@ -161,9 +165,18 @@ def app_path(app_name: str | None, leaf: str) -> str:
     return f"{APPS}/{_segment(app_name or '', NAME_BYTES_MAX)}/{leaf}"
 
 
+def name_of_app(app_name: str | None) -> str:
+    """Return an app's name as it is read from its paths."""
+    return unquote(_segment(app_name or "", NAME_BYTES_MAX))
+
+
 def lot_path(app_name: str | None) -> str:
     """Return the path of the parking lot for an app's tasks."""
     return app_path(app_name, "waiting")
+
+
+def hidden_path(argument: str) -> str:
+    return f"{HIDDEN_ROOT}/{_segment(argument, NAME_BYTES_MAX)}"
 
 
 def replies_path(task_id: str) -> str:

@@ -6,6 +6,7 @@ misses the parts of `chunks`, and cannot leave out the tasks that follow a workf
 Rule: only tasks are marked, never the chain, group or chord around them.  These pass their options on to tasks that follow.
 """
 
+import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +24,9 @@ STEP_STAMP = "coord_step"
 
 #: The publisher's proof that the cluster has a record of the step (`workflows/pending.py`).  "" or missing: it may have none.
 RECEIPT_STAMP = "coord_receipt"
+
+#: JSON: the `id` of the workflow's call, when it has `started`, and the headers that a beat has given it.  Only for operators.
+CALL_STAMP = "coord_call"
 
 #: The keyword arguments that hold the members of a chain, a group or a chord, by `subtask_type`.
 _MEMBER_FIELDS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
@@ -72,6 +76,17 @@ def stamp_in(facts: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
     return stamps.get(name) if isinstance(stamps, dict) else None
 
 
+def call_in(facts: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the content of a step's `CALL_STAMP`; None if the message is no step, or a worker of release 0.4 has started it."""
+    if not (stamp_in(facts) and isinstance(stamp := stamp_in(facts, CALL_STAMP), str)):
+        return None
+    try:
+        call: dict[str, Any] = json.loads(stamp)
+        return call if "id" in call and 0 < call["started"] < 2**53 else None
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return None
+
+
 def stamp_of_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> str | None:
     """Return the stamp of the run that a call is a step of; None or "" if there is none."""
     if RUN_STAMP in options or not (name == CHORD_UNLOCK or name in _MAP_TASKS):
@@ -86,11 +101,12 @@ def with_stamps(options: Mapping[str, Any], stamps: Mapping[str, str]) -> dict[s
     return {**options, **stamps, "stamped_headers": list(names)}
 
 
-def mark(signatures: Any, stamp: str) -> list[dict[str, Any]]:
-    """Give the stamp of a run to all tasks in and after these signatures that have none yet.  Return their options."""
+def mark(signatures: Any, stamp: str, call: str | None = None) -> list[dict[str, Any]]:
+    """Give the stamps of a run and its call to all tasks in and after these signatures that have none.  Return their options."""
+    stamps = {RUN_STAMP: stamp, CALL_STAMP: call} if call else {RUN_STAMP: stamp}
     marked = [task["options"] for task in tasks_of(signatures) if RUN_STAMP not in task["options"]]
     for options in marked:
-        options.update(with_stamps(options, {RUN_STAMP: stamp}) if stamp else {RUN_STAMP: ""})
+        options.update(with_stamps(options, stamps) if stamp else {RUN_STAMP: ""})
     return marked
 
 
@@ -98,7 +114,8 @@ def unmark(marked: list[dict[str, Any]]) -> None:
     """Undo `mark`."""
     for options in marked:
         options.pop(RUN_STAMP, None)
-        if names := [name for name in options.pop("stamped_headers", ()) if name != RUN_STAMP]:
+        options.pop(CALL_STAMP, None)
+        if names := [name for name in options.pop("stamped_headers", ()) if name not in (RUN_STAMP, CALL_STAMP)]:
             options["stamped_headers"] = names
 
 

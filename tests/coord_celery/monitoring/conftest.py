@@ -6,6 +6,7 @@ from html import unescape
 from pathlib import Path
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from coord_core.console.app import create_app
 from tests.console.browser import Browser
@@ -23,16 +24,39 @@ class Console:
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
         self._app = create_app(url if "?" in url else f"{url}?timeout=60s")
+        self._browser = Browser(self._app)
         answers, get = self._app.state.answers, self._app.state.answers.get
         answers.get = lambda *args, **options: get(*args, **options | {"first_s": 60})
 
-    def get(self, path):
+    def get(self, path, **headers):
         async def get():
             self._app.state.answers.expire()
             self._app.state.recent.clear()
-            return await Browser(self._app).get(path)
+            return await self._browser.get(path, **headers)
 
         return self._run(get())
+
+    def post(self, path, **form):
+        self._app.state.answers.expire()
+        return self._run(self._browser.post(path, form))
+
+    def headline(self):
+        """Return the level and the text of the first page's headline."""
+        found = re.search(r'class="headline (\w+)".*?<h1>(.*?)</h1>', self.get("/").html, re.DOTALL)
+        return found[1], unescape(re.sub("<[^>]+>", "", found[2]))
+
+    def metrics(self, **headers):
+        """Return the value of each sample, by its name without the prefix, and its labels without the project."""
+        answer = self.get("/metrics", **headers)
+        assert answer.status == 200, answer.text
+        samples = (sample for family in text_string_to_metric_families(answer.html) for sample in family.samples)
+        return {
+            (
+                each.name.removeprefix("coord_celery_"),
+                *(text for name, text in sorted(each.labels.items()) if name != "project"),
+            ): each.value
+            for each in samples
+        }
 
     def states(self, query=""):
         """Return the state of each task in the list, by id."""
@@ -57,9 +81,18 @@ def states_in(page):
 @pytest.fixture
 def consoles(monkeypatch):
     """Return a function that opens a console."""
-    for name in ("answers.REFRESH_TIMEOUT_S", "pages.cluster.REFRESH_TIMEOUT_S", "visit.STATUS_TIMEOUT_S"):
+    for name in (
+        "answers.REFRESH_TIMEOUT_S",
+        "pages.cluster.REFRESH_TIMEOUT_S",
+        "visit.STATUS_TIMEOUT_S",
+        "actions.ACTION_TIMEOUT_S",
+        "actions.AUDIT_TIMEOUT_S",
+        "metrics.SCRAPE_TIMEOUT_S",
+    ):
         monkeypatch.setattr(f"coord_core.console.{name}", 60.0)
     monkeypatch.setattr("coord_celery.console.pages._HISTORY_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("coord_celery.console.plugin._LINKS_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("coord_celery.monitoring.schedules.RUN_TIMEOUT_S", 50.0)
     opened = []
     yield lambda url: opened.append(Console(url)) or opened[-1]
     for console in opened:

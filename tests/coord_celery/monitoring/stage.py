@@ -1,5 +1,6 @@
 """Locks, keys and events, as workers and publishers would make them."""
 
+import json
 import time
 import uuid
 
@@ -8,10 +9,12 @@ from coord_celery import revoked
 from coord_celery.events.records import encode, in_batches
 from coord_celery.paths import app_path, lock_path, reservation_path
 from coord_celery.project import Project
+from coord_celery.reports.outcomes import Batch, Run, Runs, entry_key, kind_key
+from coord_celery.reports.queues import AppReport, QueueReport, report_path
 from coord_celery.reservations.reservation import QueuedTask
-from coord_celery.worker.membership import WorkerInfo
+from coord_celery.worker.membership import WORKING, WorkerInfo
 
-LOCK, LOT = lock_path("shop.sync", "7"), app_path("shop", "waiting")
+LOCK, LOT, BEAT = lock_path("shop.sync", "7"), app_path("shop", "waiting"), "/celery/beat/shop"
 
 
 class Stage:
@@ -20,12 +23,36 @@ class Stage:
     def __init__(self, client):
         self.client, self._kept = client, []
 
-    def worker(self, id="w1", *, dispatches=True):
-        info = WorkerInfo(id, f"celery@{id}", "prefork", 2, "/celery/events", ("celery",))
-        self._kept.append(self.client.group(app_path("shop", "workers")).join(msgspec.json.encode(info)))
+    def worker(self, id="w1", *, dispatches=True, **fields):
+        """The worker that dispatches also reports the queues."""
+        info = WorkerInfo(id, f"celery@{id}", "prefork", 2, "/celery/events", ("celery",), activity=WORKING).changed(**fields)
+        self._kept.append(member := self.client.group(app_path("shop", "workers")).join(msgspec.json.encode(info)))
         if dispatches:
             self._kept.append(self.client.parking(LOT).consume().__enter__())
             self._kept[-1].start()
+            self.report()
+        return member
+
+    def report(self, *queues, ago=0, **fields):
+        """Store the report of an app whose workers have reported for a week."""
+        now, queues = time.time(), queues or (QueueReport("celery", left_at=0),)
+        report = AppReport(now - 7 * 86_400, now - ago, queues=queues, **fields)
+        self.client.value(report_path("shop")).set(msgspec.json.encode(report))
+
+    def outcomes(self, *outcomes, name="shop.sync", entry="", ago=60, task_id="t", **fields):
+        """Store the outcomes of a kind of task, or of an entry of `BEAT`, a millisecond apart."""
+        batch = Batch()
+        for number, outcome in enumerate(outcomes):
+            run = Run(outcome, time.time() - ago + number / 1000, f"{task_id}{number}", **fields)
+            batch.add(*((entry_key(BEAT, entry), Runs.of_entry(run, name)) if entry else (kind_key(name), Runs.of_kind(run))))
+        list(batch.store(self.client))
+
+    def was_due(self, ago, every=86_400, name="nightly", **more):
+        """Store that the beat published the entry `ago` seconds ago, and return that time."""
+        due_ms = round(time.time() - ago) * 1000
+        row = {"rule": f"every {every} since 0", "until_ms": due_ms, "last_ms": due_ms, "runs": 50, **more}
+        self.client.value(f"{BEAT}/progress/3").set(json.dumps({name: row}).encode())
+        return due_ms / 1000
 
     def hold(self, task_id, path=LOCK):
         self._kept.append(self.client.lock(path, label=task_id))

@@ -5,7 +5,9 @@ import json
 import re
 import time
 import uuid
+from datetime import datetime
 from urllib.parse import urlencode
+from zoneinfo import ZoneInfo
 
 import pytest
 from coord_celery.monitoring import history
@@ -163,11 +165,12 @@ def test_first_page_explains_why_tasks_do_not_run(stage, console, project):
     stage.publish(
         delivery("gone", "started", worker="dead"), *(delivery(f"f{n}", "started", "failed", exception="Oops()") for n in "123")
     )
+    stage.outcomes("failed", "failed", "failed")
     stage.client.topic("/celery/events").seek("billing", "earliest")
     page = console.get("/")
     for expected in (
         "3 tasks wait (shop.mail, shop.sync), and no worker of their app runs",
-        "No beat runs, so 1 periodic task is not published: nightly was due 1 h 30 m ago",
+        "No beat runs, so 1 periodic task is not published nightly was due 1 h 30 m ago",
         "delay() sends nothing for shop.sync (7)",
         "celery -A APP coord queue clear shop.sync 7",
         "1 task was lost with the worker celery@dead",
@@ -190,8 +193,7 @@ def test_console_shows_no_problem_and_no_waiting_tasks_for_a_healthy_app(stage, 
     stage.reserve("just-sent")
     stage.publish(delivery("done", "started", "succeeded"))
     stage.client.gather(lambda each: [_stand_by(each)])
-    first = console.get("/").text
-    assert ("Nobody waits for a lock" in first, "waits or fails" in first) == (True, False)
+    assert console.headline() == ("good", "No problem found")
     assert "porter" not in console.get("/locks").text
     stage.hold("first")
     second = str(uuid.uuid4())
@@ -371,3 +373,80 @@ def test_every_holder_of_a_limited_tasks_permits_is_shown_as_running(stage, cons
     for task_id in ("first", "second"):
         assert stage.client.semaphore(permits_path("shop.sync", "7"), 3, label=task_id).acquire(0)
     assert console.states() == {"first": "running", "second": "running"}
+
+
+@in_one_namespace
+def test_tasks_are_sorted_and_filtered_by_time(stage, console):
+    ages = {"old": 7_200, "recent": 1_800, "new": 60}
+    stage.publish(*(delivery(id, "started", "succeeded", ago=ago, runtime=len(id)) for id, ago in ages.items()))
+    stage.publish(delivery("open", ago=30))
+    assert list(console.states()) == ["open", "new", "recent", "old"]
+    assert list(console.states("sort=-age")) == ["old", "recent", "new", "open"]
+    assert [list(console.states(f"sort={order}"))[at] for order, at in (("-runtime", 0), ("runtime", 2), ("runtime", 3))] == [
+        *("recent", "recent", "open")
+    ]
+    assert console.states("last=1h").keys() == {"recent", "new", "open"}
+    start, end = (
+        datetime.fromtimestamp(time.time() - ago, ZoneInfo("Asia/Tokyo")).strftime("%Y-%m-%dT%H:%M") for ago in (3_600, 600)
+    )
+    assert console.states(f"from={start}&to={end}&zone=Asia/Tokyo").keys() == {"recent"}
+    for wrong in ("from=yesterday", "last=long", f"to={end}&zone=Mars", f"to={end}&zone=/etc", "from=0001-01-01&zone=Asia/Tokyo"):
+        assert console.get(f"/work/tasks?{wrong}").status in ((200, 400) if "0001" in wrong else (400,)), wrong
+
+
+@in_one_namespace
+def test_menu_has_the_pages_about_tasks_and_sets_unused_kinds_aside(stage, console):
+    def menu():
+        shown, _, more = re.search("<nav.*?</nav>", console.get("/locks").html, re.DOTALL)[0].partition("<details>")
+        return [re.findall(r">(\w+)</a>", part) for part in (shown, more)]
+
+    assert menu() == [["Overview", "Locks", "Work", "Sessions", "Events"], ["Elections", "Groups", "Topics"]]
+    stage.worker()
+    stage.publish(delivery("t"))
+    stage.client.topic("/orders").publish(b"")
+    assert menu() == [
+        ["Overview", "Tasks", "Workers", "Schedules", "Locks", "Topics", "Sessions", "Events"],
+        ["Elections", "Groups"],
+    ]
+
+
+@in_one_namespace
+@pytest.mark.parametrize(
+    ("steps", "holder", "state", "text"),
+    [
+        ([("started", "failed")], "", "failed", "its step shop.step has failed"),
+        ([("started", "failed"), ("started",)], "call", "failed", "Oops()"),
+        ([("revoked",)], "", "failed", "was revoked"),
+        ([("started", "succeeded"), ("started",)], "call", "running", "1 of its steps has succeeded"),
+        ([], "call", "running", "Holds/shop/nightly"),
+        ([("started", "succeeded")], "next call", "failed", "its lock is gone"),
+    ],
+)
+def test_workflow_is_one_run_with_the_state_of_its_steps(stage, console, steps, holder, state, text):
+    stage.worker()
+    stage.publish(started_workflow("call"))
+    for number, kinds in enumerate(steps):
+        events = delivery(f"step{number}", *kinds, name="shop.step", ago=50, exception="Oops()")
+        stage.publish([events[0] | {"coord": {"workflow": "call"}}, *events[1:]])
+    if holder:
+        stage.hold(holder, "/nightly")
+    page = console.get("/work/task?id=call")
+    assert (console.states()["call"], text in page.text) == (state, True)
+    assert states_in(page).keys() == {f"step{number}" for number in range(len(steps))}
+
+
+@in_one_namespace
+@pytest.mark.parametrize("step", [1, -1], ids=["in order", "last step first"])
+def test_workflow_keeps_its_name_and_ends_with_its_last_step(stage, console, step):
+    last = delivery("call", "started", "succeeded", name="shop.report", ago=20, worker="w2")
+    stage.publish(
+        *[started_workflow("call"), [{**each, "name": each["name"] if not at else None} for at, each in enumerate(last)]][::step]
+    )
+    text = console.get("/work/task?id=call").text
+    assert [each for each in ("coord.workflow call", "Key/nightly", "Last stepshop.report") if each not in text] == []
+    assert (console.states(), "Took40 s" in text) == ({"call": "succeeded"}, True)
+
+
+def started_workflow(task_id):
+    events = delivery(task_id, "started", "coord-ignored", name="coord.workflow", exception="Ignore('Replaced by new task')")
+    return [events[0] | {"coord": {"key": "/nightly"}}, *({**each, "name": None} for each in events[1:])]

@@ -1,21 +1,21 @@
-"""The problems that the first page reports: missed periodic tasks, busy workers, and tasks that sometimes fail."""
+"""The problems that the first page reports, from what workers would report."""
 
-import json
 import time
 import uuid
 
 import pytest
 from celery.beat import ScheduleEntry
-from coord_celery.beat.due_times import moment, task_id_at
 from coord_celery.beat.entries import BeatEntry
 from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
+from coord_celery.reports.queues import QueueReport, report_path
+from coord_celery.worker.membership import LongTask
 
 import coord_core
-from tests.coord_celery.monitoring.stage import Stage, delivery
+from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery
 
-BEAT = "/celery/beat/shop"
+FINE = ("good", "No problem found")
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def stage(cluster, namespace):
     """An app with a worker of two processes, a beat, and events since an hour ago."""
     with coord_core.connect(f"{cluster.url.rstrip('/')}{namespace}?ttl=60s&timeout=60s") as client:
         stage = Stage(client)
-        stage.worker()
+        stage.member = stage.worker()
         stage.publish(delivery("old", "started", "succeeded", name="shop.other", ago=3_600))
         stage.candidacy = client.election(BEAT).enter()
         yield stage
@@ -39,45 +39,109 @@ def console(consoles, cluster, namespace):
     return consoles(f"{cluster.url.rstrip('/')}{namespace}")
 
 
-def was_due(stage, namespace, ago, every=86_400, **more):
-    """Store that the beat published the entry `ago` seconds ago, and return the id of that task."""
-    due_ms = round(time.time() - ago) * 1000
-    row = {"rule": f"every {every} since 0", "until_ms": due_ms, "last_ms": due_ms, "runs": 50, **more}
-    stage.client.value(f"{BEAT}/progress/3").set(json.dumps({"nightly": row}).encode())
-    return task_id_at(namespace + BEAT, "nightly", moment(due_ms))
+def test_healthy_app_says_what_was_checked(stage, console):
+    stage.outcomes("succeeded", entry="nightly", ago=50, due=stage.was_due(62))
+    assert console.headline() == FINE
+    assert "Checked: 1 worker, 1 queue, 1 kind of task and 1 periodic task" in console.get("/").text
 
 
 @pytest.mark.quick(2)
 @pytest.mark.parametrize(
-    ("last_event", "on_first_page", "in_schedule"),
+    ("outcomes", "more", "progress", "cause"),
     [
-        ({"type": "task-succeeded", "name": "shop.report"}, "Nobody waits", "succeeded"),
-        ({"type": "task-revoked", "expired": True}, "nightly did not run 1 m", "revoked"),
-        ({"type": "task-failed", "exception": "NotRegistered('shop.typo')"}, "shop.typo failed in its last run", "shop.typo"),
-        ({"type": "coord-duplicate", "uuid": "old", "count": 1, "coord": {"entry": "nightly"}}, "Nobody waits", "not sent"),
-        ({"type": "task-succeeded", "uuid": "another"}, "and no worker has received it", "nightly"),
+        (["started", "failed"], {"detail": "OSError('full')"}, {}, "it has failed"),
+        ([], {}, {}, "no worker has started it"),
+        (["expired"], {}, {}, "it expired before a worker could start it"),
+        (["started", "skipped"], {}, {}, "it was skipped"),
+        (["started", "waiting"], {}, {}, "it waits for a lock or a limit"),
+        (["started"], {"worker": "w1"}, {}, "it still runs"),
+        (["started"], {"worker": "dead"}, {}, "its worker is gone"),
+        ([], {}, {"unsent": "duplicate"}, "an earlier task still has its key"),
+        ([], {}, {"unsent": "EncodeError"}, "the beat could not send it"),
     ],
 )
-def test_outcome_of_the_last_due_time_is_shown(stage, console, namespace, last_event, on_first_page, in_schedule):
-    task_id = was_due(stage, namespace, 62)
-    stage.publish([{"uuid": task_id, "hostname": "celery@w1", "worker_id": "w1", "timestamp": time.time() - 60} | last_event])
-    assert on_first_page in console.get("/").text
-    assert in_schedule in console.get(f"/work/beat?name={BEAT}").text
+def test_entry_without_a_success_since_it_was_due_is_reported(stage, console, outcomes, more, progress, cause):
+    due = stage.was_due(8 * 3_600, **progress)
+    stage.outcomes("succeeded", entry="nightly", ago=32 * 3_600 - 60, due=due - 86_400, took=60)
+    stage.outcomes(*outcomes, entry="nightly", ago=8 * 3_600 - 1, due=due, **more)
+    assert console.headline() == ("warning", f"The periodic task nightly has not succeeded: {cause}")
+    assert cause in console.get("/work/beat").text
+    assert console.metrics()["periodic_missed_seconds", "nightly", "shop"] >= 8 * 3_600 - 1
+    stage.outcomes("succeeded", entry="nightly", ago=0, due=time.time() - 1)
+    assert (console.headline(), console.metrics()["periodic_missed_seconds", "nightly", "shop"]) == (FINE, 0)
 
 
-def test_frequent_beat_entry_is_reported_only_if_no_worker_receives_any_of_its_tasks(stage, console, namespace):
-    was_due(stage, namespace, 1, every=5)
-    assert "no worker has received it" in console.get("/").text
-    stage.publish(delivery("earlier", ago=0, coord={"entry": "nightly"}))
-    assert "no worker has received it" not in console.get("/").text
+def test_periodic_task_may_take_its_usual_time(stage, console):
+    due = stage.was_due(3_600)
+    stage.outcomes("succeeded", entry="nightly", ago=80_000, due=due - 86_400, took=7_000)
+    stage.outcomes("started", entry="nightly", ago=3_599, due=due, worker="w1")
+    assert console.headline() == FINE
 
 
-def test_beat_that_leads_and_does_not_publish_is_reported(stage, console, namespace):
+def test_frequent_entry_is_reported_although_its_last_due_time_is_always_recent(stage, console):
+    stage.was_due(1, every=5)
+    assert "no worker has started it" in console.headline()[1]
+
+
+def test_beat_that_leads_and_does_not_publish_is_reported(stage, console):
     """This happens if its broker is down.  An entry that was removed from the schedule is not published either."""
-    was_due(stage, namespace, 7_201, every=3_600)
-    assert "The beat does not publish: nightly was due 1 h" in console.get("/").text
-    was_due(stage, namespace, 7_201, every=3_600, removed=True)
-    assert "Nobody waits" in console.get("/").text
+    stage.was_due(7_201, every=3_600)
+    assert "The beat does not publish 1 periodic task nightly was due 1 h" in console.get("/").text
+    stage.was_due(7_201, every=3_600, removed=True)
+    assert console.headline() == FINE
+
+
+def filled(name, ago, *, moved_ago=None, **more):
+    return QueueReport(
+        name, 40, filled_at=time.time() - ago, moved_at=time.time() - (ago if moved_ago is None else moved_ago), **more
+    )
+
+
+@pytest.mark.quick(3)
+@pytest.mark.parametrize(
+    ("activity", "queue", "expected"),
+    [
+        ("working", lambda: filled("mail", 60), ("error", "The queue mail has no worker: 40 messages wait")),
+        ("idle", lambda: filled("celery", 60), ("error", "40 messages wait in the queue celery, and its workers take none")),
+        ("busy", lambda: filled("celery", 60), ("warning", "40 messages wait in the queue celery, and its workers are busy")),
+        ("working", lambda: QueueReport("mail", left_at=time.time()), ("notice", "The queue mail has no worker")),
+        ("disconnected", lambda: filled("celery", 60), ("error", "No worker of shop is connected to the broker")),
+        ("working", lambda: filled("celery", 7_200, moved_ago=1), ("warning", "40 messages wait in the queue celery, which was")),
+        ("working", lambda: filled("mail", 60, consumers=1), ("notice", "40 messages wait in the queue mail, which was")),
+    ],
+)
+def test_trouble_with_a_queue_is_named(stage, console, activity, queue, expected):
+    stage.member.leave()
+    stage.worker("w2", dispatches=False, activity=activity)
+    stage.report(*{"celery": QueueReport("celery", left_at=0), queue().name: queue()}.values())
+    level, text = console.headline()
+    assert (level, text[: len(expected[1])]) == expected
+
+
+def test_broker_that_does_not_answer_is_the_headline_and_its_queues_are_not_known(stage, console):
+    stage.was_due(7_201, every=3_600)
+    stage.report(broker_error="ConnectionError")
+    assert console.headline() == ("error", "The broker of shop does not answer")
+    metrics = console.metrics()
+    assert (metrics["broker_up", "shop"], ("queue_messages", "shop", "celery") in metrics) == (0, False)
+
+
+@pytest.mark.parametrize(
+    ("change", "statement"),
+    [
+        (lambda stage: stage.report(ago=600), "The broker and the queues of shop are not known"),
+        (
+            lambda stage: stage.client.value(report_path("shop")).set(b'{"since": 1e300}'),
+            "The broker and the queues of shop are not",
+        ),
+        (lambda stage: stage.worker("old", dispatches=False, activity=""), "1 worker of shop reports nothing"),
+        (lambda stage: stage.worker("w2", dispatches=False, queues=["new"]), "The length of the queue new is not known"),
+        (lambda stage: stage.member.leave(), "No worker of shop runs"),
+    ],
+)
+def test_what_was_not_checked_is_never_called_fine(stage, console, change, statement):
+    change(stage)
+    assert console.headline()[1].startswith(statement)
 
 
 def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
@@ -88,20 +152,27 @@ def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
         assert StoredProgress(client, settings).entries["nightly"].removed == (not entries)
 
 
-def test_busy_workers_are_reported_as_a_possible_cause_of_a_blocked_key(stage, console):
-    stage.publish(delivery("a", "started"), delivery("b", "started"), delivery("prefetched"))
-    stage.reserve("behind", ago=50)
-    text = console.get("/").text
-    assert "All processes of celery@w1 are busy, 2 of 2: it has 1 more task" in text
-    assert "so it may be behind a backlog" in text
+def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, console):
+    stage.outcomes("failed", name="shop.billing", ago=9 * 3_600, detail="OSError('full')")
+    assert console.headline() == ("warning", "shop.billing failed 9 h 0 m ago")
+    assert "OSError('full')" in console.get("/work/kind?name=shop.billing").text
+    stage.outcomes("succeeded", name="shop.billing")
+    assert console.headline() == FINE
 
 
 def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, console):
-    stage.publish(*(delivery(f"t{n}", "started", "succeeded" if n % 2 else "failed", ago=50 - n) for n in range(12)))
+    stage.outcomes(*["failed", "succeeded"] * 6)
     stage.publish(delivery("stubborn", "started", "retried", retries=14, name="shop.mail"))
     text = console.get("/").text
     assert "shop.sync has failed in 6 of its last 12 runs" in text
-    assert "1 task of shop.mail is retried again and again, up to retry 15" in text
+    assert "1 task of shop.mail is retried again and again Up to retry 15" in text
+
+
+@pytest.mark.parametrize(("took", "is_reported"), [(2, True), (900, False)])
+def test_task_that_runs_much_longer_than_usual_is_reported(stage, console, took, is_reported):
+    stage.outcomes("succeeded", took=took)
+    stage.worker("w2", dispatches=False, long_task=LongTask("shop.sync", "long", time.time() - 1_000))
+    assert console.headline()[1].startswith("shop.sync has run for 16 m") == is_reported
 
 
 @pytest.mark.parametrize("kinds", [("started",), ()])
@@ -117,3 +188,19 @@ def test_console_requests_only_listed_topics(console, cluster, namespace, monkey
     monkeypatch.setattr(coord_core.AsyncClient, "topic", lambda client, path: asked.append(path) or topic(client, path))
     assert console.get("/work").status == 200
     assert asked == []
+
+
+def test_request_to_run_now_is_published_once_by_any_number_of_leaders_and_moves_no_due_time(app):
+    settings, client, now_ms = BeatSettings.read(app), app.coord_link.client(), round(time.time() * 1000)
+    entries, published = (
+        {"nightly": BeatEntry(ScheduleEntry("nightly", "report", schedule=600, app=app), True, "every 600 since 0")},
+        [],
+    )
+    for number in range(4):  # the first leader dies before it publishes
+        plan = Plan(StoredProgress(client, settings), entries, settings, now_ms + number, requests={"nightly": 7, "unknown": 8})
+        shard_plan = plan.next()
+        for entry, due_ms in shard_plan.open(now_ms + 5_000) if number else ():
+            published.append(due_ms)
+            shard_plan.published(entry, due_ms)
+        shard_plan.close(now_ms + 5_000)
+    assert (published, StoredProgress(client, settings).entries["nightly"].until_ms) == ([now_ms], now_ms)

@@ -20,6 +20,7 @@ CRM = Need(PERMITS, "/crm", 4, 5, pauses=("/crm",))
 def stage(app, monkeypatch):
     """A worker.  Every queue counts as old enough for a warning."""
     monkeypatch.setattr("coord_celery.monitoring.problems.LONG_S", -60)
+    app.main = "shop"
     stage = Stage(app.coord_link.client())
     stage.worker()
     return stage
@@ -51,6 +52,11 @@ def wait_for_operator(stage):
     arrive(stage, CRM, "a", "b")
 
 
+def wait_for_limit_of_0(stage):
+    stage.client.semaphore("/crm", 5).set_limit(0)
+    arrive(stage, CRM, "a", "b")
+
+
 def wait_for_cooldown(stage):
     lock = stage.client.lock("/report")
     lock.acquire()
@@ -71,7 +77,8 @@ def wait_for_worker(stage):
         (wait_for_rate, "notice: The rate limit of /team/a/b is reached: 2 tasks wait", "the rate limit is reached", "rate limit"),
         (wait_for_pause, "notice: The limit /crm is paused for 2 h", "paused for 2 h", "paused"),
         (wait_for_cooldown, "notice: The lock of /report is closed for 5", "closed for 5", "no room"),
-        (wait_for_room, "too little room for the cost of the next task, 4 of 5 are taken", "it is next", "no room"),
+        (wait_for_room, "too little room for the cost of the next task: 2 tasks wait", "it is next", "no room"),
+        (wait_for_limit_of_0, "The limit /crm is paused: its limit is 0", "its limit is 0", "no room"),
         (wait_for_operator, "An operator has set the limit of /crm to 3", "it is next", "no room"),
     ],
 )
@@ -122,3 +129,16 @@ def test_commands_find_a_queue_of_jobs_by_the_path_of_its_lock(app):
         pieces.commit()
         assert invoke(app, "parking", "call-next", LOT, "/report")[0] == 0
         assert next(pieces).id == "a"
+
+
+def test_why_prints_json_and_fails_on_request(app, stage):
+    assert invoke(app, "why", "--fail-on", "notice") == (
+        0,
+        "no problem found in 1 worker, 1 queue, 0 kinds of tasks and 0 periodic tasks\n",
+    )
+    assert invoke(app, "why", "--json") == (0, "")
+    stage.outcomes("failed", detail="OSError()")
+    assert [invoke(app, "why", "--fail-on", level)[0] for level in ("error", "warning", "notice")] == [0, 1, 1]
+    found = json.loads(invoke(app, "why", "--json")[1])
+    assert found.keys() == {"level", "kind", "statement", "advice", "about", "subject"}
+    assert (found["level"], found["kind"], found["subject"]) == ("warning", "failures", "shop.sync")

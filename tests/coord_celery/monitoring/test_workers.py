@@ -90,6 +90,8 @@ def test_time_limit_and_failed_workflow_leave_no_task_pending(monitored_shop, co
     workflow = singleton_workflow(plain.si(2).set(task_id="step") | plain.si(3), "nightly").delay().id
     until(lambda: "step" in last_lines(monitored_shop), "the first step runs")
     end(monitored_shop, "step", "failed")
-    expected = {limited: "failed", workflow: "replaced", "step": "failed"}
+    expected = {limited: "failed", workflow: "failed", "step": "failed"}
     until(lambda: console.states() == expected, "all have ended", poll_s=0.1)
     assert console.states("find=TimeLimitExceeded").keys() == {limited}
+    failed = {("runs_total", "failed", "monitored.plain"): 2, ("runs_total", "failed", "coord.workflow"): 1}
+    until(lambda: console.metrics().items() >= failed.items(), "the failures are counted", poll_s=0.2)

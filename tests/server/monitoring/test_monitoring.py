@@ -280,7 +280,7 @@ async def test_alerts_and_dashboard_use_only_existing_metrics(nodes: Nodes) -> N
     texts = [(await get(server, page))[1] for page in ("/metrics", "/metrics/topics")]
     told = {family.name for text in texts for family in text_string_to_metric_families(text)}
     queries = "".join((ROOT / "docs" / name).read_text() for name in ("alerts.yml", "dashboard.json"))
-    watched = set(re.findall(r"coord_[a-z_]+", queries))
+    watched = set(re.findall(r"coord_(?!celery_|work_)[a-z_]+", queries))  # the others are the console's
     bare = {re.sub(r"_(total|bucket)$", "", name) for name in watched}
     # Only these two metrics are missing, because this node has neither a certificate nor a shared database.
     assert bare - told == {"coord_tls_certificate_expiry_timestamp_seconds", "coord_standbys"}

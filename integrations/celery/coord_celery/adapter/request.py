@@ -1,12 +1,14 @@
 """The plugin's `Request`.  Celery makes a request of each message, in the worker's main process.
 
-The class does up to three things for a task (`Duties`):
+The class does up to four things for a task (`Duties`):
 
 - It defers Celery's early acknowledgement until the task's body starts (`pool/deferred_acks.py` says why).
 - It keeps a copy that has expired, or is revoked, from changing the result of the task's run.
 - It reports the request's events and acknowledgements to the event recorder.
+- It reports how the task has ended to an observer.
 """
 
+import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -16,7 +18,7 @@ from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from celery import Task
-from celery.exceptions import WorkerLostError
+from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
@@ -70,6 +72,17 @@ class Recording(Protocol):
         """The task has reached its hard time limit."""
 
 
+class Observation(Protocol):
+    """An observer's view of one request.  It may be told of several ends, of which the first one counts."""
+
+    def started(self) -> None: ...
+
+    def ended(self, error: BaseException | None, details: Any) -> None:
+        """The task has returned, or has raised `error`, which may be `Retry`, `Ignore` or `Reject`."""
+
+    def revoked(self, *, expired: bool) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Duties:
     """What the requests of one task do besides Celery's work."""
@@ -82,6 +95,8 @@ class Duties:
     keeps_result: Callable[[Any], bool] | None = None
     #: Is called with the new request.
     record: Callable[[Any], Recording | None] | None = None
+    #: Is called with the name of the task, and the fields of the new request.
+    observe: Callable[[str, dict[str, Any]], Observation] | None = None
 
 
 class CoordRequest:
@@ -108,7 +123,21 @@ class CoordRequest:
     #: Whether the pool process has called the body, or does not need to.
     _has_started = False
     _recording: Recording | None = None
+    _observation: Observation | None = None
     _details: Any = None
+
+    def __init_subclass__(cls) -> None:
+        """Celery derives a class whose `on_success` does not call ours, and that sends no event unless events are on."""
+        super().__init_subclass__()
+        if (own := vars(cls).get("on_success")) is not None:
+
+            def on_success(self: CoordRequest, result: tuple[bool, Any, Any], **options: Any) -> Any:
+                has_failed, _, runtime = result
+                if not has_failed and self._observation is not None:
+                    self._observation.ended(None, attached_to(runtime))
+                return own(self, result, **options)
+
+            cls.on_success = on_success  # type: ignore[attr-defined]
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -120,6 +149,8 @@ class CoordRequest:
                 name = fields[DELIVERY] = os.urandom(DELIVERY_CHARACTERS // 2).hex()
                 _unstarted[name] = self
             fields[UNREPORTED_END] = self._is_deferred and not _sends_task_events(self._eventer)
+        if duties.observe is not None:
+            self._observation = duties.observe(self.task.name, fields)
         if duties.record is not None and (recording := duties.record(self)) is not None:
             self._recording = recording
             self._on_ack = partial(recording.acknowledge, self._on_ack)
@@ -129,6 +160,8 @@ class CoordRequest:
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         self._is_too_early = self._is_deferred
+        if self._observation is not None:
+            self._observation.started()
         super().on_accepted(pid, time_accepted)  # type: ignore[misc]
         if self._is_deferred and not self.acknowledged:
             _accepted[self.request_dict[DELIVERY]] = self
@@ -141,16 +174,22 @@ class CoordRequest:
 
     def send_event(self, type: str, **fields: Any) -> None:
         send = super().send_event  # type: ignore[misc]
-        if self._recording is None:
-            send(type, **fields)
-            return
         details = attached_to(fields["runtime"]) if "runtime" in fields else self._details
         if fields.get("runtime") is not None:
             # Convert to a plain float, which drops the attached details, because the broker's events may be pickled.
             fields["runtime"] = float(fields["runtime"])
-        self._recording.send_event(partial(send, type, **fields), type, details)
+        if self._observation is not None and type == "task-revoked":
+            self._observation.revoked(expired=bool(fields.get("expired")))
+        elif self._observation is not None and type == "task-succeeded":
+            self._observation.ended(None, details)
+        if self._recording is None:
+            send(type, **fields)
+        else:
+            self._recording.send_event(partial(send, type, **fields), type, details)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
+        if self._observation is not None and not soft:
+            self._observation.ended(TimeLimitExceeded(timeout), None)
         super().on_timeout(soft, timeout)  # type: ignore[misc]
         if self._recording is not None and not soft:
             self._recording.timed_out(timeout)
@@ -165,6 +204,7 @@ class CoordRequest:
                 logger.warning("task %s goes back to the broker: its process was stopped before it had its lock", self.id)
                 worker_state.task_ready(self)
                 self.reject(requeue=True)
+                self._observation = None
                 return None
             return super().on_failure(exc_info, *args, **options)  # type: ignore[misc]
         finally:
@@ -172,6 +212,8 @@ class CoordRequest:
                 self.acknowledge()
             if self._recording is not None:
                 self._recording.failed(error, self._details)
+            if self._observation is not None and not (self._already_cancelled and isinstance(error, Terminated | SystemExit)):
+                self._observation.ended(error, self._details)
 
     @property
     def store_errors(self) -> bool:
@@ -242,6 +284,13 @@ def acknowledge_soon(name: str, hub: Any) -> None:
 def runs_tasks() -> bool:
     """Return whether the worker of this process is running a task."""
     return bool(worker_state.active_requests)
+
+
+def running_here() -> list[tuple[float, str, str]]:
+    """Return the start time, name and id of each task that the worker of this process is running.  Any thread may call it."""
+    while True:
+        with contextlib.suppress(RuntimeError):  # another thread has changed the set meanwhile
+            return [(each.time_start, each.name, str(each.id)) for each in worker_state.active_requests if each.time_start]
 
 
 def prefetched_here() -> set[str]:

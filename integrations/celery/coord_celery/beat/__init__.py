@@ -10,6 +10,7 @@
     records          reads what the cluster stores, and signs added entries
     sharded_map      a dictionary in the cluster
     entries          `BeatEntries`: adds and removes entries while beats run
+    run_now          asks the leader to publish an entry at once
     django_entries   warns of periodic tasks of django-celery-beat, which are not published
     settings         the app's settings
 

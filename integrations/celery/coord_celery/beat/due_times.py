@@ -38,6 +38,9 @@ _LEAP_YEAR = 2000
 #: The next due time of a schedule that has ended.
 NEVER_MS = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // _MS
 
+#: The `EntryProgress.unsent` of a call whose task was queued or running already.
+DUPLICATE = "duplicate"
+
 Moment = Annotated[int, msgspec.Meta(ge=0, le=NEVER_MS)]
 
 
@@ -92,6 +95,10 @@ class EntryProgress:
     #: Whether the leading beat lacks this entry, or refuses it.  The field is only for display to operators, because releases
     #: before 0.4 ignore and drop it.
     removed: bool = False
+    #: Why the last call was not sent: `DUPLICATE`, or the type of an exception.  Only for display, too.
+    unsent: str = ""
+    #: The number of the last request to run now that a beat has taken (`run_now.py`).
+    request: int = 0
 
     @classmethod
     def from_row(cls, row: Mapping[str, Any]) -> "EntryProgress":
@@ -100,12 +107,18 @@ class EntryProgress:
 
     def row(self) -> dict[str, Any]:
         row = {name: getattr(self, name) for name in ("rule", "until_ms", "runs", "last_ms")}
-        rare = {"detail": self.detail, "removed": self.removed}
+        rare = {"detail": self.detail, "removed": self.removed, "unsent": self.unsent, "request": self.request}
         return row | {"open_ms": [*self.open_ms]} | {name: value for name, value in rare.items() if value}
 
-    def published(self, due_ms: int) -> "EntryProgress":
+    def published(self, due_ms: int, unsent: str = "") -> "EntryProgress":
         still_open = tuple(other for other in self.open_ms if other != due_ms)
-        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms)
+        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent)
+
+    def requested(self, request: int, now_ms: int) -> "EntryProgress":
+        """Return the progress with an additional due time for a request to run now, unless it was taken already."""
+        if request == self.request:
+            return self
+        return replace(self, request=request, open_ms=self.open_ms or (now_ms,))
 
 
 def moment(ms: int) -> datetime:

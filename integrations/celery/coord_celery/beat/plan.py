@@ -37,7 +37,8 @@ SET_BACK_MS = 60_000
 class Plan:
     """All shards.  A beat creates a new plan when it becomes leader, when a write was refused, and when entries have changed.
 
-    `was_set_back` says that the clock of this machine was set back by more than `SET_BACK_MS`.
+    `was_set_back` says that the clock of this machine was set back by more than `SET_BACK_MS`.  `requests`: the entries that an
+    operator wants to run now, each with the number of the request.
     """
 
     def __init__(
@@ -48,11 +49,13 @@ class Plan:
         now_ms: int,
         *,
         was_set_back: bool = False,
+        requests: Mapping[str, int] | None = None,
     ) -> None:
         enabled = {name: entry for name, entry in entries.items() if entry.enabled}
         known = {name: replace(progress, removed=name not in entries) for name, progress in stored.entries.items()}
         progress = {name: progress for name, progress in known.items() if progress.until_ms > now_ms - _PROGRESS_RETENTION_MS}
         progress |= {name: _progress_for(known.get(name), entry, now_ms, was_set_back) for name, entry in enabled.items()}
+        progress |= {name: progress[name].requested(each, now_ms) for name, each in (requests or {}).items() if name in enabled}
         self._shard_plans = [
             ShardPlan(place, {name: enabled[name] for name in place.progress if name in enabled}, settings, now_ms)
             for place in stored.places(progress)
@@ -116,9 +119,9 @@ class ShardPlan:
                     break
                 yield self._entries[name], due_ms
 
-    def published(self, entry: BeatEntry, due_ms: int) -> None:
+    def published(self, entry: BeatEntry, due_ms: int, unsent: str = "") -> None:
         name = entry.celery.name
-        self._set_progress(name, self._progress[name].published(due_ms))
+        self._set_progress(name, self._progress[name].published(due_ms, unsent))
         self._pauses_ms.pop(name, None)
 
     def postpone(self, entry: BeatEntry) -> None:

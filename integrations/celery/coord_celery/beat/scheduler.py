@@ -18,14 +18,15 @@ from celery.result import EagerResult
 from coord_celery.adapter.signals import connect_embedded_beat
 from coord_celery.beat.broker import BrokerConnection, PublishOutcome, causes_of
 from coord_celery.beat.django_entries import DjangoEntries
-from coord_celery.beat.due_times import Bounded, moment, task_id_at
+from coord_celery.beat.due_times import DUPLICATE, Bounded, moment, task_id_at
 from coord_celery.beat.election import BeatElection
 from coord_celery.beat.entries import BeatEntry, entries_of, entry_map, log_refused
 from coord_celery.beat.plan import SET_BACK_MS, Plan, ShardPlan
+from coord_celery.beat.run_now import requests_in, requests_path
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.errors import DuplicateTask
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, NUMBER_HEADER
+from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, NUMBER_HEADER, SCHEDULE_HEADER
 from coord_celery.signing import Keyring, KeysUnusable, warn_of_unsigned
 from coord_core import errors
 
@@ -63,6 +64,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._ticked_ms = 0
         #: Why the last task was not sent: see `apply_async`.
         self._failure: Exception | None = None
+        #: The `EntryProgress.unsent` of the last task.
+        self._unsent = ""
         #: The signing keys that were read last.
         self._keyring: Keyring | None = None
         #: The last logged reason for each entry that is not published.
@@ -128,8 +131,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         task_id = getattr(result, "id", None)
         if isinstance(result, EagerResult) and result.state == states.IGNORED:
             logger.info("beat: %s not sent: its task is queued or running already", entry.name)
+            self._unsent = DUPLICATE
         elif task_id is not None and task_id != entry.options.get("task_id", task_id):
             logger.info("beat: %s not sent: task %s is queued or running already", entry.name, task_id)
+            self._unsent = DUPLICATE
         return result
 
     def _tick(self) -> float:
@@ -155,7 +160,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         )
         self._django_entries.known = entries.keys()
         stored = StoredProgress(election.client, self._settings)
-        return Plan(stored, entries, self._settings, _now_ms(), was_set_back=was_set_back)
+        requests = requests_in(election.client.value(requests_path(self._settings.path)).get())
+        return Plan(stored, entries, self._settings, _now_ms(), was_set_back=was_set_back, requests=requests)
 
     def _signing_keys(self) -> Keyring:
         """Return the signing keys.  While they cannot be read, the beat continues with the former ones."""
@@ -211,7 +217,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 outcome = self._publish(entry, moment(due_ms))
             match outcome:
                 case PublishOutcome.DONE:
-                    shard_plan.published(entry, due_ms)
+                    shard_plan.published(entry, due_ms, self._unsent)
                 case PublishOutcome.REFUSED:
                     shard_plan.postpone(entry)
                 case PublishOutcome.UNREACHABLE:
@@ -237,7 +243,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """
         run = self._entry_for_due_time(entry.celery, due)
         logger.info("beat: sending %s (%s), due %s, task id %s", run.name, run.task, due.isoformat(), run.options["task_id"])
-        self._failure = None
+        self._failure, self._unsent = None, ""
         try:
             self.apply_entry(run, producer=self._broker.producer())
         except SystemExit:  # Celery's signal handler raises this
@@ -260,6 +266,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         if isinstance(reason, errors.LeadershipLost):
             raise reason
         outcome = self._broker.outcome_of(reason)
+        self._unsent = DUPLICATE if isinstance(reason, DuplicateTask) else type(causes_of(reason)[-1]).__name__
         if isinstance(reason, DuplicateTask):
             logger.info("beat: %s not sent: %s", run.name, reason)
         elif outcome is PublishOutcome.DONE:
@@ -271,7 +278,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _entry_for_due_time(self, entry: ScheduleEntry, due: datetime) -> ScheduleEntry:
         """Return the entry with the task id of this due time, which is the same in every beat."""
         options = {name: value for name, value in entry.options.items() if name != "catch_up"}
-        headers = {**(options.get("headers") or {}), ENTRY_HEADER: entry.name, DUE_HEADER: due.isoformat()}
+        own = {ENTRY_HEADER: entry.name, SCHEDULE_HEADER: self._settings.path, DUE_HEADER: due.isoformat()}
+        headers = {**(options.get("headers") or {}), **own}
         task_id = task_id_at(self._settings.schedule, entry.name, due)
         if not self._broker.deduplicates:
             headers[NUMBER_HEADER] = task_id  # With this header, workers can drop the second copy of a singleton or limited task.

@@ -8,9 +8,13 @@ from typing import Any
 import click
 from celery.bin.base import JsonArray, JsonObject
 
+from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.beat.entries import BeatEntries, ListedEntry
 from coord_celery.beat.rules import schedule_of
+from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
+from coord_celery.commands.tasks import ask
+from coord_celery.monitoring.schedules import run_now
 from coord_core.text import escaped
 
 _COLUMNS = ("name", "task", "schedule", "enabled", "runs", "last_due", "next_due")
@@ -109,6 +113,18 @@ def disable(ctx: click.Context, name: str) -> None:
 def enable(ctx: click.Context, name: str) -> None:
     """Enable the entry NAME again; due times count from now."""
     _print_result(BeatEntries(ctx.obj.app).enable(name), "it is enabled already")
+
+
+@beat.command()
+@click.argument("name")
+@click.pass_context
+def run(ctx: click.Context, name: str) -> None:
+    """Let the leading beat publish the entry NAME now.  Its next due time stays the same."""
+    path = BeatSettings.read(ctx.obj.app).path
+    unsent = ask(ctx.obj.app, lambda client: run_now(client, path, name)).unsent
+    if unsent and unsent != DUPLICATE:
+        raise click.ClickException(escaped(f"the beat could not send the task ({unsent}): see its log"))
+    _print_result(not unsent, "its task is queued or running already")
 
 
 @beat.command()

@@ -23,6 +23,15 @@ def _find_limit(app: Celery, name: str, key: str | None) -> Limit:
     return limit
 
 
+def _remove_limit_of_0(app: Celery, limit: Limit, key: str | None) -> bool:
+    if (limit.limit or 1) == 1 or (key is None and limit.key is not None):  # it has no semaphore
+        return False
+    semaphore = app.coord_link.client().semaphore(limit.path(key, app), limit.limit)
+    if is_stopped := semaphore.state(0, 0).limit == 0:
+        semaphore.set_limit(None)
+    return bool(is_stopped)
+
+
 def _describe(name: str, key: str | None) -> str:
     return escaped(name if key is None else f"{name} ({key})")
 
@@ -50,12 +59,13 @@ def pause(ctx: click.Context, name: str, duration: float, key: str | None) -> No
 @_key
 @click.pass_context
 def resume(ctx: click.Context, name: str, key: str | None) -> None:
-    """End the pause of the limit NAME now.
+    """End the pause of the limit NAME now, and undo `set_limit(0)`.
 
     The pause of a whole limit and those of its keys are separate: each needs its own resume.
     """
     limit = _find_limit(ctx.obj.app, name, key)
-    if limit.resume(key, ctx.obj.app):
+    was_paused, was_stopped = limit.resume(key, ctx.obj.app), _remove_limit_of_0(ctx.obj.app, limit, key)
+    if was_paused or was_stopped:
         click.echo(f"the pause of {_describe(name, key)} is over")
     else:
         hint = "; a pause of one key and a pause of all keys each need their own resume" if limit.key else ""

@@ -9,9 +9,9 @@ from celery import Celery
 
 from coord_celery.commands.table import table
 from coord_celery.commands.tasks import ask
-from coord_celery.monitoring.snapshot import Reserved, reserved_keys
+from coord_celery.monitoring.snapshot import Reserved, clear_reservation, reserved_keys
 from coord_celery.paths import reservation_path, reservations_prefix
-from coord_core import AsyncClient, Client
+from coord_core import AsyncClient
 from coord_core.cli.durations import show_duration
 from coord_core.text import escaped
 
@@ -19,13 +19,6 @@ _COLUMNS = ("task", "key", "id", "since", "due_in")
 
 _task = click.argument("task", required=False)
 _key = click.argument("key", required=False)
-
-#: The value that overwrites a task's reservation when an operator clears it; it reserves nothing.  The reservation is not simply
-#: deleted, because some messages run only if a reservation exists for their key (`Condition`), and those would not run.
-_CLEARED = json.dumps({"state": "CLEARED"}).encode()
-
-#: TTL of a cleared reservation that has no end time, in seconds.
-_CLEARED_TTL_S = 86400.0
 
 
 def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, max_keys: int | None = None) -> list[Reserved]:
@@ -46,11 +39,8 @@ def keys_of(app: Celery, task_name: str | None = None, key: str | None = None, m
     return ask(app, read)
 
 
-def _clear_reservation(client: Client, reserved: Reserved) -> bool:
-    """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
-    left_s = reserved.queued.ttl()
-    ttl = left_s if left_s > 0 else _CLEARED_TTL_S
-    return client.value(reserved.path).compare_and_set(reserved.version, _CLEARED, ttl=ttl) is not None
+def _clear_reservation(app: Celery, reserved: Reserved) -> bool:
+    return ask(app, lambda client: clear_reservation(client, reserved))
 
 
 @click.group()
@@ -95,7 +85,7 @@ def clear(ctx: click.Context, task: str | None, key: str | None, is_all: bool) -
     """
     if (task is None) != is_all:
         raise click.UsageError("give a task, or --all")
-    number = sum(_clear_reservation(ctx.obj.app.coord_link.client(), each) for each in keys_of(ctx.obj.app, task, key))
+    number = sum(_clear_reservation(ctx.obj.app, each) for each in keys_of(ctx.obj.app, task, key))
     nothing = "nothing to do: no such task is queued" + ("; `queue ls` shows how to write a key" if key else "")
     click.echo(f"freed {number} {'key' if number == 1 else 'keys'}" if number else nothing)
 

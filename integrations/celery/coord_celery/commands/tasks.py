@@ -3,7 +3,7 @@
 import json
 import shlex
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
 import click
@@ -13,8 +13,11 @@ from celery import Celery
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.commands.table import table
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
+from coord_celery.monitoring.problem import LEVELS
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.task_info import State, TaskInfo
+from coord_celery.paths import name_of_app
+from coord_celery.reports.queues import AppReport, measure_once
 from coord_celery.reservations.read_first import without_errors
 from coord_core import AsyncClient
 from coord_core.text import escaped, show_duration
@@ -30,10 +33,10 @@ def ask(app: Celery, read: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
     return found
 
 
-def _read_overview(app: Celery) -> Overview:
+def _read_overview(app: Celery, reports: Mapping[str, AppReport] | None = None) -> Overview:
     topic, beat = app.coord_link.settings.events_topic, BeatSettings.read(app).path
     projects = Projects(schedules=() if beat.startswith("/celery/beat/") else (beat,), topics=(topic,) if topic else ())
-    found = ask(app, lambda client: Monitor().read(client, projects))
+    found = ask(app, lambda client: Monitor(reports).read(client, projects))
     if found.is_cut:
         click.echo("the cluster has more locks or keys than are read, so some tasks are missing", err=True)
     return found
@@ -74,29 +77,49 @@ def workers(ctx: click.Context, as_json: bool) -> None:
     """List the workers whose session with the cluster lives."""
     rows = list[dict[str, object]]()
     for worker in (worker for each in _read_overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
-        info = {} if worker.info is None else msgspec.structs.asdict(worker.info)
+        info = {} if worker.info is None else msgspec.structs.asdict(worker.info) | {"long_task": _as_dict(worker.info.long_task)}
         rows.append({"app": worker.app, "host": worker.owner.host.partition(" ")[0], "pid": worker.owner.pid, **info})
-    columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues")
+    columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues", "activity")
     cells = ([_cell(row.get(column)) for column in columns] for row in rows)
     for line in map(json.dumps, rows) if as_json else table(columns, cells):
         click.echo(line)
 
 
 @click.command()
+@_json
+@click.option(
+    "--fail-on",
+    type=click.Choice(LEVELS),
+    default="error",
+    show_default=True,
+    help="Exit with 1 if a problem is at least this severe. What could not be checked is a notice.",
+)
 @click.pass_context
-def why(ctx: click.Context) -> None:
+def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     """Say why tasks do not run, and what to do.
 
-    It finds waiting tasks without a worker, schedules without a beat, blocked keys, full limits, lost and failing tasks, and event
-    handlers that are behind.  Exits with 1 if one of them is an error.
+    It checks the broker, the queues, the workers, the periodic tasks, the last outcome of each kind of task, limits, keys and event
+    handlers.  What it cannot check, it says.
+
+    \b
+    Example:
+      celery -A shop coord why --fail-on warning || mail -s tasks ops
     """
-    problems, module = _read_overview(ctx.obj.app).problems, ctx.find_root().params.get("app")
+    app, module = ctx.obj.app, ctx.find_root().params.get("app")
+    overview = _read_overview(app, {name_of_app(app.main): measure_once(app, app.coord_link.client())})
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
-    for problem in problems:
-        click.echo(escaped(f"{problem.level}: {problem.statement}. {problem.to_do.replace('-A APP', app_option)}."))
-    if not problems:
-        click.echo("no problem found")
-    ctx.exit(1 if any(problem.level == "error" for problem in problems) else 0)
+    for problem in overview.problems:
+        to_do = problem.to_do.replace("-A APP", app_option)
+        fields = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
+        fields |= {"about": problem.about, "subject": problem.subject}
+        click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {problem.statement}. {to_do}."))
+    if not (overview.problems or as_json):
+        click.echo(f"no problem found in {overview.checked}")
+    ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in overview.problems) else 0)
+
+
+def _as_dict(record: msgspec.Struct | None) -> dict[str, object] | None:
+    return None if record is None else msgspec.structs.asdict(record)
 
 
 def _format_row(task: TaskInfo) -> list[str]:

@@ -5,20 +5,21 @@ In their addresses, `project` is the namespace of an app, below that of the cons
 
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 from http import HTTPStatus
 from operator import attrgetter
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from starlette.routing import Route
 
 from coord_celery import paths
 from coord_celery.monitoring.history import TIMELINE_MAX, FullEvent, TaskRecord
-from coord_celery.monitoring.limits import read_limits
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problems import Problem
+from coord_celery.monitoring.problem import Problem
 from coord_celery.monitoring.projects import find_projects
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
@@ -28,14 +29,22 @@ from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S
 from coord_core.console.curves import Curve, curve_of
 from coord_core.console.rendering import count, short_duration
 from coord_core.console.visit import Page, Visit, page
-from coord_core.errors import NotFound
+from coord_core.errors import InvalidRequest, NotFound
+from coord_core.text import parse_duration
 
 #: Maximum numbers of rows: in the list of tasks, in a schedule, and in the smaller tables.
 _TASK_ROWS, _ENTRY_ROWS, _ROWS = 100, 200, 20
+#: The key under which the console caches the result of `find_projects`.
+PROJECTS = "celery projects"
 #: Number of points in a chart.
 _CHART_POINTS = 48
 #: How long a page waits for the history while the console reads many events, in seconds.
 _HISTORY_TIMEOUT_S = 0.5
+
+_ORDERS: Mapping[str, Callable[[TaskInfo], Any]] = {
+    **{name: attrgetter(name) for name in ("name", "state", "worker", "waited", "runtime")},
+    "age": lambda task: -task.since,
+}
 
 _PAGES = {"task": ("/work/task", "id"), "kind": ("/work/kind", "name"), "state": ("/work/tasks", "state")}
 _PATHS = {"lock": "/locks/show", "schedule": "/work/beat", "topic": "/topics/show", "lot": "/work/parked"}
@@ -63,7 +72,7 @@ class TaskPages:
 
     async def overview(self, visit: Visit, *, topic: str = "", first_s: float = FIRST_FETCH_TIMEOUT_S) -> Overview:
         """Return the overview of all tasks.  `topic`: an additional topic with events, which no worker has announced."""
-        projects = await visit.ask("celery projects", find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
+        projects = await visit.ask(PROJECTS, find_projects, fresh_s=3.0, usable_s=10.0, first_s=first_s)
         projects = replace(projects, topics=(*projects.topics, topic)) if topic else projects
         return await visit.ask(
             ("celery", topic), lambda client: self._monitor.read(client, projects, _HISTORY_TIMEOUT_S), first_s=first_s
@@ -71,15 +80,18 @@ class TaskPages:
 
     async def tasks(self, visit: Visit) -> Page:
         """List and search tasks."""
-        given = {name: visit.given(name) for name in ("project", "name", "key", "worker", "find", "topic")}
+        given = {
+            name: visit.given(name)
+            for name in ("project", "name", "key", "worker", "find", "topic", "from", "to", "last", "zone", "sort")
+        }
         overview, state = await self.overview(visit, topic=given["topic"]), visit.given("state")
         found = overview.by_name.get((given["project"], given["name"]), ()) if given["name"] else overview.tasks
         for field, wanted in {"namespace": given["project"], "key": given["key"], "worker": given["worker"]}.items():
             if wanted:
                 found = [task for task in found if getattr(task, field) == wanted]
-        found = matching(found, given["find"])
+        found = _in_period(matching(found, given["find"], visit.mask), given)
         counts = Counter(task.state for task in found)
-        rows = [task for task in found if task.state == state] if state else found
+        rows = _sorted([task for task in found if task.state == state] if state else found, given["sort"])
         start = int(skipped) if (skipped := visit.given("skip")).isdecimal() and len(skipped) < 10 else 0
         facts = {
             "given": given,
@@ -122,6 +134,9 @@ class TaskPages:
                 each for each in overview.problems if (each.namespace, each.about, each.subject) == (found.path, "task", task_id)
             ],
             "has_workers": bool(found.snapshot.workers),
+            "steps": sorted(found.steps.get(task_id, ()), key=attrgetter("since"))[:_TASK_ROWS],
+            "steps_total": len(found.steps.get(task_id, ())),
+            "lock": _lock_of(task, found),
         }
         return Page("celery/task", {"it": shared_context(overview) | facts}, refresh_s=3)
 
@@ -129,17 +144,22 @@ class TaskPages:
         """Show all tasks of one name."""
         overview, name, project = await self.overview(visit), visit.given("name"), visit.given("project")
         tasks = overview.by_name.get((project, name), ())
-        if not tasks:
+        if (project, name) not in overview.summaries:
             return Page("celery/no_task", {"it": shared_context(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
         found, summary = _find_namespace(overview, project), overview.summaries[project, name]
         keys = {key: Summary.of(own) for key, own in grouped(tasks, attrgetter("key")).items() if key}
         failed = [task for task in tasks if task.state is State.FAILED]
+        awaited = {task.path for task in tasks if task.state is State.WAITING}
         facts = {
             "project": project,
             "name": name,
             "summary": summary,
             "curves": _chart_curves(tasks, summary),
-            "limits": await visit.ask(("celery limits", project, name), lambda client: read_limits(client, found, name, tasks)),
+            "runs": overview.runs.get((project, name)),
+            "limits": [
+                each for each in found.limits if name in each.info.tasks or any(row[0].path in awaited for row in each.gates)
+            ],
+            "rows": _ROWS,
             "keys": sorted(keys.items(), key=lambda each: (-each[1].pending, -_median_latency_s(each[1]), each[0]))[:_ROWS],
             "keys_total": len(keys),
             "exceptions": list(grouped(failed, lambda task: task.exception.partition("(")[0] or task.detail).items())[:_ROWS],
@@ -165,12 +185,39 @@ class TaskPages:
         return Page("celery/workers", {"it": shared_context(overview) | facts}, refresh_s=3)
 
     async def beat(self, visit: Visit) -> Page:
+        """Show one schedule, or all."""
         overview, name = await self.overview(visit), visit.given("name")
-        place = next(((each, own) for each in overview.namespaces for own in each.schedules if own.path == name), (None, None))
-        return Page(
-            "celery/beat",
-            {"it": shared_context(overview) | {"name": name, "project": place[0], "schedule": place[1], "rows": _ENTRY_ROWS}},
-        )
+        schedules = [(each, own) for each in overview.namespaces for own in each.schedules if name in ("", own.path)]
+        return Page("celery/beat", {"it": shared_context(overview) | {"name": name, "schedules": schedules, "rows": _ENTRY_ROWS}})
+
+
+def _lock_of(task: TaskInfo, found: Namespace) -> str:
+    """Return the path of the lock whose key a task holds or has reserved; "" if there is none."""
+    if task.state is State.RUNNING:
+        return task.path if task.path.endswith("/lock") and paths.resource_at(task.path) else ""
+    return f"{found.snapshot.reserved[task.id].path.rpartition('/')[0]}/lock" if task.has_key else ""
+
+
+def _in_period(tasks: Sequence[TaskInfo], given: Mapping[str, str]) -> Sequence[TaskInfo]:
+    """Return the tasks whose state has changed in the `last` period, and between the local times `from` and `to` in `zone`."""
+    if not (given["from"] or given["to"] or given["last"]):
+        return tasks
+    try:
+        zone = ZoneInfo(given["zone"]) if given["zone"] else UTC
+        moments = (datetime.fromisoformat(given[name]) if given[name] else None for name in ("from", "to"))
+        start, end = (None if each is None else each.replace(tzinfo=each.tzinfo or zone).timestamp() for each in moments)
+        start = max(start or 0, time.time() - parse_duration(given["last"]) if given["last"] else 0)
+    except (ValueError, KeyError, OSError, OverflowError) as error:
+        raise InvalidRequest(f"The period cannot be read: {error}", field="from") from error
+    return [task for task in tasks if start <= task.since and (end is None or task.since <= end)]
+
+
+def _sorted(tasks: Sequence[TaskInfo], order: str) -> Sequence[TaskInfo]:
+    """`order`: a key of `_ORDERS`, with a minus in front for the greatest first.  Tasks without a value come last."""
+    if (value_of := _ORDERS.get(order.removeprefix("-"))) is None:
+        return tasks
+    known = [task for task in tasks if value_of(task) is not None]
+    return sorted(known, key=value_of, reverse=order.startswith("-")) + [task for task in tasks if value_of(task) is None]
 
 
 def _find_namespace(overview: Overview, path: str) -> Namespace:

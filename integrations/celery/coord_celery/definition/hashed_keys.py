@@ -52,12 +52,16 @@ def warn_of_secret_names(task: Any, names: Iterable[str]) -> None:
         _warn(task, "names", f"a key has the argument {name!r}")
 
 
-def warn_of_hidden_arguments(task: Any, options: Mapping[str, Any]) -> None:
-    """Warn once for each task if a call with these options hides its arguments, and all of them are the key."""
+def hides_key(task: Any, options: Mapping[str, Any]) -> bool:
+    """Return whether a call with these options hides arguments that its key may show, because all of them are the key."""
     if options.get("argsrepr") is None and options.get("kwargsrepr") is None:
-        return
-    if task.coord_options.key is None and task.coord_options._key_names is None:
-        _warn(task, "argsrepr", "a call hides its arguments with argsrepr or kwargsrepr, but all arguments are its key")
+        return False
+    return task.coord_options.key is None and task.coord_options._key_names is None and not hash_setting(task.app)
+
+
+def warn_of_hidden_arguments(task: Any) -> None:
+    """Warn once for each task."""
+    _warn(task, "argsrepr", "a call hides its arguments with argsrepr or kwargsrepr, but all arguments are its key")
 
 
 def _warn(task: Any, kind: str, what: str) -> None:

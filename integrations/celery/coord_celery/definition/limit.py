@@ -122,9 +122,8 @@ class Limit:
         path = self._root if key is None else self.path(key, app)
         if not _uses_cluster(app):
             return 0.0
-        fill_s = min(self.burst / self._starts_a_second, _PAUSE_S_MAX) if self._starts_a_second else 0
         try:
-            return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=fill_s)
+            return Jobs(app.coord_link.client()).pause(path, seconds, keep_s=self._fill_s)
         except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
             raise CoordUnavailable(path, None, str(error)) from error
 
@@ -154,6 +153,11 @@ class Limit:
     def _starts_a_second(self) -> float:
         """How many runs may start in a second; 0: any number."""
         return starts_a_second(self.rate_limit)
+
+    @property
+    def _fill_s(self) -> float:
+        """How long the rate takes to save up its burst."""
+        return min(self.burst / self._starts_a_second, _PAUSE_S_MAX) if self._starts_a_second else 0
 
     @property
     def _root(self) -> str:

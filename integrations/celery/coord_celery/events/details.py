@@ -44,9 +44,11 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     acks_late: bool = False
     #: Whether the task holds a lock or a permit for as long as it runs.
     locks: bool = False
+    #: For consoles of release 0.4.  Later ones read the app's report.
     limits: tuple[LimitInfo, ...] = ()
 
-    # Fields of the last event of a delivery.  `key` is also in `task-received`, if the publisher has reserved the key.
+    # Fields of the last event of a delivery.  `key` is also in `task-received`, if the publisher has reserved the key.  The key
+    # of a workflow is the path of its lock.
 
     key: str = ""
     #: Whether the task's body was not called.
@@ -58,6 +60,9 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     other: str = ""
     #: Why the task was skipped, or sent back to the broker.
     reason: str = ""
+
+    #: In `task-received` of a workflow's step: the task id of the workflow's call.
+    workflow: str = ""
 
     def field(self) -> dict[str, Any]:
         """Return the details as fields of an event."""

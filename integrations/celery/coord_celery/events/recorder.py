@@ -23,9 +23,10 @@ from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details, LimitInfo
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
 from coord_celery.events.settings import EventsSettings
-from coord_celery.messages import ENTRY_HEADER, RECORDED, SENT_HEADER, Reservation, WindowHeader
-from coord_celery.paths import resource_at
+from coord_celery.messages import ENTRY_HEADER, SENT_HEADER, Reservation, WindowHeader
+from coord_celery.paths import WORKFLOW_TASK, resource_at
 from coord_celery.setting_names import with_real_names
+from coord_celery.stamps import call_in
 from coord_core import AsyncClient, OutgoingMessage, errors
 from coord_core.system.greenlets import Hub, Thread, current_hub, patched_by, start_thread
 from coord_core.system.thread_loop import new_loop
@@ -180,10 +181,8 @@ class Recording:
         #: The acknowledgement or rejection, sent to the broker when this request is done.
         self._deferred_ack: Callable[[], object] | None = None
         facts = request.request_dict
-        if hasattr(self._task, "coord_options"):
-            facts[RECORDED] = True
         self._delivery = TaskDelivery(facts["id"], facts.get("retries") or 0, uuid4().hex, bool(self._task.acks_late))
-        recorder.arrived = self._delivery, _details_at_arrival(self._task, facts)
+        recorder.arrived = self._delivery, _details_at_arrival(self._task, facts, request.kwargs)
 
     @classmethod
     def of(cls, request: Any) -> "Recording | None":
@@ -226,7 +225,7 @@ class Recording:
             self._recorder.acknowledge(ack)
 
 
-def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
+def _details_at_arrival(task: Any, headers: dict[str, Any], kwargs: Any) -> Details:
     options, place = getattr(task, "coord_options", None), Reservation.from_headers(headers) or WindowHeader.from_headers(headers)
     resource = None if place is None else resource_at(place.path)
     try:
@@ -239,8 +238,16 @@ def _details_at_arrival(task: Any, headers: dict[str, Any]) -> Details:
         acks_late=bool(task.acks_late),
         locks=options is not None and ((options._locks and not options._is_over_at_start) or bool(options.limits)),
         limits=() if options is None else _limits_of(options),
-        key="" if resource is None else resource.key,
+        key=_lock_of_workflow(kwargs) if task.name == WORKFLOW_TASK else "" if resource is None else resource.key,
+        workflow=str(call["id"]) if (call := call_in(headers)) else "",
     )
+
+
+def _lock_of_workflow(kwargs: Any) -> str:
+    try:
+        return str(kwargs["coord_workflow"]["name"])
+    except (KeyError, TypeError):
+        return ""
 
 
 def _limits_of(options: Any) -> tuple[LimitInfo, ...]:

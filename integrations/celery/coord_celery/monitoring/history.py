@@ -17,9 +17,10 @@ from typing import Any
 
 import msgspec
 
-from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details, LimitInfo
+from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
 from coord_celery.events.records import GAP
 from coord_celery.monitoring.task_info import TaskInfo
+from coord_celery.paths import WORKFLOW_TASK
 from coord_core import AsyncDistributedTopic
 from coord_core.client.for_plugins import fetch_records
 from coord_core.protocol.topics import LATEST
@@ -133,6 +134,9 @@ class TaskRecord(msgspec.Struct, gc=False):
     key: str = ""
     #: The beat entry that has published the task.
     entry: str = ""
+    #: For a step of a workflow: the id of the workflow's call.  For the call: the name of its last step, which has the same id.
+    workflow: str = ""
+    last_step: str = ""
     deliveries: list[Delivery] = []
     offsets: list[int] = []
     #: The number of calls that were dropped as duplicates of this task, the time of the last one, and their task ids where they
@@ -171,10 +175,6 @@ class History:
         #: The tasks by id, ordered by their newest event, oldest first.
         self.tasks: dict[str, TaskRecord] = {}
         self.workers: dict[tuple[str, str, int], SeenWorker] = {}
-        #: The limits that each task has last declared, by task name.
-        self.limits: dict[str, tuple[LimitInfo, ...]] = {}
-        #: For each beat entry: when its call was last dropped as a duplicate, and the id of the original task.
-        self.unsent: dict[str, tuple[float, str]] = {}
         #: The history is complete from this time on; tasks that ended earlier may be missing.  0: there is no event.
         self.since = 0.0
         self._number, self._next = number, start
@@ -247,8 +247,6 @@ class History:
         elif kind == DUPLICATE:
             record = self._update_task_record(event, offset)
             record.duplicates, record.last_duplicate = record.duplicates + max(0, event.count), when
-            if event.coord.entry and len(self.unsent) < TASKS_MAX:
-                self.unsent[event.coord.entry[:_TEXT_MAX]] = when, record.id
         elif kind in _END_EVENTS or kind in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
             self._apply_event(record, self._get_or_add_delivery(record, event, when, published), event, when)
@@ -266,11 +264,16 @@ class History:
         record = self.tasks.pop(event.uuid) if event.uuid in self.tasks else TaskRecord(event.uuid)
         self.tasks[event.uuid] = record
         record.ended = None
-        if event.name:
+        if event.name and record.name == WORKFLOW_TASK != event.name:
+            record.last_step = event.name[:_TEXT_MAX]
+        elif event.name:
+            # The events of the last step may have been recorded first.
+            record.last_step = record.last_step or (record.name if event.name == WORKFLOW_TASK != record.name else "")
             record.name = sys.intern(event.name[:_TEXT_MAX])
         elif not record.name and (unknown := _NOT_REGISTERED.fullmatch(event.exception or "")):
             record.name = unknown[1][:_TEXT_MAX]
-        if event.coord.key not in ("", "*"):  # "*" is the key of a task whose calls all share one key
+        # "*" is the key of a task whose calls all share one key.  A workflow keeps the path of its lock.
+        if event.coord.key not in ("", "*") and (record.name != WORKFLOW_TASK or event.name == WORKFLOW_TASK):
             record.key = event.coord.key[:_TEXT_MAX]
         record.offsets.append(offset)
         if len(record.offsets) > TIMELINE_MAX:
@@ -294,11 +297,11 @@ class History:
         delivery.last, delivery.last_offset = when, record.offsets[-1]
         if event.type == RECEIVED:
             arguments = " ".join(str(each) for each in (event.args, event.kwargs) if each not in (None, "", "()", "[]", "{}"))
-            record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
+            if record.name != WORKFLOW_TASK or event.name == WORKFLOW_TASK:
+                record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
+            record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
             delivery.acks_late, delivery.locks = details.acks_late, details.locks
             delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
-            if details.limits and len(self.limits) < TASKS_MAX:
-                self.limits[record.name] = details.limits[:_DELIVERIES_MAX]
         elif event.type == STARTED:
             delivery.started = when
         else:

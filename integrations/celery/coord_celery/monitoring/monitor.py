@@ -3,19 +3,25 @@
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from operator import attrgetter
 
+from coord_celery.monitoring.apps import App, Queue, apps_of
 from coord_celery.monitoring.history import History
+from coord_celery.monitoring.limits import LimitState, read_limits
 from coord_celery.monitoring.namespace import Handlers, Namespace
-from coord_celery.monitoring.problems import Problem, problems_of
+from coord_celery.monitoring.problem import Problem, plural
+from coord_celery.monitoring.problems import problems_of
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.schedules import read_schedules
 from coord_celery.monitoring.snapshot import take_snapshot
 from coord_celery.monitoring.statistics import Summary, grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
+from coord_celery.monitoring.workflows import read_holders
+from coord_celery.reports.outcomes import Runs
+from coord_celery.reports.queues import AppReport
 from coord_core import AsyncClient, errors
 
 #: Maximum number of topics that a monitor indexes.
@@ -74,31 +80,66 @@ class Overview:
     @cached_property
     def summaries(self) -> Mapping[tuple[str, str], Summary]:
         """The summary of each kind of task, by namespace and name."""
-        return {kind: Summary.of(tasks) for kind, tasks in self.by_name.items()}
+        return {kind: Summary.of(self.by_name.get(kind, ())) for kind in self.by_name.keys() | self.runs.keys()}
+
+    @cached_property
+    def runs(self) -> Mapping[tuple[str, str], Runs]:
+        """The last outcomes of each kind of task, by namespace and name."""
+        return {(each.path, name): runs for each in self.namespaces for name, runs in each.snapshot.runs_by_kind.items()}
+
+    @cached_property
+    def queues(self) -> Sequence[tuple[Namespace, App, Queue]]:
+        """All queues, those without a worker and the longest first."""
+        rows = ((each, app, queue) for each in self.namespaces for app in each.apps for queue in app.queues)
+        return sorted(rows, key=lambda row: (row[2].has_worker, -row[2].report.messages if row[2].report else 0, row[2].name))
+
+    @cached_property
+    def limits(self) -> Sequence[tuple[Namespace, LimitState]]:
+        """All limits that tasks declare, those that are paused and those with the most waiting tasks first."""
+        rows = ((each, limit) for each in self.namespaces for limit in each.limits if limit.info.path)
+        return sorted(rows, key=lambda row: (not row[1].paused, -row[1].waiting))
+
+    @property
+    def checked(self) -> str:
+        """What was checked, such as "2 workers, 1 queue and 3 periodic tasks"."""
+        apps = [app for each in self.namespaces for app in each.apps]
+        entries = [state for each in self.namespaces for states in each.entries.values() for state in states]
+        parts = [
+            plural(sum(len(app.workers) for app in apps), "worker", "workers"),
+            plural(sum(queue.report is not None for app in apps for queue in app.queues), "queue", "queues"),
+            plural(len(self.summaries), "kind of task", "kinds of tasks"),
+            plural(sum(not state.entry.inactive for state in entries), "periodic task", "periodic tasks"),
+        ]
+        return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
     @cached_property
     def problems(self) -> Sequence[Problem]:
         return problems_of(self.namespaces)
 
 
-def matching(tasks: Sequence[TaskInfo], text: str) -> Sequence[TaskInfo]:
-    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception."""
+def matching(tasks: Sequence[TaskInfo], text: str, mask: Callable[[str], str] = str) -> Sequence[TaskInfo]:
+    """Return the tasks that have all words of the text in their id, name, key, arguments, worker, state or exception.
+
+    `mask`: returns the part of a key that may be searched.
+    """
     words = text.casefold().split()
     if not words:
         return tasks
-    texts = zip(tasks, map(_text_of, tasks), strict=True)
+    texts = ((task, _text_of(task, mask(task.key) if task.key else "")) for task in tasks)
     return [task for task, own in texts if words[0] in own and all(word in own for word in words)]
 
 
-def _text_of(task: TaskInfo) -> str:
+def _text_of(task: TaskInfo, key: str) -> str:
     state = _STATE_SEARCH_TERMS.get(task.state, task.state)
-    return " ".join((task.id, task.name, task.key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
+    return " ".join((task.id, task.name, key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
 
 
 class Monitor:
     """Keeps the index of each events topic from one `read` to the next.  Clients with different access tokens can share it."""
 
-    def __init__(self) -> None:
+    def __init__(self, reports: Mapping[str, AppReport] | None = None) -> None:
+        """`reports`: those that the caller has measured itself, by the name of the app.  They replace the stored ones."""
+        self._reports = reports or {}
         #: The histories by the full paths of namespace and topic, which include the client's namespace.
         self._histories = OrderedDict[tuple[str, str], History]()
 
@@ -115,7 +156,8 @@ class Monitor:
         snapshot, schedules = await asyncio.gather(take_snapshot(client, path), read_schedules(client, f"{path}/celery/beat/"))
         for other in (other for other in projects.schedules if _namespace_of(other, projects) == path):
             schedules += [each for each in await read_schedules(client, other) if each.path == other and each.entries]
-        found, base = Namespace(snapshot, schedules), client.namespace
+        snapshot.reports |= self._reports
+        found, base = Namespace(snapshot, schedules, apps=apps_of(snapshot)), client.namespace
         topics = {topic for topic in projects.topics if _namespace_of(topic, projects) == path}
         topics |= {path + each.info.events_topic for each in snapshot.workers if each.info is not None and each.info.events_topic}
         # Keep the topics of workers that have exited.  A topic that a visitor has only typed into a URL has no workers, and is not
@@ -126,6 +168,10 @@ class Monitor:
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
                 await self._read_topic(client, topic, found, timeout)
         found.add_tasks()
+        found.add_workflows(await read_holders(client, path, found.locks_of_workflows))
+        found.limits = await read_limits(client, snapshot, [(gate, number) for gate, number, _ in found.waiting_by_gate()])
+        if schedules:
+            await asyncio.to_thread(found.add_entries)  # as in `read_schedules`
         return found
 
     async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:

@@ -4,12 +4,19 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
+from coord_celery.monitoring.apps import App
 from coord_celery.monitoring.history import History, SeenWorker, TaskRecord
-from coord_celery.monitoring.schedules import Entry, Schedule
-from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.monitoring.limits import LimitState
+from coord_celery.monitoring.periodic import EntryState, entry_states
+from coord_celery.monitoring.schedules import Schedule
+from coord_celery.monitoring.snapshot import Gate, Snapshot
 from coord_celery.monitoring.states import RECENT_S, Liveness, tasks_of
-from coord_celery.monitoring.task_info import State, TaskInfo
+from coord_celery.monitoring.statistics import grouped
+from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
+from coord_celery.monitoring.workflows import as_one_run, is_open
+from coord_celery.paths import WORKFLOW_TASK
 from coord_core import GroupStatus
 
 
@@ -21,14 +28,6 @@ class Handlers:
     group: GroupStatus
     #: When the oldest event that the group has not handled was published.
     behind_since: float | None
-
-
-@dataclass(frozen=True, slots=True)
-class LastRun:
-    #: The task of the last run; None if it is no longer known.
-    task: TaskInfo | None
-    #: False if the call was not sent, because it was a duplicate of `task`.
-    was_sent: bool = True
 
 
 @dataclass(slots=True)
@@ -47,10 +46,12 @@ class Namespace:
     unnamed: Mapping[str, int] = field(default_factory=dict)
     #: Workers that have recorded events recently, and whose session has ended.
     former_workers: Sequence[SeenWorker] = ()
-    #: The outcome of each beat entry's last due time, by the entry's `task_id`, if the cluster or the events show it.
-    last_runs: dict[str, LastRun] = field(default_factory=dict)
-    #: When a call of each beat entry was last seen, by the entry's name.
-    last_seen: dict[str, float] = field(default_factory=dict)
+    apps: Sequence[App] = ()
+    limits: Sequence[LimitState] = ()
+    #: The state of each entry, by the path of its schedule.
+    entries: Mapping[str, Sequence[EntryState]] = field(default_factory=dict)
+    #: The steps of each workflow, by the id of its call.
+    steps: Mapping[str, Sequence[TaskInfo]] = field(default_factory=dict)
 
     @property
     def path(self) -> str:
@@ -59,7 +60,7 @@ class Namespace:
     @property
     def is_empty(self) -> bool:
         found = self.snapshot
-        return not (self.tasks or self.schedules or self.histories or self.loading or found.workers or found.lots)
+        return not (self.tasks or self.schedules or self.histories or self.loading or self.apps or found.lots)
 
     def add_tasks(self) -> None:
         """Find the states of the tasks, when the histories are read."""
@@ -71,27 +72,39 @@ class Namespace:
         in_lot = (State.WAITING, State.REVOKED)  # a revoked task stays in the queue of waiting tasks until it reaches the front
         named = Counter(task.path for task in self.tasks if task.state in in_lot and task.id not in parked)
         self.unnamed = {path: gate.unnamed - named[path] for path, gate in snapshot.gates.items() if gate.unnamed > named[path]}
-        self._add_last_runs([entry for schedule in self.schedules for entry in schedule.entries if entry.last])
+        self.steps = grouped((task for task in self.tasks if task.workflow), attrgetter("workflow"))
         liveness, recent = Liveness(snapshot), time.time() - RECENT_S
         seen = (worker for history in self.histories.values() for worker in history.workers.values())
         self.former_workers = sorted(
             (each for each in seen if each.last > recent and not liveness.is_alive(each)), key=lambda each: -each.last
         )
 
-    def _add_last_runs(self, entries: Sequence[Entry]) -> None:
-        by_id = {task.id: task for task in self.tasks} if entries else {}
-        # Also match tasks by their beat entry, because the id of a debounced task is not derived from the due time.
-        by_entry = {
-            task.entry: task for task in sorted((task for task in by_id.values() if task.entry), key=lambda task: task.since)
-        }
-        unsent = {name: last for history in self.histories.values() for name, last in history.unsent.items()}
-        for entry in entries:
-            due, latest = (entry.last or 0) - 1, by_entry.get(entry.name)
-            when, other = unsent.get(entry.name, (0, ""))
-            self.last_seen[entry.name] = max(when, 0 if latest is None else latest.since)
-            if entry.task_id in by_id:
-                self.last_runs[entry.task_id] = LastRun(by_id[entry.task_id])
-            elif when > due:
-                self.last_runs[entry.task_id] = LastRun(by_id.get(other), was_sent=False)
-            elif latest is not None and latest.since > due:
-                self.last_runs[entry.task_id] = LastRun(latest)
+    def add_entries(self) -> None:
+        self.entries = {schedule.path: entry_states(schedule, self.snapshot) for schedule in self.schedules}
+
+    @property
+    def locks_of_workflows(self) -> set[str]:
+        """The locks of the workflows that may still run."""
+        return {task.key for task in self.tasks if is_open(task) or self._has_open_steps(task)}
+
+    def _has_open_steps(self, call: TaskInfo) -> bool:
+        return call.id in self.steps and any(step.state in (State.RUNNING, *PENDING) for step in self.steps[call.id])
+
+    def add_workflows(self, holders: Mapping[str, str]) -> None:
+        """Give the calls of workflows their true states.  `holders`: the call that has each lock."""
+        for place, task in enumerate(self.tasks):
+            if task.name != WORKFLOW_TASK or not (is_open(task) or task.id in self.steps):
+                continue
+            record = next((history.tasks[task.id] for history in self.histories.values() if task.id in history.tasks), None)
+            if is_open(task) or (task.state is State.SUCCEEDED and record is not None and not record.last_step):
+                self.tasks[place] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
+
+    def waiting_by_gate(self) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
+        """Return the queues, the longest first: a lock or limit, how many tasks wait, and the known ones, the oldest first."""
+        waiting = sorted((task for task in self.tasks if task.state is State.WAITING and task.path), key=attrgetter("since"))
+        groups = {path: list[TaskInfo]() for path in self.unnamed} | grouped(waiting, attrgetter("path"))
+        gates = [
+            (self.snapshot.gates.get(path) or Gate(path), len(tasks) + self.unnamed.get(path, 0), tasks)
+            for path, tasks in groups.items()
+        ]
+        return sorted(gates, key=lambda each: (-each[1], each[0].path))

@@ -1,79 +1,74 @@
-"""Why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
+"""Finds the reasons why tasks do not run.  `apps.py` has those of brokers and queues, and `periodic.py` those of schedules."""
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from itertools import takewhile
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Literal
 
+from coord_celery.monitoring import apps
+from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.schedules import Entry
+from coord_celery.monitoring.periodic import check_schedule
+from coord_celery.monitoring.problem import (
+    LATE_S,
+    LEVELS,
+    LONG_S,
+    START_A_WORKER,
+    Kind,
+    Level,
+    Problem,
+    Repair,
+    ago,
+    plural,
+    quoted,
+)
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
-from coord_celery.paths import limit_of_rate, resource_at
+from coord_celery.paths import WORKFLOW_TASK, limit_of_rate, resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
-from coord_celery.worker.membership import WorkerInfo
+from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Runs
 from coord_core.text import command_line, show_duration
 
-Level = Literal["error", "warning", "notice"]
-_LEVELS = ("error", "warning", "notice")
-
-#: Seconds after which a queued task, a handler, or a task that blocks other calls counts as late.
-LATE_S = 30.0
-#: A queue gets a warning if its oldest task has waited this many seconds.
-LONG_S = 300.0
-#: This many failures of a task in a row are reported at once.  Fewer failures are reported when the last one is `LATE_S` old and no
-#: task of that name has succeeded since.
+#: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
+#: also reported if it has failed in a tenth of its last runs, and at least this many times.
 FAILURES = 3
-#: A task is also reported if it has failed in a tenth of its last `RUNS` runs, and at least `FAILURES` times.  And it is reported
-#: if it has been retried at least `RETRIES` times.
-RUNS, RETRIES = 50, 5
+#: A task whose last run has failed is reported for this many seconds, which covers a weekend.
+FAILED_S = 3 * 86_400.0
+#: A task is reported if it has been retried this many times, or runs this many times longer than usual.
+RETRIES, SLOWER = 5, 10
 #: A dead worker is reported until it is back, or until another worker has started and the dead one's last event is this many
 #: seconds old.
 DIED_S = 3600.0
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
-_START_A_WORKER = "To run tasks, start a worker: `celery -A APP worker`"
-_TRACEBACKS_HINT = "The console has the tracebacks"
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    level: Level
-    statement: str
-    to_do: str
-    namespace: str
-    #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task by its name,
-    #: and a lock, schedule or topic by its path.
-    about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
-    subject: str = ""
-
 
 def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
-    """Return the problems, the worst first."""
-    found = list[Problem]()
-    for namespace in namespaces:
-        for check in (
-            _check_missing_workers,
-            _check_schedules,
-            _check_last_runs,
-            _check_blocked_keys,
-            _check_busy_workers,
-            _check_retries,
-            _check_lost_tasks,
-            _check_failures,
-            _check_queues,
-            _check_requeued_tasks,
-            _check_refused_tasks,
-            _check_handlers,
-        ):
-            found += sorted(check(namespace), key=lambda each: _LEVELS.index(each.level))[:REPORTED_MAX]
-    return sorted(found, key=lambda each: _LEVELS.index(each.level))
+    """Return the problems, the worst first.  Of equally bad ones, causes come before their effects."""
+    order, shown = list(Kind), Counter[tuple[str, Kind]]()
+    found = [problem for namespace in namespaces for problems in _check(namespace) for problem in problems]
+    found.sort(key=lambda each: (LEVELS.index(each.level), each.kind is not Kind.UNKNOWN, order.index(each.kind)))
+    kept = []
+    for problem in found:
+        shown[problem.namespace, problem.kind] += 1
+        if shown[problem.namespace, problem.kind] <= REPORTED_MAX:
+            kept.append(problem)
+    return kept
+
+
+def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
+    without_worker = list(_check_missing_workers(found))
+    yield without_worker
+    for app in found.apps:
+        yield from (check(app, found.path) for check in (apps.check_broker, apps.check_queues, apps.check_coverage))
+        yield () if without_worker else apps.check_presence(app, found.path)
+    for schedule in found.schedules:
+        yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
+    for check in (_check_failures, _check_retries, _check_long_tasks, _check_blocked_keys, _check_lost_tasks, _check_waiting):
+        yield check(found)
+    yield from (_check_requeued_tasks(found), _check_refused_tasks(found), _check_handlers(found), _check_coverage(found))
 
 
 def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
@@ -89,93 +84,80 @@ def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
         names = sorted({task.name for task in tasks if task.name})
         which = f" ({', '.join(names[:3])}{', …' if len(names) > 3 else ''})" if names else ""
         statement = (
-            f"{_plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {'its' if number == 1 else 'their'} app runs"
+            f"{plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {'its' if number == 1 else 'their'} app runs"
         )
-        yield Problem("error", statement, _START_A_WORKER, found.path, "workers")
+        yield Problem("error", Kind.NO_WORKER, statement, START_A_WORKER, found.path, "workers")
 
 
-def _check_schedules(found: Namespace) -> Iterator[Problem]:
-    for schedule in found.schedules:
-        entries = [entry for entry in schedule.entries if not entry.inactive]
-        overdue = [entry for entry in entries if entry.is_overdue]
-        late = ""
-        if overdue:
-            others = f", and {_plural(len(overdue) - 1, 'other is', 'others are')} overdue, too" if len(overdue) > 1 else ""
-            late = f"{overdue[0].name} was due {_ago(overdue[0].next or 0)} ago{others}"
-        if schedule.leader is None and entries:
-            statement = f"No beat runs, so {_plural(len(entries), 'periodic task is', 'periodic tasks are')} not published"
-            to_do = "Start one: `celery -A APP beat -S coord`"
-            yield Problem("error", f"{statement}: {late}" if late else statement, to_do, found.path, "schedule", schedule.path)
-        elif overdue:
-            to_do = "Check that it can reach the broker; its log says why it cannot publish"
-            yield Problem("error", f"The beat does not publish: {late}", to_do, found.path, "schedule", schedule.path)
+def _check_coverage(found: Namespace) -> Iterator[Problem]:
+    if not found.apps and (found.tasks or found.snapshot.outcomes):
+        to_do = f"No worker has reported them. {START_A_WORKER}"
+        yield Problem("notice", Kind.UNKNOWN, "The broker and the queues are not known", to_do, found.path, "workers")
+    if found.snapshot.is_cut:
+        statement, to_do = "Some tasks were not checked", "The cluster has more locks or keys than are read"
+        yield Problem("notice", Kind.UNKNOWN, statement, to_do, found.path, "state")
 
 
-def _check_last_runs(found: Namespace) -> Iterator[Problem]:
-    """Report periodic tasks that were published, and have not run."""
-    since = max((history.since for history in found.histories.values()), default=0)
-    is_recorded = since and all(worker.info is not None and worker.info.events_topic for worker in found.snapshot.workers)
-    for path, entry in ((each.path, entry) for each in found.schedules for entry in each.entries if not entry.inactive):
-        run, last = found.last_runs.get(entry.task_id), entry.last or 0
-        if run is not None and run.was_sent and run.task is not None and run.task.state is State.REVOKED:
-            statement = f"The periodic task {entry.name} did not run {_ago(last)} ago: {run.task.detail or 'it was revoked'}"
-            to_do = (
-                "Give it a longer `expires`, or more workers"
-                if "expired" in run.task.detail
-                else "Its next due time is not affected"
-            )
-            yield Problem("warning", statement, to_do, found.path, "task", run.task.id)
-        elif (
-            run is None
-            and is_recorded
-            and last > since
-            and (last < time.time() - LATE_S or _is_frequent_and_not_arriving(found, entry))
-        ):
-            statement = f"The periodic task {entry.name} was published {_ago(last)} ago, and no worker has received it"
-            to_do = f"{_backlog_hint(found)}Check that a worker consumes its queue" if found.snapshot.workers else _START_A_WORKER
-            yield Problem("warning", statement, to_do, found.path, "schedule", path)
+def _check_failures(found: Namespace) -> Iterator[Problem]:
+    kinds, now = found.snapshot.runs_by_kind, time.time()
+    periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
+        failure = runs.failure
+        if failure is None or failure.at < now - FAILED_S or failure.task_id in periodic:
+            continue
+        if name == WORKFLOW_TASK and failure.detail.partition(": ")[0] in kinds:
+            continue  # the step is reported, with the name of its task
+        if what := _describe_failures(runs, failure.at):
+            how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
+            if failure.detail.startswith("NotRegistered"):
+                how += ". The worker does not know this task: deploy it there, or check its name and its queue"
+            elif failure.detail.startswith("WorkerLostError"):
+                how += ". Its process was killed, for example for lack of memory"
+            yield Problem("warning", Kind.FAILURES, f"{name} {what}", how, found.path, "kind", name)
 
 
-def _is_frequent_and_not_arriving(found: Namespace, entry: Entry) -> bool:
-    """Whether an entry is due more often than every `LATE_S`, and no worker has received any of its tasks for that long."""
-    interval, late = (entry.next or 0) - (entry.last or 0), time.time() - LATE_S
-    return 0 < interval <= LATE_S and entry.runs > 1 + LATE_S / interval and found.last_seen.get(entry.name, 0) < late
-
-
-def _busy_workers(found: Namespace) -> list[WorkerInfo]:
-    running = Counter(task.worker for task in found.tasks if task.state is State.RUNNING)
-    workers = (worker.info for worker in found.snapshot.workers if worker.info is not None)
-    return [info for info in workers if 0 < info.concurrency <= running[info.name]]
-
-
-def _backlog_hint(found: Namespace) -> str:
-    """Return a sentence if a message may be behind others."""
-    busy = _busy_workers(found)
-    return f"All processes of {busy[0].name} are busy, so it may be behind a backlog. " if busy else ""
-
-
-def _check_busy_workers(found: Namespace) -> Iterator[Problem]:
-    late = time.time() - LATE_S
-    ready = (task for task in found.tasks if task.state in PENDING and task.is_in_worker and task.due < time.time())
-    held = grouped(ready, attrgetter("worker"))
-    for info in _busy_workers(found) if held else ():
-        tasks = held.get(info.name, ())
-        if (oldest := min((max(task.since, task.due) for task in tasks), default=late)) < late:
-            statement = (
-                f"All processes of {info.name} are busy, {info.concurrency:,} of {info.concurrency:,}: it has "
-                f"{_plural(len(tasks), 'more task', 'more tasks')}, the oldest for {_ago(oldest)}, and the broker may have more"
-            )
-            to_do = "Start more workers, or give long tasks a queue of their own"
-            yield Problem("warning" if oldest < time.time() - LONG_S else "notice", statement, to_do, found.path, "workers")
+def _describe_failures(runs: Runs, failed_at: float) -> str:
+    """Return how a kind of task fails; "" if that is no problem."""
+    is_last = runs.success is None or runs.success.at < failed_at
+    in_a_row = max(1, len(runs.recent) - len(runs.recent.rstrip("f"))) if is_last else 0
+    if in_a_row >= FAILURES or (in_a_row and failed_at < time.time() - LATE_S):
+        number = f"{'at least ' if in_a_row >= RECENT_MAX else ''}{in_a_row}"
+        return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
+    failed = runs.recent.count("f")
+    is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - RECENT_S
+    return f"has failed in {failed} of its last {len(runs.recent)} runs" if is_often else ""
 
 
 def _check_retries(found: Namespace) -> Iterator[Problem]:
     often = (task for task in found.tasks if task.retries >= RETRIES and task.state in (State.RUNNING, *PENDING))
     for name, tasks in grouped(sorted(often, key=attrgetter("retries"), reverse=True), attrgetter("name")).items():
-        statement = f"{_plural(len(tasks), 'task', 'tasks')} of {name} {'is' if len(tasks) == 1 else 'are'} retried again and again"
+        statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} {'is' if len(tasks) == 1 else 'are'} retried again and again"
+        exception = next((f": {quoted(task.exception)}" for task in tasks if task.exception), "")
         yield Problem(
-            "warning", f"{statement}, up to retry {tasks[0].retries:,}", _TRACEBACKS_HINT, found.path, "task", tasks[0].id
+            "warning", Kind.RETRIES, statement, f"Up to retry {tasks[0].retries:,}{exception}", found.path, "task", tasks[0].id
         )
+
+
+def _check_long_tasks(found: Namespace) -> Iterator[Problem]:
+    kinds, now = found.snapshot.runs_by_kind, time.time()
+    periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    for worker in (each.info for each in found.snapshot.workers if each.info is not None):
+        if (task := worker.long_task) is None or task.id in periodic:
+            continue
+        runs = kinds.get(task.name, Runs())
+        if now - task.since < (LATE_S + SLOWER * runs.longest if runs.success else LONG_S):
+            continue
+        usual = f"It usually takes up to {show_duration(max(1.0, runs.longest))}" if runs.success else "It has never succeeded"
+        stopping = f", and {worker.name} cannot shut down before it ends" if worker.is_stopping else ""
+        to_do = f"{usual}{stopping}. If it hangs, stop it: {_terminate_command(task.id)}"
+        level: Level = "warning" if runs.success and task.since < now - LONG_S else "notice"
+        statement, repair = f"{task.name} has run for {ago(task.since)} on {worker.name}", _free_key_of(task.id, found)
+        yield Problem(level, Kind.LONG_TASK, statement, to_do, found.path, "kind", task.name, repair)
+
+
+def _free_key_of(task_id: str, found: Namespace) -> Repair | None:
+    holding = found.snapshot.holdings.get(task_id)
+    return Repair("free", holding.path, task_id) if holding is not None and holding.path.endswith("/lock") else None
 
 
 def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
@@ -185,82 +167,47 @@ def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
         elif task.last_duplicate > time.time() - LONG_S and task.since < late and task.state is State.RUNNING:
-            calls = _plural(task.duplicates, "call", "calls")
-            statement = (
-                f"{calls} of {_describe_call(task)} did not run, because a task with this key has run for {_ago(task.since)}"
-            )
-            to_do = f"If that task hangs, stop it: {_terminate_command(task.id)}"
-            yield Problem("notice", statement, to_do, found.path, "task", task.id)
+            statement = f"{plural(task.duplicates, 'call', 'calls')} of {_describe_call(task)} did not run"
+            to_do = f"A task with this key has run for {ago(task.since)}. If it hangs, stop it: {_terminate_command(task.id)}"
+            yield Problem("notice", Kind.BLOCKED_KEY, statement, to_do, found.path, "task", task.id, _free_key_of(task.id, found))
     for name, tasks in grouped(sorted(stuck, key=attrgetter("since")), attrgetter("name")).items():
         task = tasks[0]
-        others = f", and {_plural(len(tasks) - 1, 'other key is', 'other keys are')} blocked, too" if len(tasks) > 1 else ""
-        statement = (
-            f"`delay()` sends nothing for {_describe_call(task)}: its task was queued {_ago(task.since)} ago, "
-            f"and no worker has it{others}"
-        )
+        others = f", and {plural(len(tasks) - 1, 'other key', 'other keys')}" if len(tasks) > 1 else ""
         command = command_line("celery -A APP coord queue clear", name, task.key or "*")
         to_do = (
-            f"{_backlog_hint(found)}Check that a worker consumes its queue. If the message is lost, the first call after "
-            f"{PAUSE_S // 60} minutes sends it again; `{command}` frees this key at once"
+            f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the first call after "
+            f"{PAUSE_S // 60} minutes sends it again; `{command}` frees the key at once"
         )
-        yield Problem("warning" if task.since < late else "notice", statement, to_do, found.path, "task", task.id)
+        repair = Repair("free", f"{found.snapshot.reserved[task.id].path.rpartition('/')[0]}/lock", task.id)
+        level: Level = "warning" if task.since < late else "notice"
+        statement = f"`delay()` sends nothing for {_describe_call(task)}{others}"
+        yield Problem(level, Kind.BLOCKED_KEY, statement, to_do, found.path, "task", task.id, repair)
 
 
 def _check_lost_tasks(found: Namespace) -> Iterator[Problem]:
     now = time.time()
-    lost = grouped((task for task in found.tasks if task.state is State.LOST and task.since > now - RECENT_S), attrgetter("worker"))
+    recent = (task for task in found.tasks if task.state is State.LOST and task.since > now - RECENT_S)
+    lost = grouped((task for task in recent if task.name != WORKFLOW_TASK or not task.other), attrgetter("worker"))
     for worker, tasks in lost.items():
         last = max(task.since for task in tasks)
-        statement = (
-            f"{_plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}, whose last event was {_ago(last)} ago"
-        )
+        statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}"
         to_do = (
-            "If the worker is only frozen or cut off, they may still end. If it is dead, check what they have done, and call them "
-            "again. The broker delivers tasks with `acks_late` again, Redis after its `visibility_timeout` (1 h)"
+            f"Its last event was {ago(last)} ago. If it is dead, and not only frozen or cut off, check what its tasks have done, "
+            "and call them again. Those with `acks_late` come again by themselves, with Redis after its `visibility_timeout`"
         )
         back = [
             each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last
         ]
         if not back or (back[0] or 0) > now - DIED_S:
-            yield Problem("notice" if back else "warning", statement, to_do, found.path, "state", State.LOST)
+            yield Problem("notice" if back else "warning", Kind.LOST_TASKS, statement, to_do, found.path, "state", State.LOST)
     named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
     replaced = min(now - DIED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
     for former in found.former_workers:
         if former.id and former.status == "worker-online" and former.last > replaced and former.name not in named:
-            statement = f"The worker {former.name} is gone without a shutdown; its last event was {_ago(former.last)} ago"
-            yield Problem("warning", statement, "Look at its log, and start it again", found.path, "workers")
+            statement = f"The worker {former.name} is gone without a shutdown"
+            to_do = f"Its last event was {ago(former.last)} ago. Look at its log, and start it again"
+            yield Problem("warning", Kind.WORKER_GONE, statement, to_do, found.path, "workers")
         named.add(former.name)
-
-
-def _check_failures(found: Namespace) -> Iterator[Problem]:
-    now = time.time()
-    names = {task.name for task in found.tasks if task.state is State.FAILED and task.since > now - RECENT_S}
-    ended = (task for task in found.tasks if task.name in names and task.state in (State.SUCCEEDED, State.FAILED))
-    for name, tasks in grouped(sorted(ended, key=attrgetter("since"), reverse=True), attrgetter("name")).items():
-        failed = list(takewhile(lambda task: task.state is State.FAILED, tasks))
-        if name and (len(failed) >= FAILURES or (failed and failed[0].since < now - LATE_S)):
-            what = f"has failed {len(failed):,} times in a row, for {_ago(failed[-1].since)}"
-            what = what if len(failed) > 1 else f"failed in its last run, {_ago(failed[0].since)} ago"
-            level: Level = "warning" if len(failed) >= FAILURES else "notice"
-            statement = f"{name} {what}: {_exception_text(failed[0])}"
-            yield Problem(level, statement, _TRACEBACKS_HINT, found.path, "kind", name)
-            continue
-        runs = [task for task in tasks[:RUNS] if task.since > now - RECENT_S]
-        failed = [task for task in runs if task.state is State.FAILED]
-        if name and len(failed) >= max(FAILURES, len(runs) / 10):
-            statement = f"{name} has failed in {len(failed)} of its last {len(runs)} runs: {_exception_text(failed[0])}"
-            yield Problem("warning", statement, _TRACEBACKS_HINT, found.path, "kind", name)
-
-
-def waiting_by_gate(found: Namespace) -> Sequence[tuple[Gate, int, Sequence[TaskInfo]]]:
-    """Return the queues, the longest first: a lock or limit, how many tasks wait, and those that are known, the oldest first."""
-    waiting = sorted((task for task in found.tasks if task.state is State.WAITING and task.path), key=attrgetter("since"))
-    groups = {path: list[TaskInfo]() for path in found.unnamed} | grouped(waiting, attrgetter("path"))
-    gates = [
-        (found.snapshot.gates.get(path) or Gate(path), len(tasks) + found.unnamed.get(path, 0), tasks)
-        for path, tasks in groups.items()
-    ]
-    return sorted(gates, key=lambda each: (-each[1], each[0].path))
 
 
 def gate_text(path: str, namespace: str) -> str:
@@ -271,43 +218,61 @@ def gate_text(path: str, namespace: str) -> str:
     return f"{resource.task} ({resource.key})" if resource.key else resource.task
 
 
-def _check_queues(found: Namespace) -> Iterator[Problem]:
-    for gate, number, tasks in waiting_by_gate(found):
-        if not gate.has_dispatcher:
-            continue  # `_check_missing_workers` already reports why these tasks are stuck
-        name, is_lock = gate_text(gate.path, found.path), gate.limit <= 1 and not gate.path.endswith("/permits")
-        waiting = _plural(number, "task waits", "tasks wait") + (f", the oldest for {_ago(tasks[0].since)}" if tasks else "")
-        is_long = bool(tasks) and tasks[0].since < time.time() - LONG_S
-        if gate.paused_until is not None:
-            what, is_long = f"The limit {name} is {gate.obstacle}", False
-            to_do = "They go on by themselves. To end the pause now, see `celery -A APP coord resume --help`"
-        elif gate.closed_until is not None:
-            what, is_long = f"The lock of {name} is {gate.obstacle}", False
-            to_do = "This is its cooldown, or its holder has died. It opens by itself"
-        elif gate.is_slow:
-            what = f"The tasks whose turn has come at {name} are slow to reach a worker"
-            to_do = "Their queue in the broker has a backlog, or no worker consumes it. Start more workers for that queue"
-        elif gate.is_rate:
-            what, to_do, is_long = f"The rate limit of {name} is reached", "They start as fast as the rate allows", False
-        elif "full" in gate.reasons and 0 < gate.taken < gate.limit:
-            what = (
-                f"The limit of {name} has too little room for the cost of the next task, {gate.taken:,} of {gate.limit:,} are taken"
-            )
-            to_do = "It starts when running tasks have ended"
-        elif "full" in gate.reasons and gate.is_set:
-            what = f"An operator has set the limit of {name} to {gate.limit:,}, which is too low for the next task"
-            to_do = "Raise it, or remove it with `set_limit(None)`"
-        elif gate.taken < max(1, gate.limit):
-            what = f"The task whose turn it is at {name} has not started yet"
-            to_do = "It waits for a worker, or for another limit. If its message is lost, the next task follows by itself"
-        elif is_lock:
-            what, to_do = f"The lock of {name} is held", "If its holder hangs, break the lock"
+def _check_waiting(found: Namespace) -> Iterator[Problem]:
+    """Report each lock or limit that is paused, or for which tasks wait."""
+    rows = ((limit, *row) for limit in found.limits for row in limit.gates)
+    for limit, gate, key, number in sorted(rows, key=lambda row: -row[3]):
+        name = gate_text(gate.path, found.path)
+        waiting = f": {plural(number, 'task waits', 'tasks wait')}" if number else ""
+        oldest = f"The oldest has waited for {ago(gate.waits_since)}. " if number and gate.waits_since else ""
+        level: Level = "warning" if gate.waits_since and gate.waits_since < time.time() - LONG_S else "notice"
+        kind, repair = Kind.WAITING, None
+        if gate.paused_until is not None or gate.is_stopped:
+            kind, repair, level = Kind.LIMIT_PAUSED, Repair("resume", gate.path), "warning" if gate.is_stopped else "notice"
+            what, to_do = f"The limit {name} is {gate.obstacle}", f"To end the pause now: `{resume_command(limit, gate, key)}`"
+        elif not number or not gate.has_dispatcher:
+            continue  # without a dispatcher, `_check_missing_workers` reports why these tasks are stuck
         else:
-            what, to_do = (
-                f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
-                "Raise the limit, or make the tasks shorter",
-            )
-        yield Problem("warning" if is_long else "notice", f"{what}: {waiting}", to_do, found.path, "lock", gate.path)
+            what, to_do, ends_by_itself = _explain_wait(gate, name)
+            level = "notice" if ends_by_itself else level
+            if gate.holder and gate.path.endswith("/lock") and resource_at(gate.path):
+                repair = Repair("free", gate.path, gate.holder)
+        yield Problem(level, kind, what + waiting, oldest + to_do, found.path, "lock", gate.path, repair)
+
+
+def resume_command(limit: LimitState, gate: Gate, key: str) -> str:
+    """Return the command that ends a pause; for a task's own limit, the line of Python."""
+    if limit.info.is_shared:
+        return command_line("celery -A APP coord resume", limit.info.name) + (command_line(" --key", key) if key else "")
+    return f"client.semaphore({gate.path!r}, 1).set_limit(None)"
+
+
+def _explain_wait(gate: Gate, name: str) -> tuple[str, str, bool]:
+    """Return what the cluster says of a wait, the advice, and whether time alone ends the wait."""
+    is_full = "full" in gate.reasons or ("" in gate.reasons and gate.taken >= max(1, gate.limit))  # "": parked by release 0.4
+    if gate.closed_until is not None:
+        return f"The lock of {name} is {gate.obstacle}", "This is its cooldown, or its holder has died. It opens by itself", True
+    if gate.is_slow:
+        to_do = "Their queue in the broker has a backlog, or no worker consumes it. Start more workers for that queue"
+        return f"The tasks whose turn has come at {name} are slow to reach a worker", to_do, False
+    if gate.is_rate:
+        return f"The rate limit of {name} is reached", "They start as fast as the rate allows", True
+    if not is_full:
+        return f"The task whose turn it is at {name} has not started yet", "It is on its way to a worker", False
+    if gate.is_set:
+        to_do = "That is too low for the cost of the next task. Raise it, or remove it with `set_limit(None)`"
+        return f"An operator has set the limit of {name} to {gate.limit:,}", to_do, False
+    if gate.taken < gate.limit:
+        to_do = f"{gate.taken:,} of {gate.limit:,} are taken. It starts when running tasks have ended"
+        return f"The limit of {name} has too little room for the cost of the next task", to_do, False
+    held = f"{gate.holder or 'A program'} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
+    if gate.limit <= 1 and not gate.path.endswith("/permits"):
+        return f"The lock of {name} is held", f"{held}If its holder hangs, break the lock", False
+    return (
+        f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
+        f"{held}Raise the limit, or make the tasks shorter",
+        False,
+    )
 
 
 def _check_requeued_tasks(found: Namespace) -> Iterator[Problem]:
@@ -316,27 +281,19 @@ def _check_requeued_tasks(found: Namespace) -> Iterator[Problem]:
     for (name, reason), tasks in grouped(waiting, attrgetter("name", "detail")).items():
         to_do = "They start as fast as the rate allows" if "rate_limit" in reason else "Workers try them again by themselves"
         key, most = Counter(task.key for task in tasks).most_common(1)[0]
-        of_key = f", {most:,} of them with the key {key}," if key else ""
-        statement = f"{_plural(len(tasks), 'task', 'tasks')} of {name}{of_key} cannot start yet: {reason.replace('`', chr(39))}"
-        yield Problem("notice", statement, to_do, found.path, "kind", name)
+        of_key = f"{most:,} of them have the key {key}. " if key and most > 1 else ""
+        statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} cannot start yet"
+        yield Problem("notice", Kind.WAITING, statement, f"{quoted(reason)}. {of_key}{to_do}", found.path, "kind", name)
 
 
 def _check_refused_tasks(found: Namespace) -> Iterator[Problem]:
-    for lot in found.snapshot.lots:
-        number, to_do = _plural(lot.pieces, "waiting task", "waiting tasks"), "See `celery -A APP coord refused ls`"
-        if lot.pieces and lot.path.endswith("/refused"):
-            yield Problem(
-                "warning",
-                f"Workers have refused {number}: not signed, damaged or undeliverable",
-                to_do,
-                found.path,
-                "lot",
-                lot.path,
-            )
-        elif lot.pieces and not lot.path.endswith("/waiting"):
-            yield Problem(
-                "warning", f"Another project with this app's name has {number}, and no worker", to_do, found.path, "lot", lot.path
-            )
+    for lot in (lot for lot in found.snapshot.lots if lot.pieces and not lot.path.endswith("/waiting")):
+        number, to_do = plural(lot.pieces, "waiting task", "waiting tasks"), "See `celery -A APP coord refused ls`"
+        if lot.path.endswith("/refused"):
+            statement, to_do = f"Workers have refused {number}", f"They are not signed, damaged or undeliverable. {to_do}"
+        else:
+            statement = f"Another project with this app's name has {number}, and no worker"
+        yield Problem("warning", Kind.REFUSED, statement, to_do, found.path, "lot", lot.path)
 
 
 def _check_handlers(found: Namespace) -> Iterator[Problem]:
@@ -345,18 +302,13 @@ def _check_handlers(found: Namespace) -> Iterator[Problem]:
         if each.behind_since is None or (group.owner is not None and each.behind_since > time.time() - LATE_S):
             continue
         statement = (
-            f"The event handlers of {group.name} are {_plural(group.lag, 'event', 'events')} and {_ago(each.behind_since)} behind"
+            f"The event handlers of {group.name} are {plural(group.lag, 'event', 'events')} and {ago(each.behind_since)} behind"
         )
         if group.owner is None:
-            statement += ", and no process runs them"
-            to_do = f"Start one: `{command_line('celery -A APP coord events', group.name)}`"
+            to_do = f"No process runs them. Start one: `{command_line('celery -A APP coord events', group.name)}`"
         else:
             to_do = f"A handler is slow, or fails: see the log of process {group.owner.pid} on {group.owner.host.partition(' ')[0]}"
-        yield Problem("warning", statement, to_do, found.path, "topic", each.topic)
-
-
-def _exception_text(task: TaskInfo) -> str:
-    return (task.exception or task.detail)[:120].replace("`", "'")
+        yield Problem("warning", Kind.HANDLERS, statement, to_do, found.path, "topic", each.topic)
 
 
 def _terminate_command(task_id: str) -> str:
@@ -366,11 +318,3 @@ def _terminate_command(task_id: str) -> str:
 
 def _describe_call(task: TaskInfo) -> str:
     return f"{task.name} ({task.key})" if task.key else task.name
-
-
-def _plural(number: int, one: str, many: str) -> str:
-    return f"{number:,} {one if number == 1 else many}"
-
-
-def _ago(when: float) -> str:
-    return show_duration(max(0.0, round(time.time() - when)))

@@ -4,7 +4,9 @@ import asyncio
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from urllib.parse import unquote
 
+from coord_celery.paths import HIDDEN_ROOT
 from coord_core import AsyncClient
 from coord_core.protocol.locks import BY_NAME, ListCursor, ListedLock
 
@@ -16,7 +18,9 @@ EVENTS_TOPIC = "/celery/events"
 _PAGES_MAX, _PAGE_ROWS = 2 * NAMESPACES_MAX, 500
 _LISTED_MAX = 10_000
 
-_PLUGIN_PATH = re.compile(r"(.*?)/celery/(?:singleton|limited|shared|apps|beat|revoked|replies|workflows)/.+|(.*)/celery/events")
+_PLUGIN_PATH = re.compile(
+    r"(.*?)/celery/(?:singleton|limited|shared|apps|beat|revoked|replies|workflows|runs|hidden)/.+|(.*)/celery/events"
+)
 _SCHEDULE_PATH = re.compile(r"(.+)/progress/\d\d?")
 
 
@@ -32,6 +36,8 @@ class Projects:
     all_topics: frozenset[str] = frozenset()
     #: Whether there are more than `NAMESPACES_MAX` namespaces.
     is_cut: bool = False
+    #: Whether any app uses the cluster.
+    is_used: bool = False
 
 
 async def find_projects(client: AsyncClient) -> Projects:
@@ -48,9 +54,15 @@ async def find_projects(client: AsyncClient) -> Projects:
     of_events = sorted(
         path for path in all_topics if path.endswith(EVENTS_TOPIC) and path[: -len(EVENTS_TOPIC)] in namespaces[:NAMESPACES_MAX]
     )
-    return Projects(
-        namespaces[:NAMESPACES_MAX], sorted(schedules)[:NAMESPACES_MAX], of_events, all_topics, len(namespaces) > NAMESPACES_MAX
-    )
+    is_cut, is_used = len(namespaces) > NAMESPACES_MAX, bool(schedules) or any(map(_PLUGIN_PATH.fullmatch, paths))
+    return Projects(namespaces[:NAMESPACES_MAX], sorted(schedules)[:NAMESPACES_MAX], of_events, all_topics, is_cut, is_used)
+
+
+async def read_hidden_names(client: AsyncClient, namespaces: Sequence[str]) -> set[str]:
+    """Return the names of the arguments that calls hide (`publishing/hidden.py`)."""
+    prefixes = (f"{namespace}{HIDDEN_ROOT}/" for namespace in namespaces)
+    listings = await asyncio.gather(*(client.list_locks(prefix, limit=_PAGE_ROWS, kinds=("value",)) for prefix in prefixes))
+    return {unquote(row.path.rpartition("/")[2]) for listing in listings for row in listing.rows}
 
 
 async def _sample_values(client: AsyncClient) -> list[ListedLock]:

@@ -1,7 +1,7 @@
 """The periodic tasks that `celery beat -S coord` publishes, and when they are due next.
 
-The cluster has their progress also while no beat runs.  It does not have `beat_schedule`, so only the events show which task an
-entry publishes.
+The cluster has their progress also while no beat runs.  It does not have `beat_schedule`, so only the workers' reports show
+which task an entry publishes.
 """
 
 import asyncio
@@ -13,17 +13,20 @@ from dataclasses import dataclass
 
 import msgspec
 
-from coord_celery.beat.due_times import EntryProgress, moment, task_id_at
+from coord_celery.beat.due_times import EntryProgress
 from coord_celery.beat.rules import next_due_ms
+from coord_celery.beat.run_now import request_run
 from coord_celery.beat.sharded_map import Row, rows_in
 from coord_celery.beat.stored_progress import supersedes
 from coord_celery.monitoring.snapshot import listed, values_at
-from coord_core import AsyncClient
+from coord_core import AsyncClient, errors
 from coord_core.protocol.base import Owner
 from coord_core.text import show_duration
 
 #: An entry is overdue this many seconds after its due time.
 OVERDUE_S = 60.0
+#: How long `run_now` waits for the beat, and how often it looks, in seconds.
+RUN_TIMEOUT_S, _POLL_INTERVAL_S = 4.0, 0.2
 
 _SHARD_PATH = re.compile(r"(.+)/(?:entries|(progress)(?:/layer-(\d+))?)/\d\d?")
 
@@ -40,8 +43,17 @@ class Entry:
     next: float | None
     #: Why no beat would publish the entry: "disabled" or "removed"; "" if it is active.
     inactive: str
-    #: The task id of the entry's last due time.
-    task_id: str
+    #: The schedule as the beat has stored it, and when the entry was added or enabled.
+    stored_rule: str = ""
+    enabled_at: float = 0
+    #: See `EntryProgress`.  `request` is set when its task is published.
+    unsent: str = ""
+    request: int = 0
+
+    def due_after(self, when: float) -> float | None:
+        """Return the first due time after a moment; None if it cannot be calculated."""
+        found = next_due_ms(self.stored_rule, self.zone, round(when * 1000))
+        return None if found is None else found / 1000
 
     @property
     def is_overdue(self) -> bool:
@@ -65,7 +77,7 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     values = await values_at(client, [path for path, row in rows.items() if row.kind == "value" and _SHARD_PATH.fullmatch(path)])
     # Parse in a thread: thousands of entries take seconds, and meanwhile a console has to renew leases.
     shards = {path: value.value for path, value in values.items()}
-    entries = await asyncio.to_thread(_entries_in, shards, client.namespace) if shards else {}
+    entries = await asyncio.to_thread(_entries_in, shards) if shards else {}
     found = []
     for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
         row = rows.get(path)
@@ -74,7 +86,36 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     return found
 
 
-def _entries_in(shards: Mapping[str, bytes], namespace: str) -> dict[str, list[Entry]]:
+async def run_now(client: AsyncClient, path: str, name: str) -> Entry:
+    """Let the leading beat publish an entry at once, and return the entry when it has done so.
+
+    Raises `NotFound` if no beat would publish it, `OutcomeUnknown` if none has done so in time, and the errors of the client.
+    """
+    await find_entry(client, path, name)
+    request = await request_run(client, path, name)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(RUN_TIMEOUT_S):
+            while (entry := await find_entry(client, path, name)).request < request:  # noqa: ASYNC110 - the beat has no event for it
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            return entry
+    raise errors.OutcomeUnknown(
+        f"no beat has published {name} yet, but it may still run: check that the leading beat can reach the broker, "
+        "and has release 0.5 or later"
+    )
+
+
+async def find_entry(client: AsyncClient, path: str, name: str) -> Entry:
+    """Return an entry that a beat publishes.  Raises `NotFound`."""
+    schedule = next((each for each in await read_schedules(client, path) if each.path == path), None)
+    entry = next((each for each in schedule.entries if each.name == name), None) if schedule else None
+    if schedule is None or entry is None or entry.inactive:
+        raise errors.NotFound(f"the entry {name!r} is {entry.inactive}" if entry else f"no beat has read an entry {name!r}")
+    if schedule.leader is None:
+        raise errors.NotFound("no beat runs: start one with `celery -A APP beat -S coord`")
+    return entry
+
+
+def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
     progress, disabled = dict[tuple[str, str], EntryProgress](), set[tuple[str, str]]()
     matches = [found for path in shards if (found := _SHARD_PATH.fullmatch(path))]
     for found in sorted(matches, key=lambda found: int(found[3] or 0)):
@@ -88,7 +129,7 @@ def _entries_in(shards: Mapping[str, bytes], namespace: str) -> dict[str, list[E
                         progress[place] = own
     entries = dict[str, list[Entry]]()
     for (path, name), own in progress.items():
-        entries.setdefault(path, []).append(_build_entry(namespace + path, name, own, is_enabled=(path, name) not in disabled))
+        entries.setdefault(path, []).append(_build_entry(name, own, is_enabled=(path, name) not in disabled))
     for each in entries.values():
         each.sort(key=lambda entry: (entry.next is None, entry.next, entry.name))
     return entries
@@ -101,12 +142,14 @@ def _rows(content: bytes) -> Mapping[str, Row]:
         return {}
 
 
-def _build_entry(schedule: str, name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
-    rule, inactive = progress.rule.rpartition(" since ")[0], "removed" if progress.removed else "" if is_enabled else "disabled"
+def _build_entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Entry:
+    rule, _, since_ms = progress.rule.rpartition(" since ")
+    inactive = "removed" if progress.removed else "" if is_enabled else "disabled"
     next_ms = None if inactive else min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)
     last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
-    task_id = task_id_at(schedule, name, moment(progress.last_ms))
-    return Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, task_id)
+    enabled_at = int(since_ms) / 1000 if since_ms.isdecimal() and len(since_ms) < 15 else 0
+    more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request
+    return Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, *more)
 
 
 def _format_rule(rule: str) -> str:

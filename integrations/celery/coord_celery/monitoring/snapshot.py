@@ -1,9 +1,11 @@
-"""What the cluster has for the Celery apps of one namespace: workers, holders of locks, parked tasks and reserved keys.
+"""What the cluster has for the Celery apps of one namespace: workers and their reports, holders of locks, parked tasks and
+reserved keys.
 
 The parts are read one after the other.  So a task that moves meanwhile can be in two of them, or in none.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -12,6 +14,9 @@ from urllib.parse import unquote
 from coord_celery import paths, revoked
 from coord_celery.paths import TaskResource
 from coord_celery.project import Project
+from coord_celery.reports import outcomes
+from coord_celery.reports.outcomes import Runs, Shard, kind_key
+from coord_celery.reports.queues import AppReport, report_path
 from coord_celery.reservations import windows
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKERS_MAX, WorkerInfo
@@ -31,6 +36,12 @@ PARKED_MAX = 50_000
 _CONCURRENT_MAX = 500
 
 _LOCK_KINDS = ("lock", "semaphore")
+
+#: The value that overwrites a task's reservation when an operator clears it; it reserves nothing.  The reservation is not simply
+#: deleted, because some messages run only if a reservation exists for their key (`Condition`), and those would not run.
+_CLEARED = b'{"state": "CLEARED"}'
+#: TTL of a cleared reservation that has no end time, in seconds.
+_CLEARED_TTL_S = 86400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +80,19 @@ class Gate:
     paused_until: float | None = None
     #: Whether it is a semaphore without holders.  That exists only if an operator has set its limit.
     is_set: bool = False
+    #: Whether an operator has set its limit to 0.
+    is_stopped: bool = False
+    #: Since when its oldest holder has it, and since when its oldest task waits.
+    held_since: float | None = None
+    waits_since: float | None = None
 
     def with_holders(self, row: ListedLock) -> "Gate":
         closed_until = None if row.closed is None else time.time() + row.closed.left_ms / 1000
         holder = "" if row.holder is None else row.holder.owner.label
-        is_set = row.kind == "semaphore" and not row.taken
-        return replace(self, limit=row.limit, taken=row.taken, holder=holder, closed_until=closed_until, is_set=is_set)
+        found = replace(self, limit=row.limit, taken=row.taken, holder=holder, closed_until=closed_until)
+        found.is_set, found.is_stopped = (row.kind == "semaphore" and not number for number in (row.taken, row.limit))
+        found.held_since = None if row.holder is None else time.time() - row.holder.since_ms / 1000
+        return found
 
     @property
     def is_rate(self) -> bool:
@@ -85,6 +103,8 @@ class Gate:
         """What its tasks wait for, in a few words; "" if they wait for a holder, or for each other."""
         if self.paused_until is not None:
             return f"paused for {show_duration(max(0.0, self.paused_until - time.time()))} more"
+        if self.is_stopped:
+            return "paused: its limit is 0"
         if self.closed_until is not None:
             return f"closed for {show_duration(max(0.0, self.closed_until - time.time()))} more"
         if self.is_slow:
@@ -145,6 +165,23 @@ class Snapshot:
     revocations: dict[str, Versioned] = field(default_factory=dict)
     #: Whether a listing was truncated at `READ_MAX`.
     is_cut: bool = False
+    #: The last report of each app, by its name.
+    reports: dict[str, AppReport] = field(default_factory=dict)
+    #: The rows of all shards of outcomes, and the `since` of each shard by its path.
+    outcomes: dict[str, Runs] = field(default_factory=dict)
+    outcomes_since: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def recorded_since(self) -> float:
+        """From when on all workers store their outcomes; infinite if one does not."""
+        if any(worker.info is None or not worker.info.activity for worker in self.workers):
+            return math.inf
+        return min((report.since for report in self.reports.values()), default=math.inf)
+
+    @property
+    def runs_by_kind(self) -> dict[str, Runs]:
+        prefix = kind_key("")
+        return {key.removeprefix(prefix): runs for key, runs in self.outcomes.items() if key.startswith(prefix)}
 
     def is_revoked(self, task_id: str) -> bool:
         if not self.revocations:
@@ -165,11 +202,15 @@ async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
     found = Snapshot(namespace, time.time())
     # Read reserved keys, waiting tasks and held locks in this order, because a task passes through these stages in the same order.
     await _read_reservations(client, found)
-    of_apps = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group"), found)
+    of_apps = await listed(client, f"{namespace}{paths.APPS}/", ("parking", "group", "value"), found)
     for path in (path for path, row in of_apps.items() if row.kind == "parking"):
         await _read_waiting_tasks(client, path, found)
     await _read_locks_and_limits(client, found)
     await _read_workers(client, [path for path, row in of_apps.items() if row.kind == "group"], found)
+    # Read the outcomes after the workers: a worker stores its last ones before it leaves.
+    await _read_reports(
+        client, [path for path, row in of_apps.items() if row.kind == "value" and _is_report(path, namespace)], found
+    )
     if found.parked or found.reserved or found.workers:
         values = await values_at(client, list(await listed(client, f"{namespace}{revoked.ROOT}/", ("value",), found)))
         found.revocations = {path.removeprefix(namespace): value for path, value in values.items()}
@@ -202,6 +243,13 @@ async def reserved_keys(client: AsyncClient, prefix: str) -> AsyncGenerator[Rese
         after, is_first = listing.next, False
         for each in _parse_reservations(await values_at(client, [row.path.removeprefix(client.namespace) for row in listing.rows])):
             yield each
+
+
+async def clear_reservation(client: AsyncClient, reserved: Reserved) -> bool:
+    """Free a key, so that the next call is sent.  Return False if it has changed meanwhile."""
+    left_s = reserved.queued.ttl()
+    ttl = left_s if left_s > 0 else _CLEARED_TTL_S
+    return await client.value(reserved.path).compare_and_set(reserved.version, _CLEARED, ttl=ttl) is not None
 
 
 def _parse_reservations(values: Mapping[str, Versioned]) -> Iterator[Reserved]:
@@ -247,6 +295,8 @@ async def _read_waiting_tasks(client: AsyncClient, path: str, found: Snapshot) -
         gate.unnamed += key.waiting - count + (key.called if status.consumer is None else 0)
         gate.called += key.called
         gate.has_dispatcher &= status.consumer is not None
+        if key.waiting:
+            gate.waits_since = min(gate.waits_since or math.inf, time.time() - key.oldest)
         is_new = key.reason not in gate.reasons
         gate.reasons.add(key.reason)
         if is_new and key.reason == "paused":
@@ -304,6 +354,21 @@ async def _read_workers(client: AsyncClient, groups: Sequence[str], found: Snaps
                 named[info.id] = Worker(_app_of(path), member.owner, info, time.time() - member.since_ms / 1000)
                 workers.pop((_app_of(path), member.owner.host, member.owner.pid), None)
     found.workers = [*named.values(), *workers.values()]
+
+
+async def _read_reports(client: AsyncClient, reports: Sequence[str], found: Snapshot) -> None:
+    for path, value in (await values_at(client, reports)).items():
+        if (report := AppReport.decode(value.value)) is not None:
+            found.reports[_app_of(path)] = report
+    shards = await listed(client, f"{found.namespace}{outcomes.ROOT}/", ("value",))
+    for path, value in (await values_at(client, list(shards)[: outcomes.SHARDS])).items():
+        shard = Shard.decode(value.value)
+        found.outcomes |= shard.rows
+        found.outcomes_since[path.removeprefix(found.namespace)] = shard.since
+
+
+def _is_report(path: str, namespace: str) -> bool:
+    return path == namespace + report_path(_app_of(path))
 
 
 def _app_of(path: str) -> str:

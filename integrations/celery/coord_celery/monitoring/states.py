@@ -69,7 +69,9 @@ def tasks_of(snapshot: Snapshot, records: Mapping[str, TaskRecord], parked: Mapp
 
 
 def _build_task_info(snapshot: Snapshot, liveness: Liveness, record: TaskRecord, parked: Parked | None) -> TaskInfo:
-    task = TaskInfo(snapshot.namespace, record.id, record.name, record.key, record.arguments, entry=record.entry)
+    task = TaskInfo(
+        snapshot.namespace, record.id, record.name, record.key, record.arguments, entry=record.entry, workflow=record.workflow
+    )
     task.duplicates, task.last_duplicate = record.duplicates, record.last_duplicate
     holding, reserved = snapshot.holdings.get(task.id), snapshot.reserved.get(task.id)
     latest = _latest_delivery(record, liveness)
@@ -165,7 +167,10 @@ def _set_from_events(task: TaskInfo, record: TaskRecord, latest: Delivery, snaps
         _set_pending_state(task, latest, snapshot)
     else:
         _set_in_worker_state(task, record, latest, snapshot, liveness.is_alive(latest.worker))
-    if latest.started and not latest.details.not_run:
+    if record.last_step and _is_final(latest):  # a workflow takes from the start of its call to the end of its last step
+        first = min((each.started for each in record.deliveries if each.started and not each.details.not_run), default=0)
+        task.runtime = max(0.0, latest.last - first) if first else None
+    elif latest.started and not latest.details.not_run:
         due = min(
             (each.due for each in record.deliveries if each.due and each.retries == latest.retries and _is_same_call(latest, each)),
             default=0,

@@ -41,7 +41,7 @@ class TaskInfo(msgspec.Struct, gc=False):
     worker: str = ""
     #: Whether `worker` has the task now.
     is_in_worker: bool = False
-    #: The lock or limit that the task holds or waits for, and the task that blocks it.
+    #: The lock or limit that the task holds or waits for, and the task that blocks it.  For a workflow: the step that has ended it.
     path: str = ""
     other: str = ""
     #: When the task is due, if it has not started.
@@ -57,3 +57,5 @@ class TaskInfo(msgspec.Struct, gc=False):
     exception: str = ""
     #: The beat entry that has published the task.
     entry: str = ""
+    #: For a step of a workflow: the id of the workflow's call.
+    workflow: str = ""

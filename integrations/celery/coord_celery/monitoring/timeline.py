@@ -62,6 +62,8 @@ def _describe_event(event: FullEvent) -> str:
         return f"Sent back to the broker: {details.reason}"
     if details.not_run and event.type == "task-succeeded":
         return f"Skipped: {details.reason}" if details.reason else "Took over the result of another task"
+    if event.type == IGNORED and "Replaced by" in (event.exception or ""):
+        return "Published the tasks that go on with its work"
     if details.not_run and event.type == IGNORED:
         return f"This message was dropped: {details.reason or event.exception}"
     if event.type == "task-revoked":

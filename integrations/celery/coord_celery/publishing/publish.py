@@ -35,7 +35,7 @@ from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.sending import Send
 from coord_celery.definition.call_key import key_of_message, set_tenant_header
-from coord_celery.definition.hashed_keys import warn_of_hidden_arguments
+from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.events.duplicates import duplicates
 from coord_celery.link import AppLink, ProcessConnection
@@ -55,6 +55,7 @@ from coord_celery.project import Project
 from coord_celery.publishing import debounce
 from coord_celery.publishing.ended import has_ended
 from coord_celery.publishing.from_tasks import headers_from_caller
+from coord_celery.publishing.hidden import register_hidden_arguments
 from coord_celery.publishing.monitored import send_to_be_skipped
 from coord_celery.publishing.sent_again import cannot_send_again, options_to_store, send_again
 from coord_celery.publishing.singleton import Singleton
@@ -131,7 +132,9 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     task = options.get("task_type") or (None if reserves is None else app.tasks.get(name))
     if task is None or not hasattr(task, "coord_options"):
         return send(**options)
-    warn_of_hidden_arguments(task, options)
+    if hides_key(task, options):
+        warn_of_hidden_arguments(task)
+        register_hidden_arguments(task, args, kwargs, options)
     if task.coord_options.limits:
         options["headers"] = {**(options.get("headers") or {}), **headers_from_caller(app.current_worker_task, task)}
     if reserves is False or not hasattr(task, "singleton"):

@@ -34,7 +34,7 @@ from coord_celery.adapter.tracer import Tracer, attach, drop_traceback_of_ignore
 from coord_celery.definition.call_key import PassedOn, key_of_call
 from coord_celery.errors import LockLost
 from coord_celery.link import Role
-from coord_celery.messages import RECORDED
+from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, ending, finish
@@ -305,7 +305,7 @@ def _start_run(run: Run) -> None:
 
 def _end_run(run: Run, state: str | None, result: Any = None) -> None:
     _runs.stack.remove(run)
-    if run.request.get(RECORDED):
+    if run.request.get(OBSERVED):
         _runs.details = run.details()
     finish.end(run, state, result)
 

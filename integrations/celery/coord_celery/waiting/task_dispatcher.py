@@ -20,6 +20,7 @@ from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, producer_for, top_priority
 from coord_celery.paths import app_path
 from coord_celery.project import Project
+from coord_celery.reports.queues import QueueWatch
 from coord_celery.signing import Keyring, KeysUnusable
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
@@ -105,7 +106,8 @@ class TaskDispatcher:
     def _dispatch(self, client: Client, lock: DistributedLock) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends, or another worker takes over."""
         refused, lot = RefusedTasks(self._app, client), client.parking(parking_path(self._app))
-        with lot.consume() as pieces, LostTurns(self._app, client) as turns, DeployWatch(self._app.main, client):
+        deploys, queues = DeployWatch(self._app.main, client), QueueWatch(self._app, client)
+        with lot.consume() as pieces, LostTurns(self._app, client) as turns, deploys, queues:
             has_sent_kept = self._send_kept_tasks(client)
             if number := len(refused):
                 logger.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)

@@ -1,13 +1,15 @@
 """Makes a worker a member of its app's group, for as long as its session lives.
 
-Operators see which workers run, and that a task whose worker has left the group is lost.  The dispatcher sees deploys
-(`deploys.py`).
+Operators see which workers run, what they do (`reports/activity.py`), and that a task whose worker has left the group is lost.
+The dispatcher sees deploys (`deploys.py`).
 """
 
 import dataclasses
 import hashlib
 import os
-from typing import Any
+import time
+from collections.abc import Sequence
+from typing import Annotated, Any
 
 import msgspec
 
@@ -15,10 +17,27 @@ from coord_celery.cleanup import cleanup
 from coord_celery.definition.hashed_keys import hashed
 from coord_celery.paths import app_path
 from coord_core import Client, JoinedMember
+from coord_core.system.greenlets import RLock
 
 #: A group has at most this many members, and 512 KiB of metadata.  Further workers run as well, but are not listed.
 WORKERS_MAX = 1_000
-_BYTES_MAX = 500
+_BYTES_MAX = 1_000
+
+#: The last item of `WorkerInfo.queues`, if the list is truncated.
+MORE_QUEUES = "..."
+
+#: The values of `WorkerInfo.activity`.  A worker is disconnected until it has reached its broker, and after it has lost it.
+DISCONNECTED, IDLE, WORKING, BUSY = "disconnected", "idle", "working", "busy"
+
+#: A moment, or a number of seconds, that can be displayed.  Any client with the role `use` can store reports.
+SECONDS_MAX = 2**37
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
+
+
+class LongTask(msgspec.Struct, frozen=True, array_like=True):
+    name: str
+    id: str
+    since: Seconds
 
 
 class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -30,23 +49,35 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     pool: str = ""
     concurrency: int = 0
     events_topic: str = ""
-    #: The queues that the worker was started with.  The last one is "..." if the list is truncated.
+    #: The queues that the worker consumes; in release 0.4, those that it was started with.
     queues: tuple[str, ...] = ()
     #: A digest of the names and options of its guarded tasks; "" in release 0.4.
     definitions: str = ""
     #: Whether it takes no more messages, and waits for its running tasks.
     is_stopping: bool = False
+    #: What it does, and since when, unless that is `WORKING`.  "": its release is 0.4, which reports nothing.
+    activity: str = ""
+    activity_since: Seconds = 0
+    #: The task that has run the longest, if that is a while.
+    long_task: LongTask | None = None
 
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":
         app, pool = worker.app, worker.pool_cls.__module__.rpartition(".")[2]
-        topic, queues = app.coord_link.settings.events_topic, sorted(app.amqp.queues.consume_from)
-        found = cls(
-            os.urandom(8).hex(), worker.hostname, pool, int(worker.concurrency or 0), topic, tuple(queues), definitions_of(app)
+        concurrency = 1 if pool == "solo" else int(getattr(worker, "max_concurrency", 0) or worker.concurrency or 0)
+        found = cls(os.urandom(8).hex(), worker.hostname, pool, concurrency, app.coord_link.settings.events_topic)
+        queues = sorted(queue.name for queue in app.amqp.queues.consume_from.values() if not queue.auto_delete)
+        return found.changed(
+            queues=queues, definitions=definitions_of(app), activity=DISCONNECTED, activity_since=round(time.time())
         )
+
+    def changed(self, queues: Sequence[str] | None = None, **fields: Any) -> "WorkerInfo":
+        """Return a copy with other fields.  Its list of queues is truncated if it would be too large."""
+        queues = self.queues if queues is None else tuple(queues)
+        found = msgspec.structs.replace(self, queues=queues, **fields)
         while queues and len(msgspec.json.encode(found)) > _BYTES_MAX:
             queues = queues[: len(queues) // 2]
-            found = msgspec.structs.replace(found, queues=(*queues, "..."))
+            found = msgspec.structs.replace(found, queues=(*queues, MORE_QUEUES))
         return found
 
     @classmethod
@@ -80,6 +111,7 @@ class Membership:
     def __init__(self, app_name: str | None, info: WorkerInfo) -> None:
         self._path, self._info = app_path(app_name, "workers"), info
         self._member: JoinedMember | None = None
+        self._changing = RLock()
 
     def join_later(self, client: Client) -> None:
         """Join with the client of the worker's session."""
@@ -90,5 +122,11 @@ class Membership:
         cleanup.put("the worker's membership", join)
 
     def announce_shutdown(self) -> None:
-        self._info = msgspec.structs.replace(self._info, is_stopping=True)
-        cleanup.put("the worker's shutdown", lambda: self._member and self._member.update(msgspec.json.encode(self._info)))
+        self.update(is_stopping=True)
+
+    def update(self, **fields: Any) -> None:
+        """Change fields of the `WorkerInfo`.  If they are the same as before, nothing is written."""
+        with self._changing:
+            former, self._info = self._info, self._info.changed(**fields)
+        if self._info != former:
+            cleanup.put("the worker's state", lambda: self._member and self._member.update(msgspec.json.encode(self._info)))

@@ -6,7 +6,9 @@ waits until the lease of its first run has ended, and starts a second one.
 """
 
 import contextlib
+import json
 import logging
+import time
 from typing import Any
 
 from celery import Celery, Signature, chain, chord, signature, states
@@ -18,7 +20,7 @@ from celery.utils.functional import maybe_list
 from coord_celery.adapter.app import has_task
 from coord_celery.definition.options import SingletonOptions
 from coord_celery.errors import CoordUnavailable
-from coord_celery.messages import new_number
+from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, new_number
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running import finish
 from coord_celery.running.decide import Do, Outcome, requeue
@@ -151,7 +153,7 @@ def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **
             return None
         request = run.request
         mark([request.chain, request.callbacks, request.errbacks, request.chord], "")
-        mark(plain, taken[0].run.stamp())
+        mark(plain, taken[0].run.stamp(), _call_stamp(request))
         try:
             return _publish(self, taken[0].run, plain)
         except Ignore:
@@ -162,6 +164,11 @@ def start_workflow(self: Starter, *args: Any, coord_workflow: dict[str, Any], **
             _leave_run(self.app, taken, is_published=is_published)
         except SoftTimeLimitExceeded:  # the starter has done its work, and the limit strikes only once
             _leave_run(self.app, taken, is_published=is_published)
+
+
+def _call_stamp(request: Any) -> str:
+    of_beat = {name: str(value) for name in (ENTRY_HEADER, SCHEDULE_HEADER, DUE_HEADER) if (value := request.get(name))}
+    return json.dumps({"id": str(request.id), "started": round(time.time(), 3), **of_beat})
 
 
 def _publish(starter: Starter, run: WorkflowRun, plain: dict[str, Any]) -> Any:

@@ -27,7 +27,7 @@ from coord_celery.running.decide import requeue
 from coord_celery.running.results import stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
-from coord_celery.stamps import CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
+from coord_celery.stamps import CALL_STAMP, CHORD_UNLOCK, RECEIPT_STAMP, STEP_STAMP, WorkflowRun, mark, stamp_in, unmark
 from coord_celery.tasks.task import GuardedTask
 from coord_celery.workflows import calls, duplicates, failures, pending
 from coord_celery.workflows.holding import Holding, StepHasEnded, StepIsRunning, current
@@ -148,7 +148,7 @@ def mark_replacements(task: Task) -> None:
 def _on_replace(task: Task, replace: Callable[[Any], Any], sig: Any) -> Any:
     request, holding = task.request, current.holding
     stamp = holding.run.stamp() if holding is not None and holding.task_id == str(request.id) else stamp_in(vars(request))
-    marked = mark(sig, stamp) if stamp and not request.is_eager else []
+    marked = mark(sig, stamp, stamp_in(vars(request), CALL_STAMP)) if stamp and not request.is_eager else []
     try:
         return replace(sig)
     finally:

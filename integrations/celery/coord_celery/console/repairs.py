@@ -1,0 +1,174 @@
+"""What an operator can fix in the console: pause and resume a limit, free a key, and run a periodic task now.
+
+The console has neither the app nor its broker, so each of these only changes the cluster.  `coord_core.console.actions` checks the
+role, asks for a confirmation and a reason, and writes the audit record.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from starlette.routing import Route
+
+from coord_celery import paths
+from coord_celery.console.pages import TaskPages
+from coord_celery.monitoring.limits import LimitState
+from coord_celery.monitoring.problem import Repair
+from coord_celery.monitoring.problems import gate_text, resume_command
+from coord_celery.monitoring.schedules import find_entry, run_now
+from coord_celery.monitoring.snapshot import Gate, clear_reservation, reserved_keys
+from coord_core import errors
+from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
+from coord_core.console.actions import Choice, Proposal, operator_route, visitor_as_owner
+from coord_core.console.plugins import Button
+from coord_core.console.rendering import plural
+from coord_core.console.visit import Visit
+from coord_core.text import command_line, parse_duration
+
+_DURATIONS = {"10m": "10 minutes", "1h": "An hour", "4h": "4 hours", "1d": "A day", "7d": "A week"}
+_BUTTONS = {"resume": "Resume…", "free": "Free the key…", "run": "Run now…"}
+#: The field of the address that has a repair's `subject`.
+_SUBJECTS = {"resume": "subject", "free": "task", "run": "entry"}
+
+
+def button_for(visit: Visit, repair: Repair | None) -> Button | None:
+    if repair is None:
+        return None
+    link = visit.link(f"/work/{repair.action}", name=repair.path, **{_SUBJECTS[repair.action]: repair.subject})
+    return Button(_BUTTONS[repair.action], link, repair.path)
+
+
+class Repairs:
+    def __init__(self, pages: TaskPages) -> None:
+        self._pages = pages
+        proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": _run_now}
+        self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
+
+    async def _pause(self, visit: Visit) -> Proposal:
+        path, found = visit.given("name"), await self._pages.overview(visit)
+        limits = (limit for each in found.namespaces for limit in each.limits if each.path + limit.info.path == path)
+        if (limit := next((limit for limit in limits if limit.info.is_shared), None)) is None:
+            raise errors.NotFound(f"No worker has reported a `Limit` at {path}")
+
+        async def act(choices: Mapping[str, str], _reason: str) -> None:
+            await set_pause(visit.client, path, parse_duration(choices["duration"]), limit.info.fill_s)
+
+        return Proposal(
+            f"Pause the limit {limit.info.name}?",
+            (
+                f"No task with this limit starts: {', '.join(limit.info.tasks)}. Running tasks go on.",
+                "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
+            ),
+            "Pause the limit",
+            command_line("celery -A APP coord pause", limit.info.name, next(iter(_DURATIONS))),
+            visit.link("/"),
+            act,
+            "Pause",
+            visit.client.namespace + path,
+            (Choice("duration", "For", _DURATIONS),),
+        )
+
+    async def _resume(self, visit: Visit) -> Proposal:
+        path = visit.given("name")
+        namespace, limit, gate, key, waiting = await self._find_paused(visit, path)
+
+        async def act(_choices: Mapping[str, str], _reason: str) -> None:
+            if gate.paused_until is not None:
+                await set_pause(visit.client, path, None)
+            if gate.is_stopped:
+                await visit.client.semaphore(path, 1).set_limit(None)
+
+        return Proposal(
+            f"Resume {gate_text(path, namespace)}?",
+            (
+                "The limit of 0 is removed, so the limit in the tasks' code applies again."
+                if gate.is_stopped
+                else "The pause ends.",
+                f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
+            ),
+            "Resume",
+            resume_command(limit, gate, key),
+            visit.link("/"),
+            act,
+            "SemaphoreSetLimit" if gate.is_stopped else "Pause",
+            f"{visit.client.namespace}{path}, resumed",
+        )
+
+    async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
+        for each in (await self._pages.overview(visit)).namespaces:
+            for limit in each.limits:
+                for gate, key, waiting in limit.gates:
+                    if gate.path == path and gate in limit.paused:
+                        return each.path, limit, gate, key, waiting
+        raise errors.NotFound(f"{path} is not paused")
+
+
+async def _free_key(visit: Visit) -> Proposal:
+    """Free the key of one task, so that a page that is out of date cannot hit the next one."""
+    path, task_id, client = visit.given("name"), visit.given("task"), visit.client
+    resource = paths.resource_at(path)
+    if resource is None or resource.part != "lock":
+        raise errors.InvalidRequest(f"{path} is not the lock of a singleton task", field="name")
+    holder = await client.lock(path).holder()
+    holder = holder if holder is not None and holder.owner.label == task_id else None
+    keys = reserved_keys(client, f"{path.removesuffix('lock')}queued")
+    reserved = [each async for each in keys if each.queued.task_id == task_id]
+    if holder is None and not reserved:
+        raise errors.NotFound(f"The task {task_id} does not have this key any more")
+
+    async def act(_choices: Mapping[str, str], reason: str) -> None:
+        if holder is not None:
+            with suppress(errors.NotHolder):  # it has just ended
+                await AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit)).break_(
+                    holder.token, reason, wait=True
+                )
+        for each in reserved:
+            if not await clear_reservation(client, each) and holder is None:
+                raise errors.NotFound(f"The task {task_id} does not have this key any more")
+
+    if holder is None:
+        consequences = (
+            f"The task {task_id} is queued, so further calls with its key are not sent. Afterwards they are.",
+            "Do this if its message is lost. If it is not, the task still runs, but never beside another one with its key.",
+        )
+        command = command_line("celery -A APP coord queue clear", resource.task, resource.key or "*")
+    else:
+        consequences = (
+            f"The task {task_id} is stopped, as its option on_lost says, and fails. The next task with this key starts when it has "
+            "stopped, or its lease has ended.",
+            'A task in the pools threads or solo, or with on_lost="ignore", is not killed. Unless it calls self.coord.check(), it '
+            "may then run beside the next one.",
+        )
+        command = f"{command_line('coord locks break', path)} --token {holder.token} --wait --reason REASON"
+    return Proposal(
+        f"Free the key of {gate_text(path, resource.namespace)}?",
+        consequences,
+        "Free the key" if holder is None else "Stop the task and free the key",
+        command,
+        visit.link("/locks/show", name=path),
+        act,
+        "ValueSet" if holder is None else "LockBreak",
+        f"{client.namespace}{path}, task {task_id}",
+    )
+
+
+async def _run_now(visit: Visit) -> Proposal:
+    path, name = visit.given("name"), visit.given("entry")
+    await find_entry(visit.client, path, name)
+
+    async def act(_choices: Mapping[str, str], _reason: str) -> None:
+        await run_now(visit.client, path, name)
+
+    return Proposal(
+        f"Run {name} now?",
+        (
+            "The leading beat publishes its task once more. Its next due time stays the same.",
+            "If a singleton task with the same key is queued or running, nothing is sent. Any other task may run beside an earlier "
+            "run that has not ended.",
+        ),
+        "Run it now",
+        command_line("celery -A APP coord beat run", name),
+        visit.link("/work/beat", name=path),
+        act,
+        "RunNow",
+        f"{visit.client.namespace}{path}, entry {name}",
+    )

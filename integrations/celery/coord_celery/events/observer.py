@@ -1,0 +1,116 @@
+"""`Observer`: adds the outcome of each message to its worker's batch (`reports/outcomes.py`), also without an events topic.
+
+A message counts for its kind of task, and for the periodic entry that has published it.  A step of a workflow also counts for the
+workflow's call: the first step that fails ends it, and otherwise the last step does.
+"""
+
+import contextlib
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from celery.exceptions import Ignore, Reject, Retry
+from celery.utils.saferepr import saferepr
+
+from coord_celery.events.details import Details
+from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
+from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.reports.activity import Activity
+from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
+from coord_celery.stamps import call_in
+from coord_celery.worker.membership import SECONDS_MAX
+
+_NO_DETAILS = Details()
+
+
+class Observer:
+    """The observer of one worker."""
+
+    def __init__(self, batch: Batch, activity: Activity, worker_id: str, *, has_texts: bool) -> None:
+        """`has_texts`: store the texts of exceptions, and not only their types.  They can have secrets, as events can."""
+        self._batch, self._activity, self.worker_id, self._has_texts = batch, activity, worker_id, has_texts
+
+    def observe(self, name: str, headers: Mapping[str, Any]) -> "Observation":
+        """A message of the task `name` has arrived."""
+        self._activity.has_received = True
+        return Observation(self, name, headers)
+
+    def describe(self, error: BaseException) -> str:
+        return text_of(saferepr(error) if self._has_texts else type(error).__name__)
+
+    def count(self, name: str, run: Run) -> None:
+        self._batch.add(kind_key(name), Runs.of_kind(run))
+
+    def add_to_entry(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
+        """Does nothing unless a beat has published the message with these headers."""
+        if entry := headers.get(ENTRY_HEADER):
+            due = 0.0
+            with contextlib.suppress(TypeError, ValueError, OverflowError, OSError):
+                due = min(max(0.0, datetime.fromisoformat(headers.get(DUE_HEADER, "")).timestamp()), SECONDS_MAX)
+            run = Run(run.outcome, run.at, run.task_id, run.detail, run.took, due, run.worker)
+            self._batch.add(entry_key(headers.get(SCHEDULE_HEADER) or "", entry), Runs.of_entry(run, text_of(name)))
+
+
+class Observation:
+    """The observer's view of one message.  Its request calls it (`adapter/request.py`), and only the first end counts."""
+
+    __slots__ = ("_has_ended", "_headers", "_name", "_observer", "_started")
+
+    def __init__(self, observer: Observer, name: str, headers: Mapping[str, Any]) -> None:
+        self._observer, self._name, self._headers = observer, name, headers
+        self._started, self._has_ended = 0.0, False
+
+    def started(self) -> None:
+        self._started = time.time()
+        if ENTRY_HEADER in self._headers and not self._has_ended:
+            self._add_to_entry(Outcome.STARTED, worker=self._observer.worker_id)
+
+    def revoked(self, *, expired: bool) -> None:
+        self._end(Outcome.EXPIRED if expired else Outcome.REVOKED)
+
+    def ended(self, error: BaseException | None, details: Details | None) -> None:
+        details = details or _NO_DETAILS
+        if error is None:
+            self._end(Outcome.SKIPPED if details.not_run else Outcome.SUCCEEDED, details.reason)
+        elif details.comes_again or (isinstance(error, Reject) and error.requeue):
+            self._end(Outcome.WAITING, details.reason)
+        elif isinstance(error, Retry):
+            self._end(Outcome.RETRIED, self._observer.describe(error.exc) if isinstance(error.exc, BaseException) else "")
+        elif not isinstance(error, Ignore):
+            self._end(Outcome.FAILED, self._observer.describe(error))
+        elif details.not_run:  # a copy, whose original does the work
+            self._has_ended = True
+        else:
+            self._end(Outcome.STARTED if self._name == WORKFLOW_TASK else Outcome.IGNORED)
+
+    def _end(self, outcome: Outcome, detail: str = "") -> None:
+        if self._has_ended:
+            return
+        self._has_ended = True
+        if outcome not in (Outcome.STARTED, Outcome.WAITING):
+            self._observer.count(self._name, self._run(outcome, detail))
+        # A periodic task that raises `Ignore`, or replaces itself, has done what it was called for.
+        self._add_to_entry(Outcome.SUCCEEDED if outcome is Outcome.IGNORED else outcome, detail)
+        if call := call_in(self._headers):
+            self._end_workflow(call, outcome, detail)
+
+    def _end_workflow(self, call: Mapping[str, Any], outcome: Outcome, detail: str) -> None:
+        now, call_id = round(time.time(), 3), text_of(call["id"])
+        if outcome in (*FAILURES, Outcome.REVOKED):
+            run = Run(Outcome.FAILED, now, call_id, text_of(f"{self._name}: {detail or outcome}"))
+        elif outcome in (Outcome.SUCCEEDED, Outcome.SKIPPED) and text_of(self._headers.get("id")) == call_id:
+            run = Run(Outcome.SUCCEEDED, now, call_id, took=round(max(0.0, now - call["started"]), 3))
+        else:
+            return
+        self._observer.count(WORKFLOW_TASK, run)
+        self._observer.add_to_entry(WORKFLOW_TASK, call, run)
+
+    def _add_to_entry(self, outcome: Outcome, detail: str = "", worker: str = "") -> None:
+        if ENTRY_HEADER in self._headers:
+            self._observer.add_to_entry(self._name, self._headers, self._run(outcome, detail, worker))
+
+    def _run(self, outcome: Outcome, detail: str, worker: str = "") -> Run:
+        now = time.time()
+        took = round(max(0.0, now - self._started), 3) if outcome is Outcome.SUCCEEDED and self._started else 0
+        return Run(outcome, round(now, 3), text_of(self._headers.get("id")), text_of(detail), took, worker=worker)

@@ -1,0 +1,150 @@
+"""The one rule for periodic tasks: an entry is *missed* if it has had no success since it was due, for whatever reason.
+
+A failure counts at once.  Otherwise the task gets `LATE_S` to start, and twice its usual time to end.
+"""
+
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from coord_celery.beat.due_times import DUPLICATE
+from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, plural, quoted
+from coord_celery.monitoring.schedules import Entry, Schedule
+from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, shard_path
+from coord_core.text import show_duration
+
+#: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
+FIRST_RUN_S = 3600.0
+
+_OUTCOME_TEXTS: Mapping[str, str] = {
+    Outcome.FAILED: "it has failed",
+    Outcome.EXPIRED: "it expired before a worker could start it",
+    Outcome.REVOKED: "it was revoked",
+    Outcome.SKIPPED: "it was skipped",
+    Outcome.RETRIED: "it waits for a retry",
+    Outcome.STARTED: "it still runs",
+    Outcome.WAITING: "it waits for a lock or a limit",
+}
+_LOST, _NOT_PUBLISHED, _NOT_STARTED = "its worker is gone", "the beat has not published it", "no worker has started it"
+_UNSENDABLE, _DUPLICATE = "the beat could not send it", "an earlier task still has its key"
+
+_ADVICE = {
+    _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
+    _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
+    _LOST: "Check what it has done before you run it again",
+    _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
+    _NOT_STARTED: "Its queue has no worker, or has a backlog, or its message is lost",
+    _UNSENDABLE: "The beat's log has the error",
+    _DUPLICATE: "If that task hangs, or its message is lost, free the key",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class EntryState:
+    entry: Entry
+    runs: Runs
+    #: The first due time after its last success; None if there is none, or that is not known.
+    due: float | None = None
+    #: Why it has had no success since, and the run that shows this.
+    cause: str = ""
+    run: Run | None = None
+    is_missed: bool = False
+
+
+def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
+    path, workers = schedule.path.removeprefix(snapshot.namespace), {each.info.id for each in snapshot.workers if each.info}
+    found, recorded_since = [], snapshot.recorded_since
+    for entry in schedule.entries:
+        key = entry_key(path, entry.name)
+        runs = snapshot.outcomes.get(entry_key("", entry.name), Runs()).merged(snapshot.outcomes.get(key, Runs()))
+        since = max(recorded_since, snapshot.outcomes_since.get(shard_path(key), 0))
+        is_gone = runs.other is not None and runs.other.worker not in ("", *workers) and not snapshot.has_more_workers
+        found.append(judge(entry, runs, since, is_worker_gone=is_gone))
+    return found
+
+
+def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bool = False) -> EntryState:
+    """`recorded_since`: from when on a success would be known."""
+    due = None if entry.inactive else _first_open_due_time(entry, runs, recorded_since)
+    if due is None:
+        return EntryState(entry, runs)
+    failure, other = (run if run is not None and run.due >= due - 1 else None for run in (runs.failure, runs.other))
+    interval = (entry.next or math.inf) - (entry.last or 0)
+    usual_s = LATE_S + (2 * runs.longest if runs.success else min(interval, FIRST_RUN_S))
+    if entry.is_overdue:
+        cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
+    elif failure is not None:
+        cause, run, allowed_s = _OUTCOME_TEXTS.get(failure.outcome, "it has failed"), failure, 0.0
+    elif other is not None and other.outcome == Outcome.STARTED and is_worker_gone:
+        cause, run, allowed_s = _LOST, other, 0.0
+    elif other is not None:
+        cause, run = _OUTCOME_TEXTS.get(other.outcome, "it has not ended"), other
+        allowed_s = 0.0 if other.outcome == Outcome.REVOKED else usual_s
+    elif entry.unsent:
+        cause, run, allowed_s = (_DUPLICATE, None, usual_s) if entry.unsent == DUPLICATE else (_UNSENDABLE, None, 0.0)
+    else:
+        cause, run, allowed_s = _NOT_STARTED, None, LATE_S
+    return EntryState(entry, runs, due, cause, run, not allowed_s or time.time() - due >= allowed_s)
+
+
+def _first_open_due_time(entry: Entry, runs: Runs, recorded_since: float) -> float | None:
+    success, failure = runs.success, runs.failure
+    met = max(entry.enabled_at, 0 if success is None else max(success.at, success.due))
+    if success and failure and failure.task_id == success.task_id and failure.at >= success.at:
+        met = max(entry.enabled_at, failure.due - 1)  # a workflow that ends with a group may fail after its call has returned
+    candidates = [run.due for run in (failure, runs.other) if run is not None and run.due > met]
+    if entry.last is not None and entry.last > (start := max(met, recorded_since)):
+        first = entry.due_after(start) or entry.last
+        if success is None and entry.next is not None:  # the entry may be newer than the records
+            first = max(first, entry.last - (entry.runs - 1) * max(0.0, entry.next - entry.last))
+        candidates.append(min(first, entry.last))
+    if entry.is_overdue and entry.next is not None:
+        candidates.append(entry.next)
+    return min(candidates, default=None)
+
+
+def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: Snapshot) -> Iterator[Problem]:
+    active, namespace = [state for state in states if not state.entry.inactive], snapshot.namespace
+    missed = sorted((state for state in active if state.is_missed), key=lambda state: state.due or 0)
+    unpublished = [state for state in missed if state.cause == _NOT_PUBLISHED]
+    late = f"{unpublished[0].entry.name} was due {ago(unpublished[0].entry.next or 0)} ago. " if unpublished else ""
+    if schedule.leader is None and active:
+        statement = f"No beat runs, so {plural(len(active), 'periodic task is', 'periodic tasks are')} not published"
+        to_do = f"{late}Start one: `celery -A APP beat -S coord`"
+        yield Problem("error", Kind.NO_BEAT, statement, to_do, namespace, "schedule", schedule.path)
+    elif unpublished:
+        statement = f"The beat does not publish {plural(len(unpublished), 'periodic task', 'periodic tasks')}"
+        yield Problem("error", Kind.NO_BEAT, statement, late + _ADVICE[_NOT_PUBLISHED], namespace, "schedule", schedule.path)
+    yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause != _NOT_PUBLISHED)
+    if active and not snapshot.reports:
+        to_do = "No worker has reported. Workers need `init_app(app)`, and the namespace of the beat"
+        statement = "It is not known whether the periodic tasks succeed"
+        yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, "schedule", schedule.path)
+
+
+def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:
+    entry, run = state.entry, state.run
+    facts = [f"It was due {ago(state.due or 0)} ago"]
+    if run is not None and run.outcome == Outcome.STARTED and state.runs.success and state.cause != _LOST:
+        facts[0] += f", and usually takes up to {show_duration(max(1.0, state.runs.longest))}"
+    if detail := run.detail if run is not None else entry.unsent if state.cause == _UNSENDABLE else "":
+        facts[0] += f": {quoted(detail)}"
+    holding = snapshot.holdings.get(run.task_id) if run is not None else None
+    if run is not None and holding is not None and holding.path.endswith("/lock"):
+        repair = Repair("free", holding.path, run.task_id)
+    else:
+        repair = Repair("run", schedule.path, entry.name)
+    # Another run is no help while one is under way, or would be dropped again.
+    is_pointless = state.cause == _DUPLICATE or (run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING))
+    return Problem(
+        "warning",
+        Kind.MISSED_RUN,
+        f"The periodic task {entry.name} has not succeeded: {state.cause}",
+        ". ".join([*facts, *filter(None, [_ADVICE.get(state.cause)])]),
+        snapshot.namespace,
+        "schedule",
+        schedule.path,
+        None if repair.action == "run" and is_pointless and state.cause != _LOST else repair,
+    )

@@ -1,0 +1,80 @@
+"""`Problem`: one reason why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
+
+import time
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import Literal
+
+from coord_core.text import show_duration
+
+Level = Literal["error", "warning", "notice"]
+LEVELS = ("error", "warning", "notice")
+
+#: Seconds after which a queued task, a handler, or a task that blocks other calls counts as late.
+LATE_S = 30.0
+#: A wait of this many seconds is a warning.
+LONG_S = 300.0
+
+START_A_WORKER = "Start one: `celery -A APP worker`"
+
+
+class Kind(StrEnum):
+    """What a problem is about.  Metrics and `why --json` have these names, so they do not change."""
+
+    BROKER = auto()
+    NO_WORKER = auto()
+    QUEUE_WITHOUT_WORKER = auto()
+    QUEUE_STALLED = auto()
+    BACKLOG = auto()
+    NO_BEAT = auto()
+    MISSED_RUN = auto()
+    FAILURES = auto()
+    RETRIES = auto()
+    LONG_TASK = auto()
+    BLOCKED_KEY = auto()
+    LOST_TASKS = auto()
+    WORKER_GONE = auto()
+    LIMIT_PAUSED = auto()
+    WAITING = auto()
+    REFUSED = auto()
+    HANDLERS = auto()
+    #: Something could not be checked.
+    UNKNOWN = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """An action of the console that may fix a problem."""
+
+    action: Literal["resume", "free", "run"]
+    #: The path of the limit, lock or schedule; and the id of the task that has the key, or the name of the entry.
+    path: str
+    subject: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    level: Level
+    kind: Kind
+    #: One short line; and the details with the advice.  Neither has its last full stop.
+    statement: str
+    to_do: str
+    namespace: str
+    #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task by its name,
+    #: and a lock, schedule or topic by its path.
+    about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
+    subject: str = ""
+    repair: Repair | None = None
+
+
+def plural(number: int, one: str, many: str) -> str:
+    return f"{number:,} {one if number == 1 else many}"
+
+
+def ago(when: float) -> str:
+    return show_duration(max(0.0, round(time.time() - when)))
+
+
+def quoted(text: str) -> str:
+    """Return a program's text, such as an exception, as code."""
+    return f"`{text[:160].replace('`', chr(39))}`"

@@ -1,0 +1,241 @@
+"""The report of an app: the lengths of its queues, and the limits that its tasks declare.
+
+The lengths are the same for all workers.  So only the worker that has the dispatcher (`waiting/task_dispatcher.py`) measures them,
+over a broker connection of its own.  It also measures queues that no worker consumes.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any
+
+import msgspec
+from celery import Celery
+from kombu.exceptions import ChannelError
+
+from coord_celery.definition.limit import limits_of
+from coord_celery.paths import app_path, task_prefixes
+from coord_celery.reports.outcomes import text_of
+from coord_celery.worker.membership import MORE_QUEUES, Seconds, WorkerInfo
+from coord_core import Client, errors
+
+logger = logging.getLogger("coord.celery")
+
+#: How often the queues are measured, how often an unchanged report is stored again, and how long the broker may take, in seconds.
+MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 60.0, 5.0
+#: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
+QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
+QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
+
+#: The options with which each kind of broker gives up after `TIMEOUT_S`.  Others may create a queue that they are asked about.
+_TIMEOUT_OPTIONS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
+
+
+class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    name: str
+    #: The messages that no worker has taken, and the consumers that the broker counts.  Only RabbitMQ counts them.
+    messages: int = 0
+    consumers: int = 0
+    #: While it has messages: since when, and when it last got shorter.
+    filled_at: Seconds = 0
+    moved_at: Seconds = 0
+    #: When its last worker has gone.  0: it has a worker.  None: it has never had one.
+    left_at: Seconds | None = None
+
+
+class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    #: The name of a `Limit`, or of the task that has this limit in its options.
+    name: str
+    #: The path of its lock or semaphore.  Those of its keys are below it.
+    path: str
+    #: Whether it is a `Limit`.  Only these can be paused.
+    is_shared: bool = False
+    #: How many tasks run at a time.  0: any number, or a function decides.
+    limit: int = 0
+    rate: str = ""
+    has_keys: bool = False
+    #: The `keep_s` of a pause.
+    fill_s: Seconds = 0
+    #: The first `_TASKS_MAX` tasks that have it.
+    tasks: tuple[str, ...] = ()
+
+
+class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    #: Since when the app's workers report.
+    since: Seconds
+    #: When the queues were last measured.
+    at: Seconds = 0
+    #: The type of the error, if the broker has not answered then.  `queues` is from the last measurement that worked.
+    broker_error: str = ""
+    queues: tuple[QueueReport, ...] = ()
+    #: Whether there are more than `QUEUES_MAX` queues.
+    is_cut: bool = False
+    limits: tuple[LimitReport, ...] = ()
+
+    @classmethod
+    def decode(cls, content: bytes) -> "AppReport | None":
+        try:
+            return msgspec.json.decode(content, type=cls)
+        except (msgspec.MsgspecError, UnicodeError):
+            return None
+
+
+def report_path(app_name: str | None) -> str:
+    return app_path(app_name, "report")
+
+
+class QueueMeter:
+    """Measures the queues of an app.  It connects at the first use, and again after an error."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._connection: Any = None
+        #: RabbitMQ logs an error for each question about a queue that it lacks.  So that is not asked again before this time.
+        self._missing_until = dict[str, float]()
+
+    def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
+        """Return the report that follows `former`.  `workers`: those of the app."""
+        now = round(time.time(), 1)
+        known = {queue.name: queue for queue in former.queues} if former else {}
+        consumed = {name for worker in workers if not worker.is_stopping for name in worker.queues} - {MORE_QUEUES}
+        report = AppReport(former.since if former else now, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        try:
+            names = list(dict.fromkeys([*sorted(consumed), *known, *self._connect()]))
+            lengths = {name: self._ask(name) for name in names[:QUEUES_MAX]}
+        except Exception as error:  # noqa: BLE001 - each transport has its own
+            self.close()
+            logger.debug("the lengths of the queues are not known: %r", error)
+            # Only the type: the text may have the broker's password.
+            kind = type(error.__cause__ or error).__name__
+            return msgspec.structs.replace(report, broker_error=kind, queues=tuple(known.values()))
+        queues = (_following(known.get(name, QueueReport(name)), *lengths[name], name in consumed, now) for name in lengths)
+        kept = (
+            queue
+            for queue in queues
+            if queue.messages or queue.left_at == 0 or (queue.left_at and queue.left_at > now - QUEUE_KEPT_S)
+        )
+        return msgspec.structs.replace(report, queues=tuple(sorted(kept, key=lambda q: q.name)), is_cut=len(names) > QUEUES_MAX)
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(Exception):
+                connection.collect()  # an orderly end would wait for a broker that hangs
+
+    def _connect(self) -> Collection[str]:
+        """Return the names of the queues that the app's settings and tasks have, if the broker can be asked about them."""
+        if self._connection is None:
+            self._connection = self._app.connection_for_read(connect_timeout=TIMEOUT_S)
+            self._connection.transport_options = self._connection.transport_options | dict.fromkeys(self._options, TIMEOUT_S)
+            self._connection.ensure_connection(max_retries=1, interval_start=0.2)
+        return sorted(set(_declared_queues(self._app))) if self._options else ()
+
+    @property
+    def _driver(self) -> str:
+        return str(getattr(self._connection.get_transport_cls(), "driver_type", ""))
+
+    @property
+    def _options(self) -> Sequence[str]:
+        return _TIMEOUT_OPTIONS.get(self._driver, ())
+
+    def _ask(self, name: str) -> tuple[int, int]:
+        """Return the numbers of messages and consumers."""
+        if time.monotonic() < self._missing_until.get(name, 0):
+            return 0, 0
+        try:
+            _, messages, consumers = self._connection.default_channel.queue_declare(name, passive=True)
+        except ChannelError as error:  # Redis lacks each queue that is empty
+            if "NOT_FOUND" not in str(error):
+                raise
+            if self._driver == "amqp":
+                self._missing_until[name] = time.monotonic() + REFRESH_S
+            return 0, 0
+        return int(messages), int(consumers)
+
+
+def _following(former: QueueReport, messages: int, consumers: int, has_worker: bool, now: float) -> QueueReport:
+    filled_at = (former.filled_at or now) if messages else 0
+    moved_at = (now if messages < former.messages else former.moved_at or now) if messages else 0
+    left_at = 0 if has_worker or consumers else now if former.left_at == 0 else former.left_at
+    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at)
+
+
+def _declared_queues(app: Celery) -> Iterator[str]:
+    """Yield the queues in the app's settings and tasks.  Those that only a call or a routing function names are not known."""
+    routes = app.conf.task_routes or ()
+    tables = [dict([each]) if isinstance(each, tuple) and len(each) == 2 else each for each in _flattened(routes)]
+    options = [route for table in tables if isinstance(table, Mapping) for route in table.values()]
+    options += [entry.get("options") for entry in app.conf.beat_schedule.values()]
+    queues = [each.get("queue") if isinstance(each, Mapping) else each for each in options]
+    queues += [*list(app.amqp.queues.values()), *(getattr(task, "queue", None) for task in list(app.tasks.values()))]
+    for queue in queues:
+        name = getattr(queue, "name", queue)
+        if name and isinstance(name, str) and not getattr(queue, "auto_delete", False):
+            yield name
+
+
+def _flattened(routes: Any) -> Iterator[Any]:
+    """Yield the routers of `task_routes`.  A list among them has pairs of a pattern and a route."""
+    for router in routes if isinstance(routes, list | tuple) else [routes]:
+        yield from map(tuple, router) if isinstance(router, list | tuple) else [router]
+
+
+def _limits_of(app: Celery) -> Iterator[LimitReport]:
+    guarded = {text_of(name): task.coord_options for name, task in sorted(app.tasks.items()) if hasattr(task, "coord_options")}
+    for path, limit in sorted(limits_of(app).items()):
+        numbers = int(limit.limit or 0), str(limit.rate_limit or "")
+        tasks = tuple(name for name, options in guarded.items() if any(each._root == path for each in options.limits))
+        yield LimitReport(path[1:], path, True, *numbers, limit.key is not None, limit._fill_s, tasks[:_TASKS_MAX])
+    for name, options in guarded.items():
+        size, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
+        if size is not None or rate:
+            path, has_keys = task_prefixes(name)[1].removesuffix("/"), options.key is not None or options._key_names != ()
+            yield LimitReport(name, path, False, size if isinstance(size, int) else 0, str(rate or ""), has_keys, tasks=(name,))
+
+
+def _measure(meter: QueueMeter, app: Celery, client: Client) -> tuple[AppReport | None, AppReport]:
+    """Return the stored report, and the one that follows it."""
+    members = client.group(app_path(app.main, "workers")).members()
+    stored = client.value(report_path(app.main)).get()
+    former = None if stored is None else AppReport.decode(stored.value)
+    return former, meter.measure(former, list(filter(None, (WorkerInfo.decode(member.metadata) for member in members))))
+
+
+def measure_once(app: Celery, client: Client) -> AppReport:
+    """Return a new report without storing it.  If only this machine cannot reach the broker, return that of the workers."""
+    with closing(QueueMeter(app)) as meter:
+        former, report = _measure(meter, app, client)
+    is_former_better = report.broker_error and former and not former.broker_error and former.at > report.at - 2 * REFRESH_S
+    return former if former and is_former_better else report
+
+
+class QueueWatch:
+    """A thread that stores the app's report while the dispatcher is active: `with QueueWatch(app, client): ...`."""
+
+    def __init__(self, app: Celery, client: Client) -> None:
+        self._app, self._client, self._meter = app, client, QueueMeter(app)
+        self._stopping = threading.Event()
+
+    def __enter__(self) -> "QueueWatch":
+        threading.Thread(target=self._run, name="coord-queues", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()
+
+    def check(self) -> None:
+        """Measure the queues, and store the report if it has changed.  Raises the errors of the cluster."""
+        former, report = _measure(self._meter, self._app, self._client)
+        if former is None or not 0 <= report.at - former.at < REFRESH_S or msgspec.structs.replace(report, at=former.at) != former:
+            self._client.value(report_path(self._app.main)).set(msgspec.json.encode(report), APP_KEPT_S)
+
+    def _run(self) -> None:
+        with closing(self._meter):
+            while not self._stopping.is_set():
+                try:
+                    self.check()
+                except errors.CoordError as error:
+                    logger.debug("the lengths of the queues are stored later: %s", error)
+                self._stopping.wait(MEASURE_S)

@@ -1,0 +1,50 @@
+"""An app for real workers and a real beat, whose broker a test can stop.  The environment has its directory and its cluster."""
+
+import os
+import time
+from pathlib import Path
+
+from celery import Celery
+from coord_celery import Limit, init_app, limited_task, singleton_task, singleton_workflow
+from coord_celery.reports import activity, queues, reporter
+
+
+def make_app(directory, url):
+    """Tasks fail while the directory has a file with their name.  The app records no events."""
+    app = init_app(Celery("shop", broker=f"redis+socket://{directory}/redis.sock", set_as_current=False))
+    app.conf.update(coord_url=url, worker_prefetch_multiplier=1)
+
+    def work(name):
+        with open(Path(directory, "runs"), "a") as log:
+            log.write(f"{name}\n")
+        if Path(directory, name).exists():
+            raise OSError(f"{name} is broken")
+
+    @singleton_task(app, name="billing", shared=False)
+    def billing():
+        work("billing")
+
+    @limited_task(app, name="export", shared=False, limits=[Limit("crm", limit=2)])
+    def export():
+        work("export")
+
+    @app.task(name="send", shared=False, queue="mail")
+    def send():
+        work("send")
+
+    @singleton_task(app, name="hang", shared=False)
+    def hang():
+        work("hang")
+        time.sleep(3_600)
+
+    flow = singleton_workflow(export.si() | billing.si(), "flow")
+    app.conf.beat_schedule = {
+        "nightly": {"task": "billing", "schedule": 86_400},
+        "flow": {"task": flow.task, "kwargs": flow.kwargs, "schedule": 86_400},
+    }
+    return app
+
+
+if "INCIDENTS_URL" in os.environ:
+    activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, reporter.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
+    app = make_app(os.environ["INCIDENTS_DIRECTORY"], os.environ["INCIDENTS_URL"])

@@ -1,0 +1,190 @@
+"""Incidents with real workers, a real beat and a real Redis: the console names them, and its repairs end them."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import urllib.request
+from contextlib import suppress
+from html import unescape
+from pathlib import Path
+
+import pytest
+
+from tests.coord_celery.command_line import invoke
+from tests.coord_celery.conftest import url_of_new_namespace
+from tests.coord_celery.monitoring.incidents import make_app
+from tests.coord_celery.processes import with_our_path
+from tests.support.dev_cluster import COORD
+from tests.support.waiting import until
+
+ALERTS = Path(__file__).parents[3] / "docs" / "alerts.yml"
+FINE = "No problem found"
+
+
+class Site:
+    def __init__(self, directory, url, console):
+        self.directory, self.url, self.console, self._processes = directory, url, console, []
+        self.app = make_app(directory, url)
+        self.start_redis()
+
+    def start(self, *command, **options):
+        environment = with_our_path(INCIDENTS_DIRECTORY=str(self.directory), INCIDENTS_URL=self.url, TMPDIR=str(self.directory))
+        with open(self.directory / f"{len(self._processes)}.log", "w") as log:
+            options = {"stdout": log, "stderr": log, "env": environment, "start_new_session": True} | options
+            self._processes.append(subprocess.Popen(command, **options))
+        return self._processes[-1]
+
+    def start_redis(self):
+        path = self.directory / "redis.sock"
+        self.redis = self.start("redis-server", "--port", "0", "--unixsocket", str(path), "--save", "")
+        until(path.exists, "Redis listens")
+
+    def celery(self, *words):
+        return self.start(sys.executable, "-m", "celery", "-A", "tests.coord_celery.monitoring.incidents", *words)
+
+    def worker(self, name, *options):
+        return self.celery("worker", "-n", name, "--without-mingle", "--without-gossip", "--without-heartbeat", "-c", "2", *options)
+
+    def runs(self, name):
+        log = self.directory / "runs"
+        return log.read_text().split().count(name) if log.exists() else 0
+
+    def wait_for(self, text):
+        seen = []
+        try:
+            until(lambda: seen.append(self.console.headline()) or text in seen[-1][1], f"the headline has {text!r}", poll_s=0.3)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {seen[-1]}") from error
+
+    def press(self, text, page="/", **form):
+        """Follow the first link with this text, and confirm its action."""
+        pattern = rf'href="([^"]+)">{text}…'
+        link = unescape(until(lambda: re.search(pattern, self.console.get(page).html), f"{page} offers {text}", poll_s=0.3)[1])
+        assert self.console.get(link).status == 200
+        answer = self.console.post(link, reason=f"test {text}", **form)
+        assert answer.status == 303, answer.text
+        assert f"test {text}" in self.console.get("/events").text
+
+    def close(self):
+        for process in reversed(self._processes):
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
+        self.app.coord_link.close()
+        self.app.close()
+
+
+@pytest.fixture
+def site(tmp_path, cluster, consoles):
+    url = url_of_new_namespace(cluster)
+    site = Site(tmp_path, url, consoles(url))
+    yield site
+    site.close()
+
+
+@pytest.mark.more
+def test_console_names_each_incident_without_events_and_repairs_end_it(site):
+    site.worker("web@h1", "-Q", "celery,mail")
+    site.celery("beat", "-S", "coord")
+    site.wait_for(FINE)
+    tasks, control = site.app.tasks, site.app.control
+
+    until(lambda: control.cancel_consumer("mail", reply=True, limit=1, timeout=5), "the worker answers")
+    site.wait_for("The queue mail has no worker")
+    for _ in range(9):
+        tasks["send"].delay()
+    until(lambda: "The queue mail has no worker: " in invoke(site.app, "why")[1] or site.runs("send") == 9, "why names the queue")
+    control.add_consumer("mail")
+    site.wait_for(FINE)
+
+    site.press("Pause", duration="1h")
+    tasks["export"].delay()
+    site.wait_for("more: 1 task waits")
+    assert (site.runs("export"), site.console.metrics()["limit_paused", "crm"]) == (0, 1)
+    site.press("Resume")
+    until(lambda: site.runs("export") == 1, "the task runs")
+
+    for entry, broken in (("nightly", "billing"), ("flow", "export")):
+        (site.directory / broken).touch()
+        until(lambda: entry in site.console.get("/work/beat").text, "the beat has read its schedule")  # noqa: B023
+        assert invoke(site.app, "beat", "run", entry) == (0, "done\n")
+        site.wait_for(f"The periodic task {entry} has not succeeded: it has failed")
+        (site.directory / broken).unlink()
+        site.press("Run now")
+        site.wait_for(FINE)
+    assert (site.runs("billing"), site.runs("export")) == (3, 3)
+
+    hanging = tasks["hang"].delay()
+    until(lambda: site.runs("hang") == 1, "the task hangs")
+    site.press("Free the key", f"/work/task?id={hanging.id}")
+    until(lambda: tasks["hang"].delay() and site.runs("hang") == 2, "the next task with this key runs", poll_s=0.2)
+    assert site.console.post(f"/work/free?name=/celery/singleton/hang/*/lock&task={hanging.id}", reason="again").status == 404
+
+    site.redis.terminate()
+    site.wait_for("The broker of shop does not answer")
+    assert invoke(site.app, "why")[0] == 1
+
+
+@pytest.mark.slow
+def test_worker_that_shuts_down_stores_its_last_outcomes(site):
+    worker = site.worker("web@h1", "-P", "solo")
+    site.app.tasks["billing"].delay()
+    until(lambda: site.runs("billing"), "the task runs")
+    worker.terminate()
+    worker.wait()
+    assert site.console.metrics()["runs_total", "succeeded", "billing"] == 1
+    site.wait_for("No worker of shop runs")
+
+
+@pytest.mark.slow
+def test_alerts_fire_in_their_incidents_and_end_after_the_repairs(site):
+    """The rules are those of the manual, with seconds in place of minutes and hours."""
+    if shutil.which("prometheus") is None:
+        pytest.fail("this test needs Prometheus: run `make deps-more`, or install the Debian package prometheus")
+    site.worker("web@h1")
+    site.celery("beat", "-S", "coord")
+    console = site.start(*COORD, "--url", site.url, "console", "--listen", "127.0.0.1:0", stdout=subprocess.PIPE, text=True)
+    target = console.stdout.readline().split()[-1].split("/")[2]
+    (site.directory / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", ALERTS.read_text()).replace("> 3600", "> 3"))
+    scrape = {"job_name": "coord-tasks", "scrape_interval": "2s", "static_configs": [{"targets": [target]}]}
+    settings = {"global": {"evaluation_interval": "1s"}, "rule_files": ["alerts.yml"], "scrape_configs": [scrape]}
+    (site.directory / "prometheus.yml").write_text(json.dumps(settings))
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    site.start(
+        "prometheus",
+        "--config.file=prometheus.yml",
+        f"--web.listen-address={address}",
+        "--storage.tsdb.path=data",
+        cwd=site.directory,
+    )
+
+    def firing():
+        with (
+            suppress(OSError),
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/api/v1/alerts") as answer,
+        ):
+            alerts = json.load(answer)["data"]["alerts"]
+            return {each["labels"]["alertname"] for each in alerts if each["state"] == "firing"} - {"CoordNodeDown"}
+        return None
+
+    site.wait_for(FINE)
+    site.press("Pause", duration="1h")
+    site.app.tasks["export"].delay()
+    site.app.tasks["send"].delay()
+    (site.directory / "billing").touch()
+    until(lambda: invoke(site.app, "beat", "run", "nightly")[0] == 0, "the beat leads")
+    all_four = {"CoordTaskWaitsLong", "CoordPeriodicTaskMissed", "CoordQueueWithoutWorker", "CoordLimitPaused"}
+    until(lambda: firing() == all_four, "all four alerts fire", poll_s=0.5)
+
+    (site.directory / "billing").unlink()
+    site.worker("mail@h2", "-Q", "mail")
+    site.press("Resume")
+    site.press("Run now")
+    site.wait_for(FINE)
+    until(lambda: firing() == set(), "all alerts end", poll_s=0.5)

@@ -1,0 +1,86 @@
+"""One worker measures the queues of its app, at a real broker."""
+
+import time
+import uuid
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from coord_celery import Limit, limited_task
+from coord_celery.reports.queues import AppReport, QueueMeter, QueueWatch, report_path
+from coord_celery.worker.membership import WorkerInfo
+
+from tests.coord_celery.conftest import on_both_brokers
+
+
+def work(team): ...
+
+
+@pytest.fixture
+def names():
+    return [uuid.uuid4().hex for _ in range(5)]
+
+
+@pytest.fixture
+def shop_app(broker_url, names):
+    with Celery("shop", broker=broker_url, set_as_current=False) as app:
+        app.conf.update(task_default_queue=names[0], broker_transport_options={"confirm_publish": True})
+        yield app
+
+
+@on_both_brokers
+@pytest.mark.parametrize("routes", [lambda name: {"routed": {"queue": name}}, lambda name: ([("rout*", {"queue": name})], print)])
+def test_queues_that_the_app_declares_are_measured_without_a_worker(shop_app, names, routes):
+    default, of_task, of_route, of_entry, unused = names
+    for number, name in enumerate(names[:4]):
+        with Celery(broker=shop_app.conf.broker_url, set_as_current=False) as publisher:
+            publisher.conf.broker_transport_options = shop_app.conf.broker_transport_options
+            for _ in range(number):
+                publisher.send_task("any", queue=name)
+    shop_app.conf.update(task_routes=routes(of_route), beat_schedule={"e": {"task": "t", "options": {"queue": of_entry}}})
+    shop_app.task(name="own", queue=of_task, shared=False)(work)
+    shop_app.task(name="never called", queue=unused, shared=False)(work)
+    with closing(QueueMeter(shop_app)) as meter:
+        report = meter.measure(None, [WorkerInfo("id", "name", queues=(default,))])
+    lengths = {queue.name: (queue.messages, queue.left_at) for queue in report.queues}
+    assert (report.broker_error, lengths) == ("", {default: (0, 0), of_task: (1, None), of_route: (2, None), of_entry: (3, None)})
+
+
+def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names, monkeypatch):
+    worker, now = WorkerInfo("id", "name", queues=(names[1],)), [1_000]
+    monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: now[0], monotonic=time.monotonic))
+    with closing(QueueMeter(shop_app)) as meter, shop_app.connection_for_write() as connection:
+        report, seen = None, []
+        for change, workers in (("put", [worker]), ("put", [worker]), ("get", []), ("get", [])):
+            now[0] += 10
+            if change == "put":
+                connection.default_channel.client.lpush(names[1], "message")
+            else:
+                connection.default_channel.client.rpop(names[1])
+            report = meter.measure(report, workers)
+            seen += [(queue.messages, queue.filled_at, queue.moved_at, queue.left_at) for queue in report.queues]
+        assert seen == [(1, 1_010, 1_010, 0), (2, 1_010, 1_010, 0), (1, 1_010, 1_030, 1_030), (0, 0, 0, 1_030)]
+        now[0] += 86_400
+        assert meter.measure(report, []) == AppReport(1_010, now[0])
+
+
+def test_error_of_the_broker_is_reported_without_its_text(tmp_path):
+    with (
+        Celery(broker=f"redis+socket://:secret@{tmp_path}/none.sock", set_as_current=False) as app,
+        closing(QueueMeter(app)) as meter,
+    ):
+        assert meter.measure(None, []).broker_error == "ConnectionError"
+
+
+def test_unchanged_report_is_not_written_again_and_has_the_declared_limits(app, monkeypatch):
+    limited_task(app, name="push", shared=False, limit=3, limits=[Limit("crm", limit=5, key="{team}")])(work)
+    client = app.coord_link.client()
+    watch, value = QueueWatch(app, client), client.value(report_path(app.main))
+    monkeypatch.setattr("coord_celery.reports.queues.REFRESH_S", 3_600)
+    watch.check()
+    first = value.get()
+    watch.check()
+    assert value.get() == first
+    limits = [(each.name, each.path, each.limit, each.tasks) for each in AppReport.decode(first.value).limits]
+    assert limits == [("crm", "/crm", 5, ("push",)), ("push", "/celery/limited/push", 3, ("push",))]
