@@ -93,7 +93,7 @@ def take_picture(address: str) -> None:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=QUIET)
         page = browser.new_page(viewport={"width": 1200, "height": 900})
         page.goto(address)
-        page.wait_for_selector("text=has not succeeded")
+        page.wait_for_selector("text=billing has failed")
         page.screenshot(path=PICTURE)
 
 

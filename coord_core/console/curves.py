@@ -150,7 +150,7 @@ def curve_of(
         before_ms = -math.inf if value is None else time_ms
     line, area = list[str](), list[str]()
     for (x, y), *others in runs:
-        steps = "".join(f"L{x:.1f},{y:.1f}" for x, y in others) or "h1"  # an SVG path with a single point would be invisible
+        steps = "".join(f"L{x:.1f},{y:.1f}" for x, y in others) or "h6"  # a single point would be invisible
         line.append(f"M{x:.1f},{y:.1f}{steps}")
         area.append(f"M{x:.1f},{HEIGHT}V{y:.1f}{steps}V{HEIGHT}H{x:.1f}Z")
     return Curve(title, shown(points[-1][1]), unit, shown(highest), "".join(line), "".join(area), since)

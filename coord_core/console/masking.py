@@ -30,6 +30,8 @@ class Mask:
 
 def _end_of_value(text: str, start: int) -> int:
     """If the value is no JSON, because it is cut or quoted once more, all that follows may belong to it."""
+    if text.startswith(MASKED, start):  # a text can be masked twice
+        return start + len(MASKED)
     try:
         return _decode(text, start)[1]
     except (ValueError, RecursionError):

@@ -119,4 +119,4 @@ def test_largest_possible_node_status_fits_into_one_frame():
 
 def test_missing_values_are_gaps_and_single_points_are_visible():
     line = curve_of("Duration", "", [(0, 1), (1, 2), (2, None), (3, 2), (4, None), (5, 1), (6, 1)]).line
-    assert line == "M0.0,50.0L100.0,0.0M300.0,0.0h1M500.0,50.0L600.0,50.0"
+    assert line == "M0.0,50.0L100.0,0.0M300.0,0.0h6M500.0,50.0L600.0,50.0"

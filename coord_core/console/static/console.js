@@ -13,8 +13,8 @@ let timer = 0;
 // --- times: the server writes UTC, and visitors read their own time, with its zone -------------------------------------------------
 
 const exact = new Intl.DateTimeFormat(undefined, {dateStyle: "full", timeStyle: "long"});
-const today = new Intl.DateTimeFormat(undefined, {hour: "2-digit", minute: "2-digit", second: "2-digit", timeZoneName: "short"});
-const otherDay = new Intl.DateTimeFormat(undefined, {month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", timeZoneName: "short"});
+const today = new Intl.DateTimeFormat(undefined, {hour: "numeric", minute: "2-digit", second: "2-digit", timeZoneName: "short"});
+const otherDay = new Intl.DateTimeFormat(undefined, {month: "short", day: "numeric", hour: "numeric", minute: "2-digit", timeZoneName: "short"});
 
 function localize(root) {
   for (const each of root.querySelectorAll("time[datetime]")) {

@@ -208,11 +208,15 @@ def is_spare(piece_id: str) -> bool:
     return piece_id.endswith(_SPARE_SUFFIX)
 
 
+def is_uuid(text: str) -> bool:
+    return _UUID.fullmatch(text) is not None
+
+
 def task_id_of(piece_id: str, known: Container[str] = ()) -> str:
     """Return the more likely one of `task_ids_of`: "job.2" is a retry of "job" only if that id is known, or is a UUID."""
     candidates = sorted(task_ids_of(piece_id.removesuffix(_SPARE_SUFFIX)), key=len)
     short, long = candidates[0], candidates[-1]
-    return short if long not in known and (short in known or _UUID.fullmatch(short)) else long
+    return short if long not in known and (short in known or is_uuid(short)) else long
 
 
 def task_ids_of(piece_id: str) -> set[str]:

@@ -113,7 +113,7 @@ def test_console_names_each_incident_without_events_and_repairs_end_it(site):
         (site.directory / broken).touch()
         until(lambda: entry in site.console.get("/work/beat").text, "the beat has read its schedule")  # noqa: B023
         assert invoke(site.app, "beat", "run", entry) == (0, "done\n")
-        site.wait_for(f"The periodic task {entry} has not succeeded: it has failed")
+        site.wait_for(f"The periodic task {entry} has failed")
         (site.directory / broken).unlink()
         site.press("Run now")
         site.wait_for(FINE)

@@ -23,7 +23,7 @@ values = st.recursive(
 @given(values, st.integers(0, 80))
 def test_value_is_masked_whatever_it_contains_and_however_it_is_cut_or_quoted(value, length):
     key, mask = f'user="anna",iban={json.dumps([value, SECRET], ensure_ascii=False)},full=true', Mask(["iban"])
-    assert mask(key) == 'user="anna",iban=***,full=true'
+    assert mask(key) == mask(mask(key)) == 'user="anna",iban=***,full=true'
     for text in (lock_path("pay", key), json.dumps({"key": key}), repr(key), key[:-length]):
         assert SECRET[:6] not in mask(text)
 

@@ -64,7 +64,8 @@ def test_entry_without_a_success_since_it_was_due_is_reported(stage, console, ou
     due = stage.was_due(8 * 3_600, **progress)
     stage.outcomes("succeeded", entry="nightly", ago=32 * 3_600 - 60, due=due - 86_400, took=60)
     stage.outcomes(*outcomes, entry="nightly", ago=8 * 3_600 - 1, due=due, **more)
-    assert console.headline() == ("warning", f"The periodic task nightly has not succeeded: {cause}")
+    what = "has failed" if "failed" in outcomes else f"has not succeeded: {cause}"
+    assert console.headline() == ("warning", f"The periodic task nightly {what}")
     assert cause in console.get("/work/beat").text
     assert console.metrics()["periodic_missed_seconds", "nightly", "shop"] >= 8 * 3_600 - 1
     stage.outcomes("succeeded", entry="nightly", ago=0, due=time.time() - 1)

@@ -107,7 +107,7 @@ class Overview:
         parts = [
             plural(sum(len(app.workers) for app in apps), "worker", "workers"),
             plural(sum(queue.report is not None for app in apps for queue in app.queues), "queue", "queues"),
-            plural(len(self.summaries), "kind of task", "kinds of tasks"),
+            plural(len(self.by_name.keys() | self.runs.keys()), "kind of task", "kinds of tasks"),
             plural(sum(not state.entry.inactive for state in entries), "periodic task", "periodic tasks"),
         ]
         return f"{', '.join(parts[:-1])} and {parts[-1]}"

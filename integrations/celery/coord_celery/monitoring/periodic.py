@@ -18,8 +18,9 @@ from coord_core.text import show_duration
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
 
+_FAILED = "it has failed"
 _OUTCOME_TEXTS: Mapping[str, str] = {
-    Outcome.FAILED: "it has failed",
+    Outcome.FAILED: _FAILED,
     Outcome.EXPIRED: "it expired before a worker could start it",
     Outcome.REVOKED: "it was revoked",
     Outcome.SKIPPED: "it was skipped",
@@ -76,7 +77,7 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
     if entry.is_overdue:
         cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
     elif failure is not None:
-        cause, run, allowed_s = _OUTCOME_TEXTS.get(failure.outcome, "it has failed"), failure, 0.0
+        cause, run, allowed_s = _OUTCOME_TEXTS.get(failure.outcome, _FAILED), failure, 0.0
     elif other is not None and other.outcome == Outcome.STARTED and is_worker_gone:
         cause, run, allowed_s = _LOST, other, 0.0
     elif other is not None:
@@ -141,7 +142,7 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
     return Problem(
         "warning",
         Kind.MISSED_RUN,
-        f"The periodic task {entry.name} has not succeeded: {state.cause}",
+        f"The periodic task {entry.name} {'has failed' if state.cause == _FAILED else f'has not succeeded: {state.cause}'}",
         ". ".join([*facts, *filter(None, [_ADVICE.get(state.cause)])]),
         snapshot.namespace,
         "schedule",

@@ -26,7 +26,7 @@ from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
-from coord_celery.paths import WORKFLOW_TASK, limit_of_rate, resource_at
+from coord_celery.paths import WORKFLOW_TASK, is_uuid, limit_of_rate, resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Runs
 from coord_core.text import command_line, show_duration
@@ -265,7 +265,8 @@ def _explain_wait(gate: Gate, name: str) -> tuple[str, str, bool]:
     if gate.taken < gate.limit:
         to_do = f"{gate.taken:,} of {gate.limit:,} are taken. It starts when running tasks have ended"
         return f"The limit of {name} has too little room for the cost of the next task", to_do, False
-    held = f"{gate.holder or 'A program'} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
+    holder = "A task" if resource_at(gate.path) or is_uuid(gate.holder) else gate.holder or "A program"
+    held = f"{holder} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
     if gate.limit <= 1 and not gate.path.endswith("/permits"):
         return f"The lock of {name} is held", f"{held}If its holder hangs, break the lock", False
     return (
