@@ -48,8 +48,8 @@ T = TypeVar("T")
 STATUS_TIMEOUT_S = 1.0
 #: Pages show a cached health state up to this age, so that they do not wait for a node that hangs.
 HEALTH_USABLE_S = 4.0
-#: How long the menu is cached, and how long the first page of a visitor waits for it.
-MENU_FRESH_S, FRAME_TIMEOUT_S = 5.0, 1.5
+#: How long the menu is cached.
+MENU_FRESH_S = 5.0
 #: Marks a field of an address whose value is encrypted.
 _ENCRYPTED = "~encrypted~"
 #: Maximum number of rendered pages that are cached for a second.
@@ -118,6 +118,7 @@ class Visit:
         self._answers: Answers = request.app.state.answers
         self._cipher: CookieCipher = request.app.state.cipher
         self._token, self._wait_s = token, wait_s
+        self._frame_wait_s = 0.0
         #: These two are set by `read_frame`.
         self.menu, self.mask = Menu(), Mask()
         self.is_logged_in = bool(token)
@@ -147,14 +148,19 @@ class Visit:
         """As `ask`, for what every page needs.  An outage delays the page only briefly; None if nothing is known."""
         with suppress(CoordError):
             return (
-                await self._answers.get((self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=FRAME_TIMEOUT_S)
+                await self._answers.get(
+                    (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=self._frame_wait_s
+                )
             )[0]
         return None
 
     async def read_frame(self) -> None:
         """Read what the menu has, and what to mask.  Without the role `read`, the cluster would log a refusal."""
         with suppress(CoordError):
-            if (await self.health()).rights.may(Role.READ):
+            health = await self.health()
+            # While the cluster works, wait as long as for the page's own data: that must not be shown without its mask.
+            self._frame_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works else 0.0
+            if health.rights.may(Role.READ):
                 frame, unused = await asyncio.gather(
                     self.plugins.frame(self),
                     self.ask_for_frame("unused", lambda client: find_unused(client, self.plugins), MENU_FRESH_S),

@@ -45,7 +45,7 @@ class Stage:
         for number, outcome in enumerate(outcomes):
             run = Run(outcome, time.time() - ago + number / 1000, f"{task_id}{number}", **fields)
             batch.add(*((entry_key(BEAT, entry), Runs.of_entry(run, name)) if entry else (kind_key(name), Runs.of_kind(run))))
-        list(batch.store(self.client))
+        batch.store(self.client)
 
     def was_due(self, ago, every=86_400, name="nightly", **more):
         """Store that the beat published the entry `ago` seconds ago, and return that time."""

@@ -2,9 +2,11 @@
 
 import json
 import re
+import uuid
 from html import unescape
 
 import pytest
+from celery import Celery
 from coord_celery import singleton_task
 from coord_celery.paths import lock_path
 from hypothesis import given
@@ -56,3 +58,16 @@ def test_hidden_argument_is_on_no_page_and_its_links_work(app, consoles, call):
     assert 'user="anna",iban=***' in pages["/locks"].text
     assert "Nothing found" in console.get(f"/locks?q={SECRET[:8]}").text
     assert console.get("/locks/show?name=~encrypted~old").status == 404
+
+
+def test_call_that_needs_no_cluster_does_not_ask_it_because_of_a_hidden_argument(monkeypatch):
+    jobs = []
+    monkeypatch.setattr("coord_celery.publishing.hidden.cleanup.put", lambda _, job: jobs.append(job))
+    with Celery(broker=f"memory://{uuid.uuid4().hex}", set_as_current=False) as app:
+
+        @singleton_task(app, name="pay", shared=False, scope="running")
+        def pay(user, iban): ...
+
+        for _ in range(2):
+            assert pay.apply_async(("anna", SECRET), argsrepr="()", queue=uuid.uuid4().hex).id
+        assert [job() for job in jobs] == [None]

@@ -79,6 +79,28 @@ def test_periodic_task_may_take_its_usual_time(stage, console):
     assert console.headline() == FINE
 
 
+def test_periodic_task_with_a_countdown_gets_that_time(stage, console):
+    due = stage.was_due(600)
+    stage.outcomes("succeeded", entry="nightly", ago=80_000, due=due - 86_400)
+    stage.outcomes("delayed", entry="nightly", ago=599, due=due, delay=900)
+    assert console.headline() == FINE
+
+
+def test_due_time_that_the_beat_has_skipped_is_missed(app, consoles):
+    app.conf.update(coord_beat_election=BEAT, coord_beat_catch_up="skip")
+    stage, settings, then = Stage(app.coord_link.client()), BeatSettings.read(app), 32 * 3_600
+    stage.worker()
+    stage.candidacy = stage.client.election(BEAT).enter()
+    entries = {"nightly": BeatEntry(ScheduleEntry("nightly", "report", schedule=86_400, app=app), True, "every 86400 since 0")}
+    now_ms = round(time.time() * 1000)
+    Plan(StoredProgress(stage.client, settings), entries, settings, now_ms - then * 1000)
+    shard_plan = Plan(StoredProgress(stage.client, settings), entries, settings, now_ms).next()
+    assert list(shard_plan.open(now_ms)) == []
+    console = consoles(app.conf.coord_url)
+    assert console.headline()[1] == "The periodic task nightly has not succeeded: the beat has skipped it"
+    assert "It was due 8 h" in console.get("/").text
+
+
 def test_frequent_entry_is_reported_although_its_last_due_time_is_always_recent(stage, console):
     stage.was_due(1, every=5)
     assert "no worker has started it" in console.headline()[1]

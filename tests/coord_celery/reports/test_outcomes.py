@@ -54,12 +54,12 @@ def test_no_outcome_is_lost_or_counted_twice(story):
             continue
         values.faults = [step]
         try:
-            list(batches[worker].store(values))
+            batches[worker].store(values)
         except errors.Unavailable:
             assert batches[worker]
     values.faults = []
     for batch in batches:
-        list(batch.store(values))
+        batch.store(values)
     assert values.rows().keys() == {kind_key(name) for name, _, _ in added}
     for key, row in values.rows().items():
         own = [(outcome, at) for name, outcome, at in added if kind_key(name) == key]
@@ -72,7 +72,7 @@ def test_batch_writes_each_shard_once_however_many_tasks_have_run():
     values, batch = Values(), Batch()
     for number in range(5_000):
         batch.add(kind_key(f"task {number % 500}"), Runs.of_kind(Run("succeeded", number + 1)))
-    list(batch.store(values))
+    batch.store(values)
     assert (values.writes, len(values.rows())) == (outcomes.SHARDS, 500)
 
 
@@ -89,7 +89,7 @@ def test_damaged_shard_is_replaced(app):
     value = client.value(shard_path(kind_key("a")))
     value.set(b'{"rows": {"task a": {"longest": -1}}}')
     batch.add(kind_key("a"), Runs.of_kind(Run("failed", 1)))
-    list(batch.store(client))
+    batch.store(client)
     assert Shard.decode(value.get().value).rows[kind_key("a")].counts == {"failed": 1}
 
 
@@ -105,7 +105,7 @@ def observed(*messages, has_texts=True):
         observation.started()
         observation.ended(*end)
         observation.ended(RuntimeError("Celery reports some ends twice"), None)
-    list(batch.store(values))
+    batch.store(values)
     return values.rows()
 
 
@@ -130,6 +130,12 @@ def test_each_end_counts_once_for_its_kind_and_its_entry(error, details, counts,
     assert ((runs.success or runs.failure or runs.other).outcome, runs.latest.due) == (of_entry, 1_801_368_000)
 
 
+def test_countdown_of_an_entry_is_stored_but_not_that_of_a_retry():
+    for retries, delay in ((0, 900), (1, 0)):
+        rows = observed(("sync", BEAT | {"eta": "2027-01-31T04:15:00+00:00", "retries": retries}, None, None))
+        assert rows[entry_key("/beat", "nightly")].success.delay == delay
+
+
 def test_text_of_an_exception_is_stored_only_with_an_events_topic():
     rows = observed(("sync", {}, OSError("password=4711"), None), has_texts=False)
     assert rows[kind_key("sync")].failure.detail == "OSError"
@@ -141,7 +147,7 @@ def test_workflow_succeeds_with_its_last_step_and_fails_with_any(error, outcome)
     step = {"stamps": {"coord_workflow": "run 1 1 600 /nightly", "coord_call": call}}
     messages = [("coord.workflow", BEAT | {"id": "call"}, Ignore(), None), ("load", step, error, None)]
     assert (observed(*messages[:1])[entry_key("/beat", "nightly")].latest.outcome) == "started"
-    rows = observed(*messages, *([] if error else [("report", step | {"id": "call"}, None, None)]))
+    rows = observed(*messages, *(messages[1:] if error else [("report", step | {"id": "call"}, None, None)]))
     assert rows[kind_key("coord.workflow")].counts == {outcome: 1}
     entry = rows[entry_key("/beat", "nightly")]
     assert (entry.success or entry.failure).outcome == outcome

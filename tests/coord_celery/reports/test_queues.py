@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery
+from celery.beat import ScheduleEntry
 from coord_celery import Limit, limited_task
 from coord_celery.reports.queues import AppReport, QueueMeter, QueueWatch, report_path
 from coord_celery.worker.membership import WorkerInfo
@@ -42,13 +43,13 @@ def test_queues_that_the_app_declares_are_measured_without_a_worker(shop_app, na
     shop_app.task(name="own", queue=of_task, shared=False)(work)
     shop_app.task(name="never called", queue=unused, shared=False)(work)
     with closing(QueueMeter(shop_app)) as meter:
-        report = meter.measure(None, [WorkerInfo("id", "name", queues=(default,))])
+        report = meter.measure(None, [WorkerInfo("id", "name", activity="idle", queues=(default,))])
     lengths = {queue.name: (queue.messages, queue.left_at) for queue in report.queues}
     assert (report.broker_error, lengths) == ("", {default: (0, 0), of_task: (1, None), of_route: (2, None), of_entry: (3, None)})
 
 
 def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names, monkeypatch):
-    worker, now = WorkerInfo("id", "name", queues=(names[1],)), [1_000]
+    worker, now = WorkerInfo("id", "name", activity="idle", queues=(names[1],)), [1_000]
     monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: now[0], monotonic=time.monotonic))
     with closing(QueueMeter(shop_app)) as meter, shop_app.connection_for_write() as connection:
         report, seen = None, []
@@ -84,3 +85,24 @@ def test_unchanged_report_is_not_written_again_and_has_the_declared_limits(app, 
     assert value.get() == first
     limits = [(each.name, each.path, each.limit, each.tasks) for each in AppReport.decode(first.value).limits]
     assert limits == [("crm", "/crm", 5, ("push",)), ("push", "/celery/limited/push", 3, ("push",))]
+
+
+def test_prefixed_queue_is_measured_and_one_with_an_error_hides_no_other(shop_app, names, redis_client):
+    shop_app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+    shop_app.conf.beat_schedule = {"entry": ScheduleEntry("entry", "task", schedule=60, app=shop_app)}
+    redis_client.lpush(f"shop:{names[0]}", *"abc")
+    redis_client.set(f"shop:{names[1]}", "no list")
+    with closing(QueueMeter(shop_app)) as meter:
+        report = meter.measure(None, [WorkerInfo("id", "name", activity="idle", queues=tuple(names[:2]))])
+    found = {queue.name: (queue.messages, queue.is_measured) for queue in report.queues}
+    assert (report.broker_error, found) == ("", {names[0]: (3, True), names[1]: (0, False)})
+
+
+@pytest.mark.parametrize(("activity", "is_kept"), [("idle", True), ("", False)])
+def test_outcomes_are_complete_only_since_the_last_worker_that_reports_nothing(shop_app, activity, is_kept):
+    with closing(QueueMeter(shop_app)) as meter:
+        assert (meter.measure(AppReport(since=7), [WorkerInfo("id", "name", activity=activity)]).since == 7) == is_kept
+
+
+def test_report_with_a_number_that_no_metric_can_have_is_ignored():
+    assert AppReport.decode(b'{"since": 1, "queues": [{"name": "a", "messages": 1' + b"0" * 400 + b"}]}") is None

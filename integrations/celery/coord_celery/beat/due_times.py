@@ -97,6 +97,8 @@ class EntryProgress:
     removed: bool = False
     #: Why the last call was not sent: `DUPLICATE`, or the type of an exception.  Only for display, too.
     unsent: str = ""
+    #: The first due time that `catch_up` has skipped since the last call.  Only for display, too.
+    skipped_ms: Moment = 0
     #: The number of the last request to run now that a beat has taken (`run_now.py`).
     request: int = 0
 
@@ -107,12 +109,12 @@ class EntryProgress:
 
     def row(self) -> dict[str, Any]:
         row = {name: getattr(self, name) for name in ("rule", "until_ms", "runs", "last_ms")}
-        rare = {"detail": self.detail, "removed": self.removed, "unsent": self.unsent, "request": self.request}
+        rare = {name: getattr(self, name) for name in ("detail", "removed", "unsent", "skipped_ms", "request")}
         return row | {"open_ms": [*self.open_ms]} | {name: value for name, value in rare.items() if value}
 
     def published(self, due_ms: int, unsent: str = "") -> "EntryProgress":
         still_open = tuple(other for other in self.open_ms if other != due_ms)
-        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent)
+        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent, skipped_ms=0)
 
     def requested(self, request: int, now_ms: int) -> "EntryProgress":
         """Return the progress with an additional due time for a request to run now, unless it was taken already."""

@@ -157,6 +157,8 @@ class ShardPlan:
             logger.warning(
                 "beat: entry %s missed due times; with catch_up=%s, %d are published now", name, catch_up, len(opened.open_ms)
             )
+            if not (opened.open_ms or opened.skipped_ms):
+                self._set_progress(name, replace(opened, skipped_ms=due_after(entry.schedule, progress.until_ms)))
         return len(opened.open_ms)
 
     def _undo_open(self, before: Mapping[str, EntryProgress], now_ms: int) -> None:

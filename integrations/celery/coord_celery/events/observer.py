@@ -4,7 +4,6 @@ A message counts for its kind of task, and for the periodic entry that has publi
 workflow's call: the first step that fails ends it, and otherwise the last step does.
 """
 
-import contextlib
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -12,6 +11,7 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.saferepr import saferepr
+from msgspec.structs import replace
 
 from coord_celery.events.details import Details
 from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
@@ -30,10 +30,14 @@ class Observer:
     def __init__(self, batch: Batch, activity: Activity, worker_id: str, *, has_texts: bool) -> None:
         """`has_texts`: store the texts of exceptions, and not only their types.  They can have secrets, as events can."""
         self._batch, self._activity, self.worker_id, self._has_texts = batch, activity, worker_id, has_texts
+        #: The call of the workflow whose step has failed last.  Further steps of its group may fail, too.
+        self.failed_call = ""
 
     def observe(self, name: str, headers: Mapping[str, Any]) -> "Observation":
         """A message of the task `name` has arrived."""
         self._activity.has_received = True
+        if ENTRY_HEADER in headers and _delay_of(headers):
+            self.add_to_entry(name, headers, Run(Outcome.DELAYED, round(time.time(), 3), text_of(headers.get("id"))))
         return Observation(self, name, headers)
 
     def describe(self, error: BaseException) -> str:
@@ -45,11 +49,21 @@ class Observer:
     def add_to_entry(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
         """Does nothing unless a beat has published the message with these headers."""
         if entry := headers.get(ENTRY_HEADER):
-            due = 0.0
-            with contextlib.suppress(TypeError, ValueError, OverflowError, OSError):
-                due = min(max(0.0, datetime.fromisoformat(headers.get(DUE_HEADER, "")).timestamp()), SECONDS_MAX)
-            run = Run(run.outcome, run.at, run.task_id, run.detail, run.took, due, run.worker)
+            run = replace(run, due=_time_in(headers, DUE_HEADER), delay=_delay_of(headers))
             self._batch.add(entry_key(headers.get(SCHEDULE_HEADER) or "", entry), Runs.of_entry(run, text_of(name)))
+
+
+def _time_in(headers: Mapping[str, Any], name: str) -> float:
+    try:
+        return min(max(0.0, datetime.fromisoformat(headers.get(name, "")).timestamp()), SECONDS_MAX)
+    except (TypeError, ValueError, OverflowError, OSError):
+        return 0.0
+
+
+def _delay_of(headers: Mapping[str, Any]) -> float:
+    """Return how long after its due time a periodic task is meant to start, as with the option `countdown`."""
+    due = 0 if headers.get("retries") or not headers.get("eta") else _time_in(headers, DUE_HEADER)
+    return round(max(0.0, _time_in(headers, "eta") - due)) if due else 0
 
 
 class Observation:
@@ -97,7 +111,8 @@ class Observation:
 
     def _end_workflow(self, call: Mapping[str, Any], outcome: Outcome, detail: str) -> None:
         now, call_id = round(time.time(), 3), text_of(call["id"])
-        if outcome in (*FAILURES, Outcome.REVOKED):
+        if outcome in (*FAILURES, Outcome.REVOKED) and call_id != self._observer.failed_call:
+            self._observer.failed_call = call_id
             run = Run(Outcome.FAILED, now, call_id, text_of(f"{self._name}: {detail or outcome}"))
         elif outcome in (Outcome.SUCCEEDED, Outcome.SKIPPED) and text_of(self._headers.get("id")) == call_id:
             run = Run(Outcome.SUCCEEDED, now, call_id, took=round(max(0.0, now - call["started"]), 3))

@@ -82,7 +82,7 @@ def _build_app(name: str, snapshot: Snapshot) -> App:
     for info in {info.id: info for info in _active([*own, *others])}.values():
         for queue in info.queues:
             consumers.setdefault(queue, []).append(info)
-    measured = {queue.name: queue for queue in report.queues} if report and not report.broker_error else {}
+    measured = {queue.name: queue for queue in report.queues if queue.is_measured} if report and not report.broker_error else {}
     names = {queue.name for queue in (stored.queues if stored else ())} | {queue for info in _active(own) for queue in info.queues}
     has_unlisted = MORE_QUEUES in consumers or snapshot.has_more_workers
     queues = [
@@ -166,7 +166,7 @@ def check_coverage(app: App, namespace: str) -> Iterator[Problem]:
         yield Problem("notice", Kind.UNKNOWN, f"The broker and the queues of {app.name} are not known", to_do, namespace, "workers")
     elif app.is_broker_up and (unmeasured or (app.report and app.report.is_cut)):
         which = f"the queue {unmeasured[0]}" if unmeasured else f"some queues of {app.name}"
-        to_do = f"Workers measure up to {QUEUES_MAX} queues, every {MEASURE_S:g} s"
+        to_do = f"Workers measure up to {QUEUES_MAX} queues, every {MEASURE_S:g} s. At the level debug, they log why they cannot"
         yield Problem("notice", Kind.UNKNOWN, f"The length of {which} is not known", to_do, namespace, "workers")
     if any(MORE_QUEUES in worker.queues for worker in app.active):
         statement = f"It is not known whether each queue of {app.name} has a worker"

@@ -27,9 +27,11 @@ _OUTCOME_TEXTS: Mapping[str, str] = {
     Outcome.RETRIED: "it waits for a retry",
     Outcome.STARTED: "it still runs",
     Outcome.WAITING: "it waits for a lock or a limit",
+    Outcome.DELAYED: "it waits for its ETA, or for a free worker",
 }
 _LOST, _NOT_PUBLISHED, _NOT_STARTED = "its worker is gone", "the beat has not published it", "no worker has started it"
 _UNSENDABLE, _DUPLICATE = "the beat could not send it", "an earlier task still has its key"
+_SKIPPED = "the beat has skipped it"
 
 _ADVICE = {
     _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
@@ -37,6 +39,7 @@ _ADVICE = {
     _LOST: "Check what it has done before you run it again",
     _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
     _NOT_STARTED: "Its queue has no worker, or has a backlog, or its message is lost",
+    _SKIPPED: 'No beat could publish it in time, and its `catch_up` is "skip"',
     _UNSENDABLE: "The beat's log has the error",
     _DUPLICATE: "If that task hangs, or its message is lost, free the key",
 }
@@ -73,7 +76,8 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
         return EntryState(entry, runs)
     failure, other = (run if run is not None and run.due >= due - 1 else None for run in (runs.failure, runs.other))
     interval = (entry.next or math.inf) - (entry.last or 0)
-    usual_s = LATE_S + (2 * runs.longest if runs.success else min(interval, FIRST_RUN_S))
+    delay_s = max((run.delay for run in (runs.success, runs.other) if run is not None), default=0)
+    usual_s = LATE_S + delay_s + (2 * runs.longest if runs.success else min(interval, FIRST_RUN_S))
     if entry.is_overdue:
         cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
     elif failure is not None:
@@ -83,6 +87,8 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
     elif other is not None:
         cause, run = _OUTCOME_TEXTS.get(other.outcome, "it has not ended"), other
         allowed_s = 0.0 if other.outcome == Outcome.REVOKED else usual_s
+    elif entry.skipped is not None:
+        cause, run, allowed_s = _SKIPPED, None, 0.0
     elif entry.unsent:
         cause, run, allowed_s = (_DUPLICATE, None, usual_s) if entry.unsent == DUPLICATE else (_UNSENDABLE, None, 0.0)
     else:
@@ -101,6 +107,8 @@ def _first_open_due_time(entry: Entry, runs: Runs, recorded_since: float) -> flo
         if success is None and entry.next is not None:  # the entry may be newer than the records
             first = max(first, entry.last - (entry.runs - 1) * max(0.0, entry.next - entry.last))
         candidates.append(min(first, entry.last))
+    if entry.skipped is not None and entry.skipped > met:
+        candidates.append(entry.skipped)
     if entry.is_overdue and entry.next is not None:
         candidates.append(entry.next)
     return min(candidates, default=None)
@@ -138,7 +146,9 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
     else:
         repair = Repair("run", schedule.path, entry.name)
     # Another run is no help while one is under way, or would be dropped again.
-    is_pointless = state.cause == _DUPLICATE or (run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING))
+    is_pointless = state.cause == _DUPLICATE or (
+        run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING, Outcome.DELAYED)
+    )
     return Problem(
         "warning",
         Kind.MISSED_RUN,

@@ -49,6 +49,7 @@ class Entry:
     #: See `EntryProgress`.  `request` is set when its task is published.
     unsent: str = ""
     request: int = 0
+    skipped: float | None = None
 
     def due_after(self, when: float) -> float | None:
         """Return the first due time after a moment; None if it cannot be calculated."""
@@ -148,7 +149,7 @@ def _build_entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Ent
     next_ms = None if inactive else min(progress.open_ms, default=0) or next_due_ms(rule, progress.detail, progress.until_ms)
     last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
     enabled_at = int(since_ms) / 1000 if since_ms.isdecimal() and len(since_ms) < 15 else 0
-    more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request
+    more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request, progress.skipped_ms / 1000 or None
     return Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, *more)
 
 

@@ -134,7 +134,8 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
         return send(**options)
     if hides_key(task, options):
         warn_of_hidden_arguments(task)
-        register_hidden_arguments(task, args, kwargs, options)
+        may_wait = reserves is not False and hasattr(task, "singleton") and should_reserve(task, task._coord_link, options)
+        register_hidden_arguments(task, args, kwargs, options, may_wait=may_wait)
     if task.coord_options.limits:
         options["headers"] = {**(options.get("headers") or {}), **headers_from_caller(app.current_worker_task, task)}
     if reserves is False or not hasattr(task, "singleton"):

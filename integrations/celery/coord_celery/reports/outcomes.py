@@ -8,13 +8,13 @@ not depend on the number of tasks.  A worker that is killed loses its last batch
 
 import time
 import zlib
-from collections.abc import Iterator
 from enum import StrEnum
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
-from coord_celery.worker.membership import Seconds
+from coord_celery.worker.membership import Count, Seconds
 from coord_core import Client
 from coord_core.system.greenlets import RLock
 
@@ -34,7 +34,7 @@ _DECAY = 0.95
 
 
 class Outcome(StrEnum):
-    """How a delivery has ended.  `STARTED` and `WAITING` are only stored for periodic entries."""
+    """How a delivery has ended.  The last three are no ends, and are only stored for periodic entries."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -46,6 +46,8 @@ class Outcome(StrEnum):
     IGNORED = "ignored"
     STARTED = "started"
     WAITING = "waiting"
+    #: A worker keeps it until its ETA.
+    DELAYED = "delayed"
 
 
 FAILURES = (Outcome.FAILED, Outcome.EXPIRED)
@@ -64,6 +66,8 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     #: For a periodic entry: the due time.  For `STARTED`: the id of the worker, unless it is a workflow.
     due: Seconds = 0
     worker: str = ""
+    #: For a periodic entry: how many seconds after its due time its ETA is.
+    delay: Seconds = 0
 
 
 class Runs(msgspec.Struct, omit_defaults=True, gc=False):
@@ -76,7 +80,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     #: The longest of the recent successes, in seconds.
     longest: Seconds = 0
     #: For a kind: the number of runs by outcome, and "s" or "f" for each of the last successes and failures, the newest last.
-    counts: dict[str, int] = {}
+    counts: dict[str, Count] = {}
     recent: str = ""
     #: For a periodic entry: the name of its task.
     task: str = ""
@@ -157,6 +161,12 @@ def text_of(value: object) -> str:
     return str(value)[:TEXT_MAX].encode(errors="replace").decode()
 
 
+class Write(NamedTuple):
+    size: int
+    #: Whether another worker was faster.
+    is_conflict: bool
+
+
 class Batch:
     """The outcomes that a worker has yet to store.  Any thread can add one, and never blocks."""
 
@@ -174,14 +184,14 @@ class Batch:
     def __bool__(self) -> bool:
         return bool(self._rows)
 
-    def store(self, client: Client) -> Iterator[int]:
-        """Try to write each shard that has new outcomes once, and yield the size of each write.  Raises the client's errors.
+    def store(self, client: Client) -> list[Write]:
+        """Try to write each shard that has new outcomes once.  Raises the client's errors.
 
         What was not written stays in the batch.  So after `OutcomeUnknown`, runs can be counted twice.
         """
         with self._lock:
             taken, self._rows = self._rows, {}
-        by_path = dict[str, list[str]]()
+        by_path, writes = dict[str, list[str]](), list[Write]()
         for key in taken:
             by_path.setdefault(shard_path(key), []).append(key)
         try:
@@ -191,10 +201,11 @@ class Batch:
                 shard = Shard() if stored is None else Shard.decode(stored.value)
                 shard.rows |= {key: shard.rows.get(key, Runs()).merged(taken[key]) for key in keys}
                 content = shard.encode()
-                if value.compare_and_set(0 if stored is None else stored.version, content) is not None:
-                    for key in keys:
-                        del taken[key]
-                yield len(content)
+                is_conflict = value.compare_and_set(0 if stored is None else stored.version, content) is None
+                for key in () if is_conflict else keys:
+                    del taken[key]
+                writes.append(Write(len(content), is_conflict))
+            return writes
         finally:
             with self._lock:
                 newer, self._rows = self._rows, taken

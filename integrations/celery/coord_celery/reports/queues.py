@@ -5,9 +5,10 @@ over a broker connection of its own.  It also measures queues that no worker con
 """
 
 import logging
+import math
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
@@ -18,7 +19,7 @@ from kombu.exceptions import ChannelError
 from coord_celery.definition.limit import limits_of
 from coord_celery.paths import app_path, task_prefixes
 from coord_celery.reports.outcomes import text_of
-from coord_celery.worker.membership import MORE_QUEUES, Seconds, WorkerInfo
+from coord_celery.worker.membership import MORE_QUEUES, Count, Seconds, WorkerInfo
 from coord_core import Client, errors
 
 logger = logging.getLogger("coord.celery")
@@ -29,20 +30,23 @@ MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 60.0, 5.0
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
-#: The options with which each kind of broker gives up after `TIMEOUT_S`.  Others may create a queue that they are asked about.
+#: The options with which each kind of broker gives up after `TIMEOUT_S`.  Only these are asked about queues without a
+#: worker: others, such as SQS, would create a queue that they lack.
 _TIMEOUT_OPTIONS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
 
 
 class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     #: The messages that no worker has taken, and the consumers that the broker counts.  Only RabbitMQ counts them.
-    messages: int = 0
-    consumers: int = 0
+    messages: Count = 0
+    consumers: Count = 0
     #: While it has messages: since when, and when it last got shorter.
     filled_at: Seconds = 0
     moved_at: Seconds = 0
     #: When its last worker has gone.  0: it has a worker.  None: it has never had one.
     left_at: Seconds | None = None
+    #: False: its length is not known.
+    is_measured: bool = True
 
 
 class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -53,7 +57,7 @@ class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Whether it is a `Limit`.  Only these can be paused.
     is_shared: bool = False
     #: How many tasks run at a time.  0: any number, or a function decides.
-    limit: int = 0
+    limit: Count = 0
     rate: str = ""
     has_keys: bool = False
     #: The `keep_s` of a pause.
@@ -63,7 +67,7 @@ class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    #: Since when the app's workers report.
+    #: Since when all workers of the app report.
     since: Seconds
     #: When the queues were last measured.
     at: Seconds = 0
@@ -100,23 +104,21 @@ class QueueMeter:
         now = round(time.time(), 1)
         known = {queue.name: queue for queue in former.queues} if former else {}
         consumed = {name for worker in workers if not worker.is_stopping for name in worker.queues} - {MORE_QUEUES}
-        report = AppReport(former.since if former else now, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        since = former.since if former and all(worker.activity for worker in workers) else now
+        report = AppReport(since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        names = list(dict.fromkeys([*sorted(consumed), *known, *sorted(set(_declared_queues(self._app)))]))
         try:
-            names = list(dict.fromkeys([*sorted(consumed), *known, *self._connect()]))
-            lengths = {name: self._ask(name) for name in names[:QUEUES_MAX]}
+            self._connect()
+            lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
             logger.debug("the lengths of the queues are not known: %r", error)
             # Only the type: the text may have the broker's password.
             kind = type(error.__cause__ or error).__name__
             return msgspec.structs.replace(report, broker_error=kind, queues=tuple(known.values()))
-        queues = (_following(known.get(name, QueueReport(name)), *lengths[name], name in consumed, now) for name in lengths)
-        kept = (
-            queue
-            for queue in queues
-            if queue.messages or queue.left_at == 0 or (queue.left_at and queue.left_at > now - QUEUE_KEPT_S)
-        )
-        return msgspec.structs.replace(report, queues=tuple(sorted(kept, key=lambda q: q.name)), is_cut=len(names) > QUEUES_MAX)
+        queues = (_following(known.get(name, QueueReport(name)), lengths[name], name in consumed, now) for name in sorted(lengths))
+        kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
+        return msgspec.structs.replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -124,13 +126,11 @@ class QueueMeter:
             with suppress(Exception):
                 connection.collect()  # an orderly end would wait for a broker that hangs
 
-    def _connect(self) -> Collection[str]:
-        """Return the names of the queues that the app's settings and tasks have, if the broker can be asked about them."""
+    def _connect(self) -> None:
         if self._connection is None:
             self._connection = self._app.connection_for_read(connect_timeout=TIMEOUT_S)
             self._connection.transport_options = self._connection.transport_options | dict.fromkeys(self._options, TIMEOUT_S)
             self._connection.ensure_connection(max_retries=1, interval_start=0.2)
-        return sorted(set(_declared_queues(self._app))) if self._options else ()
 
     @property
     def _driver(self) -> str:
@@ -140,26 +140,32 @@ class QueueMeter:
     def _options(self) -> Sequence[str]:
         return _TIMEOUT_OPTIONS.get(self._driver, ())
 
-    def _ask(self, name: str) -> tuple[int, int]:
-        """Return the numbers of messages and consumers."""
+    def _ask(self, name: str) -> tuple[int, int] | None:
+        """Return the numbers of messages and consumers; None if the broker answers with an error."""
         if time.monotonic() < self._missing_until.get(name, 0):
             return 0, 0
+        # With Redis, a declaration creates nothing.  A passive one would find no queue that has a `global_keyprefix`.
+        channel, is_passive = self._connection.default_channel, self._driver != "redis"
         try:
-            _, messages, consumers = self._connection.default_channel.queue_declare(name, passive=True)
-        except ChannelError as error:  # Redis lacks each queue that is empty
-            if "NOT_FOUND" not in str(error):
-                raise
+            _, messages, consumers = channel.queue_declare(name, passive=is_passive)
+        except (OSError, *self._connection.connection_errors):
+            raise
+        except Exception as error:  # noqa: BLE001 - one queue must not hide the others
+            if not (isinstance(error, ChannelError) and "NOT_FOUND" in str(error)):
+                logger.debug("the length of the queue %s is not known: %r", name, error)
+                return None
             if self._driver == "amqp":
                 self._missing_until[name] = time.monotonic() + REFRESH_S
             return 0, 0
         return int(messages), int(consumers)
 
 
-def _following(former: QueueReport, messages: int, consumers: int, has_worker: bool, now: float) -> QueueReport:
+def _following(former: QueueReport, length: tuple[int, int] | None, has_worker: bool, now: float) -> QueueReport:
+    messages, consumers = length or (0, 0)
     filled_at = (former.filled_at or now) if messages else 0
     moved_at = (now if messages < former.messages else former.moved_at or now) if messages else 0
     left_at = 0 if has_worker or consumers else now if former.left_at == 0 else former.left_at
-    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at)
+    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None)
 
 
 def _declared_queues(app: Celery) -> Iterator[str]:
@@ -167,7 +173,7 @@ def _declared_queues(app: Celery) -> Iterator[str]:
     routes = app.conf.task_routes or ()
     tables = [dict([each]) if isinstance(each, tuple) and len(each) == 2 else each for each in _flattened(routes)]
     options = [route for table in tables if isinstance(table, Mapping) for route in table.values()]
-    options += [entry.get("options") for entry in app.conf.beat_schedule.values()]
+    options += [each.get("options") if isinstance(each, Mapping) else each.options for each in app.conf.beat_schedule.values()]
     queues = [each.get("queue") if isinstance(each, Mapping) else each for each in options]
     queues += [*list(app.amqp.queues.values()), *(getattr(task, "queue", None) for task in list(app.tasks.values()))]
     for queue in queues:

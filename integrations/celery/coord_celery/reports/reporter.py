@@ -25,6 +25,8 @@ class Reporter:
         self._session, self._membership, self._activity, self._batch = session, membership, activity, batch
         self._stopping = threading.Event()
         self._is_failing = False
+        #: An additional pause, which grows while many workers write the same shards.
+        self._backoff_s = 0.0
         self._thread = threading.Thread(target=self._run, name="coord-reports", daemon=True)
 
     def start(self) -> None:
@@ -51,11 +53,13 @@ class Reporter:
     def _store(self) -> float:
         """Return how many seconds to pause."""
         try:
-            pause_s = sum(_WRITE_S + size * _BYTE_S for size in self._batch.store(self._session.client()))
+            writes = self._batch.store(self._session.client())
         except errors.CoordError as error:
             if not self._is_failing:
                 logger.warning("the outcomes of tasks are not stored for operators, trying again: %s", error)
             self._is_failing = True
             return TICK_S
         self._is_failing = False
-        return min(pause_s, PAUSE_S_MAX)
+        has_conflict = any(write.is_conflict for write in writes)
+        self._backoff_s = min(2 * self._backoff_s + TICK_S, PAUSE_S_MAX) if has_conflict else 0.9 * self._backoff_s
+        return min(self._backoff_s + sum(_WRITE_S + write.size * _BYTE_S for write in writes), PAUSE_S_MAX)

@@ -29,9 +29,10 @@ MORE_QUEUES = "..."
 #: The values of `WorkerInfo.activity`.  A worker is disconnected until it has reached its broker, and after it has lost it.
 DISCONNECTED, IDLE, WORKING, BUSY = "disconnected", "idle", "working", "busy"
 
-#: A moment, or a number of seconds, that can be displayed.  Any client with the role `use` can store reports.
+#: Numbers that can be displayed: any client with the role `use` can store reports.
 SECONDS_MAX = 2**37
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 
 
 class LongTask(msgspec.Struct, frozen=True, array_like=True):
