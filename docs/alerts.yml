@@ -217,6 +217,15 @@ groups:
         annotations:
           summary: "The limit {{ $labels.limit }} in {{ $labels.project }} is paused, so its tasks do not start. The console can resume it"
 
+      - alert: CoordTaskKeepsFailing
+        expr: >-
+          max by (namespace, job, project, task) (increase(coord_celery_runs_total{outcome="failed"}[10m])) >= 3
+          unless max by (namespace, job, project, task) (time() - coord_celery_last_success_timestamp_seconds) < 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The task {{ $labels.task }} in {{ $labels.project }} fails, and has had no success for ten minutes. The console has the error"
+
       - alert: CoordBrokerDown
         expr: max by (namespace, job, project, app) (coord_celery_broker_up) == 0
         for: 1m

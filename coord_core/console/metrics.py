@@ -4,6 +4,7 @@ A scraper sends an access token with the role `read` as `Authorization: Bearer T
 cluster does not answer, the scrape fails: old numbers would hide an incident.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -36,12 +37,15 @@ class _Collector:
 async def _serve_metrics(request: Request) -> Response:
     try:
         token = bearer_token(request.headers)
-        metrics = await _read_metrics(Visit(request, await request.app.state.clients.of(token), token, wait_s=SCRAPE_TIMEOUT_S))
+        async with asyncio.timeout(SCRAPE_TIMEOUT_S):
+            metrics = await _read_metrics(Visit(request, await request.app.state.clients.of(token), token, wait_s=SCRAPE_TIMEOUT_S))
     except AuthenticationFailed as error:
         return PlainTextResponse(f"{error}\n", HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
     except CoordError as error:
         status = HTTPStatus.FORBIDDEN if isinstance(error, PermissionDenied) else HTTPStatus.SERVICE_UNAVAILABLE
         return PlainTextResponse(f"{error}\n", status)
+    except TimeoutError:
+        return PlainTextResponse(f"the cluster has not answered within {SCRAPE_TIMEOUT_S:g} s\n", HTTPStatus.SERVICE_UNAVAILABLE)
     return Response(generate_latest(_Collector(metrics)), media_type=_CONTENT_TYPE)
 
 

@@ -88,6 +88,10 @@ tests:
       - { series: 'coord_celery_broker_up{job="coord-t", instance="2", app="a"}', values: 0x40 }
       - { series: 'coord_celery_oldest_wait_seconds{job="coord-t", limit="crm"}', values: 3500+15x40 }
       - { series: 'coord_celery_periodic_missed_seconds{job="coord-t", entry="nightly"}', values: 30+15x40 }
+      - { series: 'coord_celery_runs_total{job="coord-t", task="broken", outcome="failed"}', values: 1+1x40 }
+      - { series: 'coord_celery_runs_total{job="coord-t", task="flaky", outcome="failed"}', values: 1+1x40 }
+      - { series: 'coord_celery_last_success_timestamp_seconds{job="coord-t", task="flaky"}', values: 0+15x40 }
+      - { series: 'coord_celery_runs_total{job="coord-t", task="failed long ago", outcome="failed"}', values: 9x40 }
       - { series: 'up{job="coord_g", instance="1"}', values: 0x40 }
       - { series: 'up{job="coordinator-trino", instance="1"}', values: 0x40 }
     promql_expr_test:
@@ -112,6 +116,7 @@ tests:
           - { labels: '{alertname="CoordNoStandby", job="coord-e"}', value: 1 }
           - { labels: '{alertname="CoordNodeDown", job="coord_g"}', value: 1 }
           - { labels: '{alertname="CoordQueueWithoutWorker", job="coord-t"}', value: 2 }
+          - { labels: '{alertname="CoordTaskKeepsFailing", job="coord-t"}', value: 1 }
           - { labels: '{alertname="CoordBrokerDown", job="coord-t"}', value: 1 }
           - { labels: '{alertname="CoordTaskWaitsLong", job="coord-t"}', value: 1 }
           - { labels: '{alertname="CoordPeriodicTaskMissed", job="coord-t"}', value: 1 }

@@ -12,7 +12,7 @@ from coord_celery.reports import activity, queues, reporter
 def make_app(directory, url):
     """Tasks fail while the directory has a file with their name.  The app records no events."""
     app = init_app(Celery("shop", broker=f"redis+socket://{directory}/redis.sock", set_as_current=False))
-    app.conf.update(coord_url=url, worker_prefetch_multiplier=1)
+    app.conf.update(coord_url=url, worker_prefetch_multiplier=1, result_backend=os.environ.get("INCIDENTS_BACKEND"))
 
     def work(name):
         with open(Path(directory, "runs"), "a") as log:
@@ -35,6 +35,10 @@ def make_app(directory, url):
     @singleton_task(app, name="hang", shared=False)
     def hang():
         work("hang")
+        time.sleep(3_600)
+
+    @app.task(name="call", shared=False)
+    def call():
         time.sleep(3_600)
 
     flow = singleton_workflow(export.si() | billing.si(), "flow")

@@ -14,6 +14,7 @@ from html import unescape
 from pathlib import Path
 
 import pytest
+import redis
 
 from tests.coord_celery.command_line import invoke
 from tests.coord_celery.conftest import url_of_new_namespace
@@ -126,8 +127,41 @@ def test_console_names_each_incident_without_events_and_repairs_end_it(site):
     assert site.console.post(f"/work/free?name=/celery/singleton/hang/*/lock&task={hanging.id}", reason="again").status == 404
 
     site.redis.terminate()
-    site.wait_for("The broker of shop does not answer")
+    site.wait_for("The broker of shop is down or refuses work")
     assert invoke(site.app, "why")[0] == 1
+
+
+@pytest.mark.slow
+def test_console_tells_a_full_result_backend_from_a_task_that_fails(site, monkeypatch):
+    path = site.directory / "results.sock"
+    site.start("redis-server", "--port", "0", "--unixsocket", str(path), "--save", "")
+    until(path.exists, "Redis listens")
+    monkeypatch.setenv("INCIDENTS_BACKEND", f"redis+socket://{path}")
+    site.worker("web@h1", "-Q", "celery,mail")
+    site.wait_for(FINE)
+    with redis.Redis(unix_socket_path=str(path)) as results:
+        for name in ("send", "export"):
+            for memory, is_broken, headline in (
+                (1, False, f"Celery could not store or pass on the result of {name}"),
+                (0, True, f"{name} has failed"),
+            ):
+                results.config_set("maxmemory", memory)
+                if is_broken:
+                    (site.directory / name).touch()
+                for _ in range(3):
+                    site.app.tasks[name].delay()
+                site.wait_for(headline)
+            (site.directory / name).unlink()
+            site.app.tasks[name].delay()
+            site.wait_for(FINE)
+
+
+@pytest.mark.slow
+def test_console_names_the_task_that_takes_all_slots_of_a_worker(site):
+    site.worker("web@h1", "--prefetch-multiplier", "4")
+    for name in ("call", "call", "billing"):
+        site.app.tasks[name].delay()
+    site.wait_for("on web@h1, which has no slot left: 1 task waits")
 
 
 @pytest.mark.slow

@@ -144,7 +144,7 @@ def test_trouble_with_a_queue_is_named(stage, console, activity, queue, expected
 def test_broker_that_does_not_answer_is_the_headline_and_its_queues_are_not_known(stage, console):
     stage.was_due(7_201, every=3_600)
     stage.report(broker_error="ConnectionError")
-    assert console.headline() == ("error", "The broker of shop does not answer")
+    assert console.headline() == ("error", "The broker of shop is down or refuses work")
     metrics = console.metrics()
     assert (metrics["broker_up", "shop"], ("queue_messages", "shop", "celery") in metrics) == (0, False)
 
@@ -189,6 +189,40 @@ def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, con
     text = console.get("/").text
     assert "shop.sync has failed in 6 of its last 12 runs" in text
     assert "1 task of shop.mail is retried again and again Up to retry 15" in text
+
+
+def test_outage_that_is_over_is_no_problem(stage, console):
+    stage.outcomes(*["succeeded"] * 5, *["failed"] * 19, "succeeded", "failed", "succeeded")
+    assert console.headline() == FINE
+
+
+def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(stage, console):
+    for name in ("shop.mail", "shop.sync"):
+        stage.outcomes("failed", name=name, is_internal=True, ago=60 if name == "shop.mail" else 50)
+    stage.outcomes("failed", entry="nightly", due=stage.was_due(62), is_internal=True)
+    assert console.headline() == ("warning", "Celery could not store or pass on the result of shop.sync and 1 other task")
+    assert console.get("/").html.count("Run now…") == 1, "only the table of the schedule has the button"
+
+
+@pytest.mark.parametrize(
+    ("fills_pool", "prefetched", "is_queued", "waiting"),
+    [(True, 6, False, 6), (True, 6, True, 46), (True, 0, False, 0), (False, 0, True, 0)],
+)
+def test_long_task_blocks_a_worker_only_if_no_slot_is_left_and_others_wait(
+    stage, console, fills_pool, prefetched, is_queued, waiting
+):
+    stage.worker("w2", dispatches=False, long_task=LongTask("shop.call", "long", time.time() - 60, fills_pool, prefetched))
+    if is_queued:
+        stage.report(filled("celery", 60))
+    _, found, rest = console.headline()[1].partition("on celery@w2, which has no slot left: ")
+    assert (rest if found else None) == (f"{waiting} tasks wait" if waiting else None)
+
+
+def test_worker_that_is_still_connecting_is_not_told_to_restart(stage, console):
+    stage.member.leave()
+    stage.worker("w2", dispatches=False, activity="disconnected", activity_since=time.time() + 3_600)
+    stage.report(filled("celery", 60))
+    assert console.headline()[0] == "notice"
 
 
 @pytest.mark.parametrize(("took", "is_reported"), [(2, True), (900, False)])

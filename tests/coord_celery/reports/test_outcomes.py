@@ -6,7 +6,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, NotRegistered, Reject, Retry
 from coord_celery.events.details import Details
 from coord_celery.events.observer import Observer
 from coord_celery.reports import outcomes
@@ -134,6 +134,10 @@ def test_countdown_of_an_entry_is_stored_but_not_that_of_a_retry():
     for retries, delay in ((0, 900), (1, 0)):
         rows = observed(("sync", BEAT | {"eta": "2027-01-31T04:15:00+00:00", "retries": retries}, None, None))
         assert rows[entry_key("/beat", "nightly")].success.delay == delay
+
+
+def test_text_of_an_exception_starts_with_its_type_whatever_its_repr():
+    assert observed(("sync", {}, NotRegistered("sync"), None))[kind_key("sync")].failure.detail.startswith("NotRegistered")
 
 
 def test_text_of_an_exception_is_stored_only_with_an_events_topic():

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from celery import Task
-from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.worker import state as worker_state
 
@@ -36,6 +36,9 @@ DELIVERY_CHARACTERS = 16
 #: True if neither an acknowledgement nor an event follows the end of the task.  Then only the task's result shows that it has
 #: ended, and the result is always stored before the lock is released (`publishing/publish.py`).
 UNREPORTED_END = "coord_unreported_end"
+
+#: Celery reports these as it does its internal errors.
+_ENDS_OF_THE_BODY = (Reject, Terminated, TimeLimitExceeded, WorkerLostError, SystemExit, KeyboardInterrupt)
 
 #: The requests whose task has yet to start, by the name of their delivery.  An entry disappears with its request.
 _unstarted: "WeakValueDictionary[str, CoordRequest]" = WeakValueDictionary()
@@ -77,8 +80,11 @@ class Observation(Protocol):
 
     def started(self) -> None: ...
 
-    def ended(self, error: BaseException | None, details: Any) -> None:
-        """The task has returned, or has raised `error`, which may be `Retry`, `Ignore` or `Reject`."""
+    def ended(self, error: BaseException | None, details: Any, *, is_internal: bool = False) -> None:
+        """The task has returned, or has raised `error`, which may be `Retry`, `Ignore` or `Reject`.
+
+        `is_internal`: Celery has raised it outside the task's body, for example while it stored the result.
+        """
 
     def revoked(self, *, expired: bool) -> None: ...
 
@@ -213,7 +219,9 @@ class CoordRequest:
             if self._recording is not None:
                 self._recording.failed(error, self._details)
             if self._observation is not None and not (self._already_cancelled and isinstance(error, Terminated | SystemExit)):
-                self._observation.ended(error, self._details)
+                # Without `return_ok`, the tracer has not returned: it has raised, or its process is gone.
+                is_internal = (exc_info.internal or not options.get("return_ok")) and not isinstance(error, _ENDS_OF_THE_BODY)
+                self._observation.ended(error, self._details, is_internal=is_internal)
 
     @property
     def store_errors(self) -> bool:
@@ -296,6 +304,11 @@ def running_here() -> list[tuple[float, str, str]]:
 def prefetched_here() -> set[str]:
     """Return the names of the tasks that the worker of this process has received and not started."""
     return {request.name for request in list(worker_state.reserved_requests) if request not in worker_state.active_requests}
+
+
+def count_prefetched() -> int:
+    """Return the number of these tasks.  Any thread may call it."""
+    return max(0, len(worker_state.reserved_requests) - len(worker_state.active_requests))
 
 
 def _pop_request(name: str) -> CoordRequest | None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.saferepr import saferepr
+from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
 
 from coord_celery.events.details import Details
@@ -41,7 +42,10 @@ class Observer:
         return Observation(self, name, headers)
 
     def describe(self, error: BaseException) -> str:
-        return text_of(saferepr(error) if self._has_texts else type(error).__name__)
+        """The text starts with the error's type, also if its `repr` does not."""
+        kind = type(error).__name__
+        text = saferepr(error) if self._has_texts else kind
+        return text_of(text if text.startswith(kind) else f"{kind}: {safe_str(error)}")  # type: ignore[no-untyped-call]
 
     def count(self, name: str, run: Run) -> None:
         self._batch.add(kind_key(name), Runs.of_kind(run))
@@ -69,11 +73,11 @@ def _delay_of(headers: Mapping[str, Any]) -> float:
 class Observation:
     """The observer's view of one message.  Its request calls it (`adapter/request.py`), and only the first end counts."""
 
-    __slots__ = ("_has_ended", "_headers", "_name", "_observer", "_started")
+    __slots__ = ("_has_ended", "_headers", "_is_internal", "_name", "_observer", "_started")
 
     def __init__(self, observer: Observer, name: str, headers: Mapping[str, Any]) -> None:
         self._observer, self._name, self._headers = observer, name, headers
-        self._started, self._has_ended = 0.0, False
+        self._started, self._has_ended, self._is_internal = 0.0, False, False
 
     def started(self) -> None:
         self._started = time.time()
@@ -83,7 +87,7 @@ class Observation:
     def revoked(self, *, expired: bool) -> None:
         self._end(Outcome.EXPIRED if expired else Outcome.REVOKED)
 
-    def ended(self, error: BaseException | None, details: Details | None) -> None:
+    def ended(self, error: BaseException | None, details: Details | None, *, is_internal: bool = False) -> None:
         details = details or _NO_DETAILS
         if error is None:
             self._end(Outcome.SKIPPED if details.not_run else Outcome.SUCCEEDED, details.reason)
@@ -92,6 +96,7 @@ class Observation:
         elif isinstance(error, Retry):
             self._end(Outcome.RETRIED, self._observer.describe(error.exc) if isinstance(error.exc, BaseException) else "")
         elif not isinstance(error, Ignore):
+            self._is_internal = is_internal
             self._end(Outcome.FAILED, self._observer.describe(error))
         elif details.not_run:  # a copy, whose original does the work
             self._has_ended = True
@@ -128,4 +133,5 @@ class Observation:
     def _run(self, outcome: Outcome, detail: str, worker: str = "") -> Run:
         now = time.time()
         took = round(max(0.0, now - self._started), 3) if outcome is Outcome.SUCCEEDED and self._started else 0
-        return Run(outcome, round(now, 3), text_of(self._headers.get("id")), text_of(detail), took, worker=worker)
+        task_id = text_of(self._headers.get("id"))
+        return Run(outcome, round(now, 3), task_id, text_of(detail), took, worker=worker, is_internal=self._is_internal)

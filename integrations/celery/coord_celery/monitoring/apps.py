@@ -95,10 +95,10 @@ def _build_app(name: str, snapshot: Snapshot) -> App:
 def check_broker(app: App, namespace: str) -> Iterator[Problem]:
     if app.is_broker_up is False:
         if app.report and app.report.broker_error:
-            statement, cause = f"The broker of {app.name} does not answer", f"The error is {app.report.broker_error}"
+            statement, cause = f"The broker of {app.name} is down or refuses work", f"The error is {app.report.broker_error}"
         else:
             statement, cause = f"No worker of {app.name} is connected to the broker", "Their logs have the error"
-        to_do = f"{cause}. Check that the broker runs, and that the workers can reach it and log in"
+        to_do = f"{cause}. Check that the broker runs and has memory left, and that the workers can reach it and log in"
         yield Problem("error", Kind.BROKER, statement, to_do, namespace, "workers")
         return
     for worker in app.disconnected:
@@ -131,7 +131,8 @@ def _without_worker(queue: Queue, namespace: str) -> Problem:
 def _with_backlog(queue: Queue, report: QueueReport, namespace: str) -> Problem:
     waiting = f"{plural(report.messages, 'message waits', 'messages wait')} in the queue {queue.name}"
     activities, is_stalled = {worker.activity for worker in queue.workers}, queue.stalled_s >= LATE_S
-    if is_stalled and activities and activities <= {IDLE, DISCONNECTED}:
+    is_connecting = any(worker.activity_since > time.time() - CONNECTING_S for worker in queue.workers)
+    if is_stalled and activities and activities <= {IDLE, DISCONNECTED} and not is_connecting:
         to_do = "They may have lost the broker, hang, or keep as many tasks with an ETA or a `rate_limit` as they may. Restart them"
         return Problem("error", Kind.QUEUE_STALLED, f"{waiting}, and its workers take none", to_do, namespace, "workers")
     to_do = "Start more workers, or give long tasks a queue of their own"

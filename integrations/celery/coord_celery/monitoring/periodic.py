@@ -31,14 +31,15 @@ _OUTCOME_TEXTS: Mapping[str, str] = {
 }
 _LOST, _NOT_PUBLISHED, _NOT_STARTED = "its worker is gone", "the beat has not published it", "no worker has started it"
 _UNSENDABLE, _DUPLICATE = "the beat could not send it", "an earlier task still has its key"
-_SKIPPED = "the beat has skipped it"
+_SKIPPED, _INTERNAL = "the beat has skipped it", "Celery could not store or pass on its result"
 
 _ADVICE = {
     _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
     _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
     _LOST: "Check what it has done before you run it again",
     _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
-    _NOT_STARTED: "Its queue has no worker, or has a backlog, or its message is lost",
+    _NOT_STARTED: "Its workers are busy, its queue has none, or its message is lost",
+    _INTERNAL: "It may have done its work",
     _SKIPPED: 'No beat could publish it in time, and its `catch_up` is "skip"',
     _UNSENDABLE: "The beat's log has the error",
     _DUPLICATE: "If that task hangs, or its message is lost, free the key",
@@ -55,6 +56,11 @@ class EntryState:
     cause: str = ""
     run: Run | None = None
     is_missed: bool = False
+
+    @property
+    def text(self) -> str:
+        """The cause.  At first, a start may only lack its report."""
+        return "it is about to start" if self.cause == _NOT_STARTED and not self.is_missed else self.cause
 
 
 def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
@@ -81,7 +87,7 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
     if entry.is_overdue:
         cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
     elif failure is not None:
-        cause, run, allowed_s = _OUTCOME_TEXTS.get(failure.outcome, _FAILED), failure, 0.0
+        cause, run, allowed_s = _INTERNAL if failure.is_internal else _OUTCOME_TEXTS.get(failure.outcome, _FAILED), failure, 0.0
     elif other is not None and other.outcome == Outcome.STARTED and is_worker_gone:
         cause, run, allowed_s = _LOST, other, 0.0
     elif other is not None:
@@ -145,8 +151,8 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
         repair = Repair("free", holding.path, run.task_id)
     else:
         repair = Repair("run", schedule.path, entry.name)
-    # Another run is no help while one is under way, or would be dropped again.
-    is_pointless = state.cause == _DUPLICATE or (
+    # Another run is no help while one is under way, or if it would be dropped again, or would repeat the work.
+    is_pointless = state.cause in (_DUPLICATE, _INTERNAL) or (
         run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING, Outcome.DELAYED)
     )
     return Problem(

@@ -25,6 +25,8 @@ class Kind(StrEnum):
     NO_WORKER = auto()
     QUEUE_WITHOUT_WORKER = auto()
     QUEUE_STALLED = auto()
+    BLOCKED_WORKER = auto()
+    RESULT_BACKEND = auto()
     BACKLOG = auto()
     NO_BEAT = auto()
     MISSED_RUN = auto()
@@ -77,4 +79,4 @@ def ago(when: float) -> str:
 
 def quoted(text: str) -> str:
     """Return a program's text, such as an exception, as code."""
-    return f"`{text[:160].replace('`', chr(39))}`"
+    return f"`{text[:160].rstrip('.').replace('`', chr(39))}`"

@@ -28,11 +28,11 @@ from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.paths import WORKFLOW_TASK, is_uuid, limit_of_rate, resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
-from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Runs
+from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Run, Runs
 from coord_core.text import command_line, show_duration
 
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
-#: also reported if it has failed in a tenth of its last runs, and at least this many times.
+#: also reported if it has failed in a tenth of its last runs, and has begun to fail at least this many times.
 FAILURES = 3
 #: A task whose last run has failed is reported for this many seconds, which covers a weekend.
 FAILED_S = 3 * 86_400.0
@@ -101,19 +101,32 @@ def _check_coverage(found: Namespace) -> Iterator[Problem]:
 def _check_failures(found: Namespace) -> Iterator[Problem]:
     kinds, now = found.snapshot.runs_by_kind, time.time()
     periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    internal = dict[str, Run]()
     for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
         failure = runs.failure
-        if failure is None or failure.at < now - FAILED_S or failure.task_id in periodic:
+        if failure is None or failure.at < now - FAILED_S:
             continue
         if name == WORKFLOW_TASK and failure.detail.partition(": ")[0] in kinds:
             continue  # the step is reported, with the name of its task
-        if what := _describe_failures(runs, failure.at):
+        what = _describe_failures(runs, failure.at)
+        if failure.is_internal and (what or failure.task_id in periodic):
+            internal[name] = failure
+        elif what and failure.task_id not in periodic:
             how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
             if failure.detail.startswith("NotRegistered"):
                 how += ". The worker does not know this task: deploy it there, or check its name and its queue"
             elif failure.detail.startswith("WorkerLostError"):
                 how += ". Its process was killed, for example for lack of memory"
             yield Problem("warning", Kind.FAILURES, f"{name} {what}", how, found.path, "kind", name)
+    if internal:
+        name, last = next(iter(internal.items()))
+        others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
+        to_do = (
+            f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
+            "work. Check the result backend, the broker for the next step of a chain, and hooks such as `on_success`"
+        )
+        statement = f"Celery could not store or pass on the result of {name}{others}"
+        yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
 
 
 def _describe_failures(runs: Runs, failed_at: float) -> str:
@@ -123,9 +136,9 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
     if in_a_row >= FAILURES or (in_a_row and failed_at < time.time() - LATE_S):
         number = f"{'at least ' if in_a_row >= RECENT_MAX else ''}{in_a_row}"
         return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
-    failed = runs.recent.count("f")
-    is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - RECENT_S
-    return f"has failed in {failed} of its last {len(runs.recent)} runs" if is_often else ""
+    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")  # one outage that is over is no problem
+    is_often = beginnings >= FAILURES and failed >= len(runs.recent) / 10 and failed_at > time.time() - RECENT_S
+    return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""
 
 
 def _check_retries(found: Namespace) -> Iterator[Problem]:
@@ -141,18 +154,27 @@ def _check_retries(found: Namespace) -> Iterator[Problem]:
 def _check_long_tasks(found: Namespace) -> Iterator[Problem]:
     kinds, now = found.snapshot.runs_by_kind, time.time()
     periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    queued = Counter[str]()
+    for queue in (queue for app in found.apps for queue in app.queues):
+        queued.update({worker.id: queue.report.messages for worker in queue.workers if queue.report and queue.stalled_s >= LATE_S})
     for worker in (each.info for each in found.snapshot.workers if each.info is not None):
-        if (task := worker.long_task) is None or task.id in periodic:
+        if (task := worker.long_task) is None:
             continue
-        runs = kinds.get(task.name, Runs())
-        if now - task.since < (LATE_S + SLOWER * runs.longest if runs.success else LONG_S):
+        runs, blocked = kinds.get(task.name, Runs()), (task.prefetched + queued[worker.id]) * task.fills_pool
+        usual_s = LATE_S + SLOWER * runs.longest if runs.success or blocked else LONG_S
+        if now - task.since < usual_s or (task.id in periodic and not blocked):
             continue
         usual = f"It usually takes up to {show_duration(max(1.0, runs.longest))}" if runs.success else "It has never succeeded"
         stopping = f", and {worker.name} cannot shut down before it ends" if worker.is_stopping else ""
         to_do = f"{usual}{stopping}. If it hangs, stop it: {_terminate_command(task.id)}"
         level: Level = "warning" if runs.success and task.since < now - LONG_S else "notice"
         statement, repair = f"{task.name} has run for {ago(task.since)} on {worker.name}", _free_key_of(task.id, found)
-        yield Problem(level, Kind.LONG_TASK, statement, to_do, found.path, "kind", task.name, repair)
+        if blocked:
+            statement += f", which has no slot left: {plural(blocked, 'task waits', 'tasks wait')}"
+            to_do += ", and give it a `time_limit`. If not, start more workers"
+            yield Problem("warning", Kind.BLOCKED_WORKER, statement, to_do, found.path, "kind", task.name, repair)
+        else:
+            yield Problem(level, Kind.LONG_TASK, statement, to_do, found.path, "kind", task.name, repair)
 
 
 def _free_key_of(task_id: str, found: Namespace) -> Repair | None:

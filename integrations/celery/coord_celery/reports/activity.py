@@ -8,7 +8,7 @@ from typing import Any
 
 from celery import bootsteps
 
-from coord_celery.adapter.request import running_here
+from coord_celery.adapter.request import count_prefetched, running_here
 from coord_celery.adapter.steps import TASKS_STEP
 from coord_celery.reports.outcomes import text_of
 from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, LongTask
@@ -38,10 +38,12 @@ class Activity:
             self._state, self._since = state, now
         is_reported = state == DISCONNECTED or (state != WORKING and self._since < now - LASTING_S)
         started, name, task_id = min(running, default=(now, "", ""))
+        fills_pool = state == BUSY and max(running)[0] < now - LASTING_S
+        task = LongTask(text_of(name), text_of(task_id), round(started), fills_pool, count_prefetched() if fills_pool else 0)
         fields = {
             "activity": state if is_reported else WORKING,
             "activity_since": round(self._since) if is_reported else 0,
-            "long_task": LongTask(text_of(name), text_of(task_id), round(started)) if started < now - LASTING_S else None,
+            "long_task": task if started < now - LASTING_S else None,
         }
         # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
         return fields if consumer is None else fields | {"queues": sorted(q.name for q in consumer.queues if not q.auto_delete)}

@@ -68,6 +68,8 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     worker: str = ""
     #: For a periodic entry: how many seconds after its due time its ETA is.
     delay: Seconds = 0
+    #: For a failure: whether it came from outside the task's body, as a rule from the result backend.
+    is_internal: bool = False
 
 
 class Runs(msgspec.Struct, omit_defaults=True, gc=False):

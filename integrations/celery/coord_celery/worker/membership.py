@@ -39,6 +39,9 @@ class LongTask(msgspec.Struct, frozen=True, array_like=True):
     name: str
     id: str
     since: Seconds
+    #: Whether each slot of the pool has a long task, and if so, how many tasks the worker has received and cannot start.
+    fills_pool: bool = False
+    prefetched: Count = 0
 
 
 class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
