@@ -153,10 +153,11 @@ def on_cancelled(task: Task, context: Any) -> None:
         logger.warning("Task %s[%s] %s", task.name, context.id, what)
 
 
-def on_discarded(app: Celery, message: Any, *, unknown_task: str | None) -> None:
+def on_discarded(app: Celery, message: Any, error: BaseException | None, *, unknown_task: str | None) -> None:
     if steps.is_step(app, message.headers):
         steps.on_discarded(app, message, unknown_task)
     if hasattr(app, "coord_link"):
         abandon(app, message.headers)
     if (observer := getattr(app, "coord_observer", None)) is not None and (name := unknown_task or message.headers.get("task")):
-        observer.observe(name, message.headers).ended(NotRegistered(name) if unknown_task else InvalidTaskError(name), None)
+        error = NotRegistered(name) if unknown_task else error or InvalidTaskError(name)
+        observer.observe(name, message.headers).ended(error, None)

@@ -157,6 +157,15 @@ def test_console_tells_a_full_result_backend_from_a_task_that_fails(site, monkey
 
 
 @pytest.mark.slow
+def test_console_says_why_a_worker_discards_messages(site):
+    site.worker("web@h1")
+    for name, serializer, cause in (("call", "pickle", "refuses its serializer"), ("new", "json", "does not know this task")):
+        for _ in range(3):
+            site.app.send_task(name, serializer=serializer)
+        site.wait_for(cause)
+
+
+@pytest.mark.slow
 def test_console_names_the_task_that_takes_all_slots_of_a_worker(site):
     site.worker("web@h1", "--prefetch-multiplier", "4")
     for name in ("call", "call", "billing"):

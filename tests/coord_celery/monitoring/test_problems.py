@@ -191,6 +191,26 @@ def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, con
     assert "1 task of shop.mail is retried again and again Up to retry 15" in text
 
 
+@pytest.mark.parametrize("entry", ["", "nightly"])
+def test_headline_says_what_an_error_of_celery_means(stage, console, entry):
+    stage.outcomes("failed", entry=entry, due=stage.was_due(62) if entry else 0, detail="ContentDisallowed")
+    assert console.headline()[1].endswith(": a worker refuses its serializer")
+    assert "accept_content" in console.get("/").text
+
+
+def test_backlog_ranks_above_the_periodic_task_that_it_delays(stage, console):
+    stage.was_due(62)
+    stage.report(filled("celery", 60, moved_ago=1))
+    assert console.headline()[1].startswith("40 messages wait in the queue celery")
+
+
+def test_queue_names_its_worker_that_shuts_down(stage, console):
+    stage.member.leave()
+    stage.worker("w2", dispatches=False, is_stopping=True, long_task=LongTask("shop.export", "long", time.time() - 60))
+    stage.report(filled("celery", 60))
+    assert "no worker: 40 messages wait celery@w2 shuts down, and waits for shop.export. Start one" in console.get("/").text
+
+
 def test_outage_that_is_over_is_no_problem(stage, console):
     stage.outcomes(*["succeeded"] * 5, *["failed"] * 19, "succeeded", "failed", "succeeded")
     assert console.headline() == FINE

@@ -32,7 +32,7 @@ class Callbacks(Protocol):
     def on_cancelled(self, task: Task, context: Any) -> None:
         """Main process: a cold shutdown, or the loss of the broker's connection, has stopped a task."""
 
-    def on_discarded(self, app: Celery, message: Any, *, unknown_task: str | None) -> None:
+    def on_discarded(self, app: Celery, message: Any, error: BaseException | None, *, unknown_task: str | None) -> None:
         """Main process: the worker has discarded a message, because it does not know the task or cannot read the call."""
 
 
@@ -67,9 +67,9 @@ def connect(callbacks: Callbacks) -> None:
         if einfo is None:  # a real retry has it
             callbacks.on_cancelled(sender, request)
 
-    def discarded(sender: Any = None, message: Any = None, name: str | None = None, **_: Any) -> None:
+    def discarded(sender: Any = None, message: Any = None, name: str | None = None, exc: Any = None, **_: Any) -> None:
         if hasattr(sender, "app") and isinstance(getattr(message, "headers", None), dict):
-            callbacks.on_discarded(sender.app, message, unknown_task=name)
+            callbacks.on_discarded(sender.app, message, exc, unknown_task=name)
 
     for signal, handler in (
         (signals.worker_process_init, process_init),

@@ -106,19 +106,23 @@ def check_broker(app: App, namespace: str) -> Iterator[Problem]:
         yield Problem("warning", Kind.BROKER, statement, "Its log has the error", namespace, "workers")
 
 
-def check_queues(app: App, namespace: str) -> Iterator[Problem]:
+def check_queues(app: App, namespace: str, *, is_starving: bool) -> Iterator[Problem]:
+    """`is_starving`: no worker has started a periodic task in time.  Then a backlog is a warning at once, and ranks above that."""
     for queue in app.queues:
         if not queue.has_worker and (app.workers or (queue.report and queue.report.messages)):
-            yield _without_worker(queue, namespace)
+            yield _without_worker(queue, app, namespace)
         elif queue.report and queue.report.messages and queue.report.filled_at < time.time() - LATE_S:
-            yield _with_backlog(queue, queue.report, namespace)
+            yield _with_backlog(queue, queue.report, namespace, is_urgent=is_starving)
 
 
-def _without_worker(queue: Queue, namespace: str) -> Problem:
+def _without_worker(queue: Queue, app: App, namespace: str) -> Problem:
     statement, to_do = (
         f"The queue {queue.name} has no worker",
         f"Start one: `{command_line('celery -A APP worker -Q', queue.name)}`",
     )
+    if stopping := next((each.info for each in app.workers if each.info and queue.name in each.info.queues), None):
+        task = f", and waits for {stopping.long_task.name}" if stopping.long_task else ""
+        to_do = f"{stopping.name} shuts down{task}. {to_do}"
     level: Level = "warning"
     if queue.report is not None and queue.report.messages:
         statement += f": {plural(queue.report.messages, 'message waits', 'messages wait')}"
@@ -128,7 +132,7 @@ def _without_worker(queue: Queue, namespace: str) -> Problem:
     return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers")
 
 
-def _with_backlog(queue: Queue, report: QueueReport, namespace: str) -> Problem:
+def _with_backlog(queue: Queue, report: QueueReport, namespace: str, *, is_urgent: bool) -> Problem:
     waiting = f"{plural(report.messages, 'message waits', 'messages wait')} in the queue {queue.name}"
     activities, is_stalled = {worker.activity for worker in queue.workers}, queue.stalled_s >= LATE_S
     is_connecting = any(worker.activity_since > time.time() - CONNECTING_S for worker in queue.workers)
@@ -142,7 +146,7 @@ def _with_backlog(queue: Queue, report: QueueReport, namespace: str) -> Problem:
     statement = (
         f"{waiting}, and its workers are busy" if is_busy else f"{waiting}, which was last empty {ago(report.filled_at)} ago"
     )
-    level: Level = "warning" if report.filled_at < time.time() - LONG_S or (is_busy and is_stalled) else "notice"
+    level: Level = "warning" if is_urgent or report.filled_at < time.time() - LONG_S or (is_busy and is_stalled) else "notice"
     return Problem(level, Kind.BACKLOG, statement, to_do, namespace, "workers")
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from coord_celery.beat.due_times import DUPLICATE
-from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, plural, quoted
+from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, explain_error, plural, quoted
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, shard_path
@@ -38,7 +38,7 @@ _ADVICE = {
     _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
     _LOST: "Check what it has done before you run it again",
     _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
-    _NOT_STARTED: "Its workers are busy, its queue has none, or its message is lost",
+    _NOT_STARTED: "Its queue has a backlog or no worker, a `rate_limit` holds it back, or its message is lost",
     _INTERNAL: "It may have done its work",
     _SKIPPED: 'No beat could publish it in time, and its `catch_up` is "skip"',
     _UNSENDABLE: "The beat's log has the error",
@@ -56,6 +56,11 @@ class EntryState:
     cause: str = ""
     run: Run | None = None
     is_missed: bool = False
+
+    @property
+    def is_starving(self) -> bool:
+        """Whether it is missed only because no worker has started it."""
+        return self.is_missed and self.cause == _NOT_STARTED
 
     @property
     def text(self) -> str:
@@ -155,11 +160,13 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
     is_pointless = state.cause in (_DUPLICATE, _INTERNAL) or (
         run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING, Outcome.DELAYED)
     )
+    meaning, advice = explain_error(detail) if state.cause == _FAILED else ("", _ADVICE.get(state.cause, ""))
+    what = f"has failed{meaning}" if state.cause == _FAILED else f"has not succeeded: {state.cause}"
     return Problem(
         "warning",
         Kind.MISSED_RUN,
-        f"The periodic task {entry.name} {'has failed' if state.cause == _FAILED else f'has not succeeded: {state.cause}'}",
-        ". ".join([*facts, *filter(None, [_ADVICE.get(state.cause)])]),
+        f"The periodic task {entry.name} {what}",
+        ". ".join([*facts, *filter(None, [advice])]),
         snapshot.namespace,
         "schedule",
         schedule.path,

@@ -17,6 +17,15 @@ LONG_S = 300.0
 
 START_A_WORKER = "Start one: `celery -A APP worker`"
 
+_CELERY_ERRORS = {
+    "NotRegistered": ("a worker does not know this task", "It discards the message. Deploy the task there, or check its queue"),
+    "ContentDisallowed": (
+        "a worker refuses its serializer",
+        "It discards the message. Check `task_serializer` and `accept_content`",
+    ),
+    "WorkerLostError": ("its process was killed", "The usual reason is a lack of memory"),
+}
+
 
 class Kind(StrEnum):
     """What a problem is about.  Metrics and `why --json` have these names, so they do not change."""
@@ -80,3 +89,8 @@ def ago(when: float) -> str:
 def quoted(text: str) -> str:
     """Return a program's text, such as an exception, as code."""
     return f"`{text[:160].rstrip('.').replace('`', chr(39))}`"
+
+
+def explain_error(detail: str) -> tuple[str, str]:
+    """Return what Celery means by one of its own errors, for the end of a statement, and the advice.  Both are "" for others."""
+    return next(((f": {cause}", advice) for name, (cause, advice) in _CELERY_ERRORS.items() if detail.startswith(name)), ("", ""))

@@ -19,6 +19,7 @@ from coord_celery.monitoring.problem import (
     Problem,
     Repair,
     ago,
+    explain_error,
     plural,
     quoted,
 )
@@ -61,8 +62,10 @@ def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
 def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
     without_worker = list(_check_missing_workers(found))
     yield without_worker
+    is_starving = any(state.is_starving for states in found.entries.values() for state in states)
     for app in found.apps:
-        yield from (check(app, found.path) for check in (apps.check_broker, apps.check_queues, apps.check_coverage))
+        yield from (check(app, found.path) for check in (apps.check_broker, apps.check_coverage))
+        yield apps.check_queues(app, found.path, is_starving=is_starving)
         yield () if without_worker else apps.check_presence(app, found.path)
     for schedule in found.schedules:
         yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
@@ -113,11 +116,9 @@ def _check_failures(found: Namespace) -> Iterator[Problem]:
             internal[name] = failure
         elif what and failure.task_id not in periodic:
             how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
-            if failure.detail.startswith("NotRegistered"):
-                how += ". The worker does not know this task: deploy it there, or check its name and its queue"
-            elif failure.detail.startswith("WorkerLostError"):
-                how += ". Its process was killed, for example for lack of memory"
-            yield Problem("warning", Kind.FAILURES, f"{name} {what}", how, found.path, "kind", name)
+            cause, advice = explain_error(failure.detail)
+            to_do = ". ".join(filter(None, (how, advice)))
+            yield Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name)
     if internal:
         name, last = next(iter(internal.items()))
         others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
