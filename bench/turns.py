@@ -134,7 +134,7 @@ class Node:
         self.identity = identity = PeerIdentity(own.name, own.incarnation, own.peer_address, own.client_address, own.node_id)
         settings = ConnectionSettings("c" * 32, identity, cast(Any, None), LimitsConfig())
         self.peers = Peers(settings, {each.node_id: each for each in members}, self.loop, lambda _: None, cast(Any, self))
-        self.clients = Clients(LimitsConfig(), self.loop, cast(Any, None))
+        self.clients = Clients(LimitsConfig(), self.loop, cast(Any, None), cast(Any, None))
         self.send, self.deliver, self.push = self.peers.send, self.clients.deliver, self.clients.push
 
     def connect(self, other: "Node") -> None:

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 
-@pytest.mark.slow
+@pytest.mark.more
 def test_single_write_takes_two_loop_iterations_on_the_leader_and_three_on_a_follower():
     """One turn starts the write, and one responds.  A follower applies the previous entry after its acknowledgement.
 
