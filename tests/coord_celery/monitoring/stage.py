@@ -14,6 +14,9 @@ from coord_celery.reports.queues import AppReport, QueueReport, report_path
 from coord_celery.reservations.reservation import QueuedTask
 from coord_celery.worker.membership import WORKING, WorkerInfo
 
+from coord_core.client.jobs import NO_OWNER, Jobs
+from coord_core.protocol.jobs import AcquireAll, Wait
+
 LOCK, LOT, BEAT = lock_path("shop.sync", "7"), app_path("shop", "waiting"), "/celery/beat/shop"
 
 
@@ -87,3 +90,11 @@ def delivery(task_id, *kinds, worker="w1", ago=60, retries=0, name="shop.sync", 
 
 def parked(task_id, **more):
     return delivery(task_id, "started", "coord-parked", coord={"not_run": True, "comes_again": True, "waits_for": LOCK}, **more)
+
+
+def arrive(stage, need, *ids, claim_ms=60_000):
+    """Let jobs take a need, or wait for it."""
+    for id in ids:
+        wait = Wait(b"", claim_ms=claim_ms, grace_ms=3_600_000)
+        job = AcquireAll(LOT, f"{need.path} 0123456789ab", id, NO_OWNER, (need,), route="celery", wait=wait)
+        Jobs(stage.client).acquire(job, id)

@@ -10,8 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coord_core.client.jobs import Jobs
 from coord_core.protocol.jobs import PERMITS, Need
-from tests.coord_celery.monitoring.stage import BEAT, LOCK, Stage
-from tests.coord_celery.monitoring.test_reasons import arrive
+from tests.coord_celery.monitoring.stage import BEAT, LOCK, Stage, arrive
 
 DOCS = Path(__file__).parents[3] / "docs"
 

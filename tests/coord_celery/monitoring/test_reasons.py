@@ -6,10 +6,10 @@ from urllib.parse import quote
 import pytest
 from coord_celery.paths import shared_rate_path
 
-from coord_core.client.jobs import NO_OWNER, Jobs, rate_need
-from coord_core.protocol.jobs import LOCK, PERMITS, AcquireAll, Need, Wait
+from coord_core.client.jobs import Jobs, rate_need
+from coord_core.protocol.jobs import LOCK, PERMITS, Need
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.monitoring.stage import LOT, Stage, parked
+from tests.coord_celery.monitoring.stage import LOT, Stage, arrive, parked
 from tests.support.waiting import until
 
 RATE = rate_need(shared_rate_path("team", "a/b"), 1 / 3600, 1)
@@ -24,14 +24,6 @@ def stage(app, monkeypatch):
     stage = Stage(app.coord_link.client())
     stage.worker()
     return stage
-
-
-def arrive(stage, need, *ids, claim_ms=60_000):
-    """Let jobs take a need, or wait for it."""
-    for id in ids:
-        wait = Wait(b"", claim_ms=claim_ms, grace_ms=3_600_000)
-        job = AcquireAll(LOT, f"{need.path} 0123456789ab", id, NO_OWNER, (need,), route="celery", wait=wait)
-        Jobs(stage.client).acquire(job, id)
 
 
 def wait_for_rate(stage):

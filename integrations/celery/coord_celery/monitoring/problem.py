@@ -2,7 +2,7 @@
 
 import time
 from dataclasses import dataclass
-from enum import StrEnum, auto
+from enum import StrEnum
 from typing import Literal
 
 from coord_core.text import show_duration
@@ -30,27 +30,27 @@ _CELERY_ERRORS = {
 class Kind(StrEnum):
     """What a problem is about.  Metrics and `why --json` have these names, so they do not change."""
 
-    BROKER = auto()
-    NO_WORKER = auto()
-    QUEUE_WITHOUT_WORKER = auto()
-    QUEUE_STALLED = auto()
-    BLOCKED_WORKER = auto()
-    RESULT_BACKEND = auto()
-    BACKLOG = auto()
-    NO_BEAT = auto()
-    MISSED_RUN = auto()
-    FAILURES = auto()
-    RETRIES = auto()
-    LONG_TASK = auto()
-    BLOCKED_KEY = auto()
-    LOST_TASKS = auto()
-    WORKER_GONE = auto()
-    LIMIT_PAUSED = auto()
-    WAITING = auto()
-    REFUSED = auto()
-    HANDLERS = auto()
+    BROKER = "broker"
+    NO_WORKER = "no_worker"
+    QUEUE_WITHOUT_WORKER = "queue_without_worker"
+    QUEUE_STALLED = "queue_stalled"
+    BLOCKED_WORKER = "blocked_worker"
+    RESULT_BACKEND = "result_backend"
+    BACKLOG = "backlog"
+    NO_BEAT = "no_beat"
+    MISSED_RUN = "missed_run"
+    FAILURES = "failures"
+    RETRIES = "retries"
+    LONG_TASK = "long_task"
+    BLOCKED_KEY = "blocked_key"
+    LOST_TASKS = "lost_tasks"
+    WORKER_GONE = "worker_gone"
+    LIMIT_PAUSED = "limit_paused"
+    WAITING = "waiting"
+    REFUSED = "refused"
+    HANDLERS = "handlers"
     #: Something could not be checked.
-    UNKNOWN = auto()
+    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
