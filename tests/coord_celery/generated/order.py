@@ -48,5 +48,6 @@ def _check_overtaking(history: History) -> Iterator[str]:
                 yield f"order: call {later.number} has run after the newer call {earlier.number}, which replaces it"
         elif task.scope == "running" and task.on_conflict == "wait" and not (earlier.countdown or later.countdown):
             one, other = first(of_earlier, "received"), first(of_later, "received")
-            if one and other and one.pid == other.pid and other.position < one.position:
+            # While a task with its id runs, a call is taken for a copy, and goes back to the broker.
+            if one and other and one.pid == other.pid and other.position < one.position and not history.shares_id(later):
                 yield f"order: call {earlier.number} has overtaken call {later.number}, which its worker has received first"

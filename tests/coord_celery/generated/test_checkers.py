@@ -258,6 +258,8 @@ def test_calls_run_in_the_order_in_which_one_worker_has_received_them():
     assert "call 1 has overtaken call 0" in violations(check_order, sent(0) + sent(1) + run(1) + run(0), scope="running")
     assert violations(check_order, sent(0) + sent(1, pid=2) + run(1) + run(0), scope="running") == ""
     assert violations(check_order, sent(0) + sent(1) + run(1) + run(0), calls=[Call(0, countdown=1)], scope="running") == ""
+    same = [Call(0, id_label="same"), Call(1, id_label="same")]
+    assert violations(check_order, sent(0) + sent(1) + run(1) + run(0), calls=same, scope="running") == ""
 
 
 def test_checker_reports_a_duplicate_that_is_sent_during_a_run():
