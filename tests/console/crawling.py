@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 
 from tests.console.browser import Browser, Response
 
-PAGES_MAX = 1_000
+PAGES_MAX = 2_000
 
 
 @dataclass

@@ -88,7 +88,7 @@ async def create_resources(client, name: str) -> None:
     await client.lock(busy, label=f"{name}-1").acquire()
     await lot.park(busy, f"{name}-2", b"", lock=busy)
     for piece in ("3", "4"):  # The first parked message is delivered, but its task never takes the lock.
-        await lot.park(free, f"{name}-{piece}", b"", lock=free)
+        await lot.park(free, f"{name}-{piece}", b"", lock=free, grace=3_600)
     await lot.claim()
     await lot.commit(1)
     await client.election(f"/celery/beat/{name}").enter()

@@ -373,7 +373,8 @@ def test_ten_thousand_tasks_wait_for_one_key_and_hold_no_resources(make_shop, re
     lot = shop.client.parking("/celery/apps/shop/waiting")
     until(lambda: shop.waiting() == count, "all of them wait", timeout_s=3600, poll_s=1)
     broker = redis.Redis(unix_socket_path=str(redis_socket))
-    assert (broker.llen(shop.app.conf.task_default_queue), broker.hlen("unacked")) == (0, 0)
+    until(lambda: not broker.hlen("unacked"), "the last ones are acknowledged, which follows their parking")
+    assert broker.llen(shop.app.conf.task_default_queue) == 0
     assert shop.task("in_turn").delay("other").get(timeout=60)
     parked = [piece.id for piece in lot.waiting(lot.info().keys[0].key, 1000)]
     shop.open_gate(gate)
