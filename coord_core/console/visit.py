@@ -94,6 +94,10 @@ class Health:
     #: Whether the nodes have stopped responding, so that this health state may be stale.
     is_outdated: bool = False
 
+    @property
+    def has_leader(self) -> bool:
+        return self.report.elected is not None and not self.is_outdated
+
 
 @dataclass(slots=True)
 class Page:
@@ -118,7 +122,8 @@ class Visit:
         self._answers: Answers = request.app.state.answers
         self._cipher: CookieCipher = request.app.state.cipher
         self._token, self._wait_s = token, wait_s
-        self._frame_wait_s = 0.0
+        #: How long the frame waits, and how long a page at most waits, if nothing is cached.
+        self._frame_wait_s, self._first_s_max = 0.0, math.inf
         #: These two are set by `read_frame`.
         self.menu, self.mask = Menu(), Mask()
         self.is_logged_in = bool(token)
@@ -138,28 +143,30 @@ class Visit:
             lambda: ask(self.client),
             fresh_s=fresh_s,
             usable_s=usable_s,
-            first_s=first_s,
+            first_s=min(first_s, self._first_s_max),
             wait_s=self._wait_s,
         )
         self._record_staleness(outdated)
         return answer
 
     async def ask_for_frame(self, question: Hashable, ask: Callable[[AsyncClient], Awaitable[T]], fresh_s: float) -> T | None:
-        """As `ask`, for what every page needs.  An outage delays the page only briefly; None if nothing is known."""
-        with suppress(CoordError):
+        """As `ask`, for what every page needs.  Returns None if nothing is known."""
+        try:
             return (
                 await self._answers.get(
                     (self._token, question), lambda: ask(self.client), fresh_s=fresh_s, first_s=self._frame_wait_s
                 )
             )[0]
-        return None
+        except CoordError as error:
+            if isinstance(error, RetryableError):
+                self._first_s_max = 0.0  # data that arrives after the frame has given up would be shown without its mask
+            return None
 
     async def read_frame(self) -> None:
         """Read what the menu has, and what to mask.  Without the role `read`, the cluster would log a refusal."""
         with suppress(CoordError):
             health = await self.health()
-            # While the cluster works, wait as long as for the page's own data: that must not be shown without its mask.
-            self._frame_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works else 0.0
+            self._frame_wait_s = FIRST_FETCH_TIMEOUT_S if health.verdict.works or health.has_leader else 0.0
             if health.rights.may(Role.READ):
                 frame, unused = await asyncio.gather(
                     self.plugins.frame(self),

@@ -26,7 +26,7 @@ class Console:
         self._app = create_app(url if "?" in url else f"{url}?timeout=60s")
         self._browser = Browser(self._app)
         answers, get = self._app.state.answers, self._app.state.answers.get
-        answers.get = lambda *args, **options: get(*args, **options | {"first_s": 60})
+        answers.get = lambda *args, **options: get(*args, **options | {"first_s": options.get("first_s", 60) and 60})
 
     def get(self, path, **headers):
         async def get():

@@ -1,5 +1,6 @@
 """An argument that a call hides with `argsrepr` or `kwargsrepr` is on no page of the console, although it is part of the key."""
 
+import asyncio
 import json
 import re
 import uuid
@@ -58,6 +59,23 @@ def test_hidden_argument_is_on_no_page_and_its_links_work(app, consoles, call):
     assert 'user="anna",iban=***' in pages["/locks"].text
     assert "Nothing found" in console.get(f"/locks?q={SECRET[:8]}").text
     assert console.get("/locks/show?name=~encrypted~old").status == 404
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_first_page_of_an_incident_shows_no_key_without_its_mask(app, consoles, monkeypatch, has_leader):
+    async def read_slowly(*_):
+        await asyncio.sleep(0.5)
+        return {"iban"}
+
+    monkeypatch.setattr("coord_celery.console.plugin.read_hidden_names", read_slowly)
+    monkeypatch.setattr("coord_core.health.verdict.Verdict.works", False)
+    monkeypatch.setattr("coord_core.console.visit.Health.has_leader", has_leader)
+    stage = Stage(app.coord_link.client())
+    stage.worker()
+    stage.hold("first", lock_path("pay", f'iban="{SECRET}"'))
+    page = consoles(app.conf.coord_url).get("/locks")
+    assert SECRET not in page.html.replace("<wbr>", "")
+    assert "iban=***" in page.text or not has_leader
 
 
 def test_call_that_needs_no_cluster_does_not_ask_it_because_of_a_hidden_argument(monkeypatch):

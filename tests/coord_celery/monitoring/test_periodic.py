@@ -50,3 +50,11 @@ def test_due_times_before_the_first_report_are_not_judged(fates):
 def test_workflow_that_fails_after_its_call_has_returned_is_missed():
     entry, runs, [due] = history(["succeeded"], 86_400, 300)
     assert judge(entry, runs.merged(Runs.of_entry(Run("failed", due + 60, str(due), due=due), "task")), 0).is_missed
+
+
+def test_countdown_is_that_of_the_current_run_or_else_of_the_last_success():
+    entry, _, [_, due] = history(["succeeded", None], 86_400, 400)
+    runs = Runs(success=Run("succeeded", due - 85_000, due=due - 86_400, delay=600))
+    assert not judge(entry, runs, 0).is_missed, "a quorum queue keeps the message until its ETA"
+    for delay, is_missed in ((10, True), (600, False), (0, False)):
+        assert judge(entry, runs.merged(Runs(other=Run("started", due + 10, due=due, delay=delay))), 0).is_missed == is_missed

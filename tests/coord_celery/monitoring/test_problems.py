@@ -216,6 +216,11 @@ def test_outage_that_is_over_is_no_problem(stage, console):
     assert console.headline() == FINE
 
 
+def test_one_worker_that_fails_every_task_is_reported_although_others_succeed(stage, console):
+    stage.outcomes(*["failed"] * 10, *["succeeded"] * 30, ago=0)
+    assert console.headline()[1].startswith("shop.sync has failed in 10 of its last 40 runs")
+
+
 def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(stage, console):
     for name in ("shop.mail", "shop.sync"):
         stage.outcomes("failed", name=name, is_internal=True, ago=60 if name == "shop.mail" else 50)

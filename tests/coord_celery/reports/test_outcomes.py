@@ -131,8 +131,8 @@ def test_each_end_counts_once_for_its_kind_and_its_entry(error, details, counts,
 
 
 def test_countdown_of_an_entry_is_stored_but_not_that_of_a_retry():
-    for retries, delay in ((0, 900), (1, 0)):
-        rows = observed(("sync", BEAT | {"eta": "2027-01-31T04:15:00+00:00", "retries": retries}, None, None))
+    for headers, delay in (({"retries": 0}, 900), ({"retries": 1}, 0), ({"coord_attempt": 1}, 0)):
+        rows = observed(("sync", BEAT | {"eta": "2027-01-31T04:15:00+00:00"} | headers, None, None))
         assert rows[entry_key("/beat", "nightly")].success.delay == delay
 
 

@@ -106,3 +106,24 @@ def test_outcomes_are_complete_only_since_the_last_worker_that_reports_nothing(s
 
 def test_report_with_a_number_that_no_metric_can_have_is_ignored():
     assert AppReport.decode(b'{"since": 1, "queues": [{"name": "a", "messages": 1' + b"0" * 400 + b"}]}") is None
+
+
+def test_redis_without_memory_refuses_work_and_the_last_lengths_are_kept(shop_app, names, redis_client):
+    workers = [WorkerInfo("id", "name", activity="idle", queues=(names[0],))]
+    redis_client.lpush(names[0], *"abc")
+    with closing(QueueMeter(shop_app)) as meter:
+        former = meter.measure(None, workers)
+        redis_client.config_set("maxmemory", 1)
+        try:
+            report = meter.measure(former, workers)
+        finally:
+            redis_client.config_set("maxmemory", 0)
+    assert (bool(report.broker_error), [queue.messages for queue in report.queues]) == (True, [3])
+
+
+@pytest.mark.parametrize("settings", [{"beat_schedule": None}, {"beat_schedule": {"entry": 7}}, {"task_routes": [[7]]}])
+def test_consumed_queues_are_measured_whatever_the_settings_are(shop_app, names, settings):
+    shop_app.conf.update(settings)
+    with closing(QueueMeter(shop_app)) as meter:
+        report = meter.measure(None, [WorkerInfo("id", "name", activity="idle", queues=(names[0],))])
+    assert (report.broker_error, [queue.name for queue in report.queues]) == ("", names[:1])

@@ -15,7 +15,7 @@ from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
 
 from coord_celery.events.details import Details
-from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
+from coord_celery.messages import ATTEMPT_HEADER, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
@@ -66,7 +66,8 @@ def _time_in(headers: Mapping[str, Any], name: str) -> float:
 
 def _delay_of(headers: Mapping[str, Any]) -> float:
     """Return how long after its due time a periodic task is meant to start, as with the option `countdown`."""
-    due = 0 if headers.get("retries") or not headers.get("eta") else _time_in(headers, DUE_HEADER)
+    is_eta_of_beat = headers.get("eta") and not headers.get("retries") and not headers.get(ATTEMPT_HEADER)
+    due = _time_in(headers, DUE_HEADER) if is_eta_of_beat else 0
     return round(max(0.0, _time_in(headers, "eta") - due)) if due else 0
 
 

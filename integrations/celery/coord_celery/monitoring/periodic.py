@@ -87,7 +87,7 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
         return EntryState(entry, runs)
     failure, other = (run if run is not None and run.due >= due - 1 else None for run in (runs.failure, runs.other))
     interval = (entry.next or math.inf) - (entry.last or 0)
-    delay_s = max((run.delay for run in (runs.success, runs.other) if run is not None), default=0)
+    delay_s = next((run.delay for run in (other, runs.success) if run is not None and run.delay), 0)
     usual_s = LATE_S + delay_s + (2 * runs.longest if runs.success else min(interval, FIRST_RUN_S))
     if entry.is_overdue:
         cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
@@ -103,7 +103,7 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
     elif entry.unsent:
         cause, run, allowed_s = (_DUPLICATE, None, usual_s) if entry.unsent == DUPLICATE else (_UNSENDABLE, None, 0.0)
     else:
-        cause, run, allowed_s = _NOT_STARTED, None, LATE_S
+        cause, run, allowed_s = _NOT_STARTED, None, LATE_S + delay_s  # some brokers keep a message until its ETA
     return EntryState(entry, runs, due, cause, run, not allowed_s or time.time() - due >= allowed_s)
 
 

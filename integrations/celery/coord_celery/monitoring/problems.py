@@ -33,7 +33,7 @@ from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Run, Runs
 from coord_core.text import command_line, show_duration
 
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
-#: also reported if it has failed in a tenth of its last runs, and has begun to fail at least this many times.
+#: also reported if it has failed in a tenth of its last runs, and still fails, or has begun to fail at least this many times.
 FAILURES = 3
 #: A task whose last run has failed is reported for this many seconds, which covers a weekend.
 FAILED_S = 3 * 86_400.0
@@ -137,8 +137,10 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
     if in_a_row >= FAILURES or (in_a_row and failed_at < time.time() - LATE_S):
         number = f"{'at least ' if in_a_row >= RECENT_MAX else ''}{in_a_row}"
         return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
-    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")  # one outage that is over is no problem
-    is_often = beginnings >= FAILURES and failed >= len(runs.recent) / 10 and failed_at > time.time() - RECENT_S
+    # One outage that is over is no problem.  But a broken worker looks like one, because its failures are stored in batches.
+    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")
+    reported_s = RECENT_S if beginnings >= FAILURES else LATE_S
+    is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - reported_s
     return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""
 
 

@@ -106,7 +106,7 @@ class QueueMeter:
         consumed = {name for worker in workers if not worker.is_stopping for name in worker.queues} - {MORE_QUEUES}
         since = former.since if former and all(worker.activity for worker in workers) else now
         report = AppReport(since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
-        names = list(dict.fromkeys([*sorted(consumed), *known, *sorted(set(_declared_queues(self._app)))]))
+        names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
         try:
             self._connect()
             lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
@@ -126,6 +126,13 @@ class QueueMeter:
             with suppress(Exception):
                 connection.collect()  # an orderly end would wait for a broker that hangs
 
+    def _declared(self) -> list[str]:
+        try:
+            return sorted(set(_declared_queues(self._app)))
+        except Exception as error:  # noqa: BLE001 - the settings can be anything
+            logger.debug("the declared queues are not known: %r", error)
+            return []
+
     def _connect(self) -> None:
         if self._connection is None:
             self._connection = self._app.connection_for_read(connect_timeout=TIMEOUT_S)
@@ -141,7 +148,7 @@ class QueueMeter:
         return _TIMEOUT_OPTIONS.get(self._driver, ())
 
     def _ask(self, name: str) -> tuple[int, int] | None:
-        """Return the numbers of messages and consumers; None if the broker answers with an error."""
+        """Return the numbers of messages and consumers; None if the broker has an error for this queue alone."""
         if time.monotonic() < self._missing_until.get(name, 0):
             return 0, 0
         # With Redis, a declaration creates nothing.  A passive one would find no queue that has a `global_keyprefix`.
@@ -150,7 +157,9 @@ class QueueMeter:
             _, messages, consumers = channel.queue_declare(name, passive=is_passive)
         except (OSError, *self._connection.connection_errors):
             raise
-        except Exception as error:  # noqa: BLE001 - one queue must not hide the others
+        except Exception as error:  # one queue must not hide the others
+            if self._driver == "redis" and "WRONGTYPE" not in str(error) and type(error).__name__ != "NoPermissionError":
+                raise  # it is about the whole server, such as a full memory
             if not (isinstance(error, ChannelError) and "NOT_FOUND" in str(error)):
                 logger.debug("the length of the queue %s is not known: %r", name, error)
                 return None
