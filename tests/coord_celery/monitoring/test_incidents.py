@@ -174,6 +174,14 @@ def test_console_names_the_task_that_takes_all_slots_of_a_worker(site):
 
 
 @pytest.mark.slow
+def test_console_says_that_a_worker_keeps_tasks_for_their_eta(site):
+    site.worker("web@h1")
+    for _ in range(12):
+        site.app.send_task("call", countdown=7_200)
+    site.wait_for("At least 10 tasks of call wait in workers for their ETA, the first for 1 h")
+
+
+@pytest.mark.slow
 def test_worker_that_shuts_down_stores_its_last_outcomes(site):
     worker = site.worker("web@h1", "-P", "solo")
     site.app.tasks["billing"].delay()

@@ -10,7 +10,7 @@ from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.reports.queues import QueueReport, report_path
-from coord_celery.worker.membership import LongTask
+from coord_celery.worker.membership import DelayedTasks, LongTask
 
 import coord_core
 from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery
@@ -219,6 +219,40 @@ def test_outage_that_is_over_is_no_problem(stage, console):
 def test_one_worker_that_fails_every_task_is_reported_although_others_succeed(stage, console):
     stage.outcomes(*["failed"] * 10, *["succeeded"] * 30, ago=0)
     assert console.headline()[1].startswith("shop.sync has failed in 10 of its last 40 runs")
+
+
+@pytest.mark.parametrize(("failing", "is_named"), [(["w1"] * 4, True), (["w1", "w2", "w1", "w1"], False), (["w2"] * 4, False)])
+def test_worker_is_named_if_a_task_fails_only_there(stage, console, failing, is_named):
+    stage.worker("w2", dispatches=False)
+    for number, worker in enumerate(failing):
+        stage.outcomes("failed", ago=60 - 2 * number, worker=worker)
+        stage.outcomes("succeeded", ago=59 - 2 * number, worker="w2")
+    where = "fails only on celery@w1, and " if is_named else ""
+    assert console.headline()[1].startswith(f"shop.sync {where}has failed in 4 of its last 8 runs")
+
+
+@pytest.mark.parametrize(("slow_runs", "has_backlog", "is_named"), [(10, True, True), (1, True, False), (10, False, False)])
+def test_task_that_has_become_slow_is_the_cause_of_a_backlog(stage, console, slow_runs, has_backlog, is_named):
+    stage.outcomes(*["succeeded"] * 100, took=0.2)
+    stage.outcomes(*["succeeded"] * slow_runs, took=8, ago=1)
+    if has_backlog:
+        stage.report(filled("celery", 60))
+    assert console.headline()[1].startswith("shop.sync has become slow") == is_named
+
+
+@pytest.mark.parametrize(("number", "succeeded_ago", "is_reported"), [(50, 60, True), (1, 60, False), (50, -3_600, False)])
+def test_tasks_that_wait_for_their_eta_are_a_notice_while_none_runs(stage, console, number, succeeded_ago, is_reported):
+    stage.outcomes("succeeded", ago=succeeded_ago)
+    stage.worker("w2", dispatches=False, delayed=DelayedTasks("shop.sync", number, time.time() - 50, time.time() + 7_200))
+    level, text = console.headline()
+    assert (level == "notice" and text.startswith("At least 50 tasks of shop.sync wait in workers for their ETA")) == is_reported
+
+
+@pytest.mark.parametrize(("filled_ago", "is_reported"), [(200, False), (50, True)])
+def test_message_is_not_taken_for_lost_while_it_may_be_in_a_backlog(stage, console, filled_ago, is_reported):
+    stage.reserve("queued", ago=100)
+    stage.report(filled("celery", filled_ago))
+    assert ("sends nothing" in console.get("/").text) == is_reported
 
 
 def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(stage, console):

@@ -166,3 +166,24 @@ def test_odd_headers_fail_no_task(odd):
         "stamps": {"coord_workflow": "r", "coord_call": odd},
     }
     assert observed(("sync", headers, None, None))[kind_key("sync")].counts == {"succeeded": 1}
+
+
+@given(st.lists(st.lists(st.floats(0, 1e6), min_size=1, max_size=8), min_size=1, max_size=8))
+def test_average_times_lie_between_the_times_of_the_runs_however_they_are_batched(batches):
+    runs = Runs()
+    for batch in batches:
+        own = Runs.of_kind(Run("failed", 1))
+        for took in batch:
+            own = own.merged(Runs.of_kind(Run("succeeded", 1, took=took)))
+        runs = runs.merged(own)
+    times = [max(0.001, took) for batch in batches for took in batch]
+    assert min(times) * 0.999 <= min(runs.lately, runs.usual) <= max(runs.lately, runs.usual) <= max(times) * 1.001
+
+
+@pytest.mark.parametrize("headers", [{"retries": 1}, {"coord_attempt": 1}, {"coord_window": "1 /w"}, BEAT, {"eta": "soon"}, {}])
+def test_only_the_eta_of_a_caller_counts_as_a_delay_until_a_task_of_that_kind_starts(headers):
+    observer = Observer(Batch(), activity := Activity(1), "w1", has_texts=False)
+    observer.observe("sync", {"id": "a", "eta": "2999-01-01T00:00:00+00:00"} | headers)
+    assert [each.number for each in activity.delayed.values()] == ([] if headers else [1])
+    observer.observe("sync", {"id": "b"}).started()
+    assert not activity.delayed

@@ -15,7 +15,7 @@ from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
 
 from coord_celery.events.details import Details
-from coord_celery.messages import ATTEMPT_HEADER, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
+from coord_celery.messages import ATTEMPT_HEADER, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, WINDOW_HEADER
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
@@ -30,13 +30,14 @@ class Observer:
 
     def __init__(self, batch: Batch, activity: Activity, worker_id: str, *, has_texts: bool) -> None:
         """`has_texts`: store the texts of exceptions, and not only their types.  They can have secrets, as events can."""
-        self._batch, self._activity, self.worker_id, self._has_texts = batch, activity, worker_id, has_texts
+        self._batch, self.activity, self.worker_id, self._has_texts = batch, activity, worker_id, has_texts
         #: The call of the workflow whose step has failed last.  Further steps of its group may fail, too.
         self.failed_call = ""
 
     def observe(self, name: str, headers: Mapping[str, Any]) -> "Observation":
         """A message of the task `name` has arrived."""
-        self._activity.has_received = True
+        is_delayed_by_caller = _has_first_eta(headers) and ENTRY_HEADER not in headers and WINDOW_HEADER not in headers
+        self.activity.received(name, _time_in(headers, "eta") if is_delayed_by_caller else 0)
         if ENTRY_HEADER in headers and _delay_of(headers):
             self.add_to_entry(name, headers, Run(Outcome.DELAYED, round(time.time(), 3), text_of(headers.get("id"))))
         return Observation(self, name, headers)
@@ -64,10 +65,14 @@ def _time_in(headers: Mapping[str, Any], name: str) -> float:
         return 0.0
 
 
+def _has_first_eta(headers: Mapping[str, Any]) -> bool:
+    """Return whether the message has an ETA that is neither that of a retry nor that of a task which was sent back."""
+    return bool(headers.get("eta")) and not headers.get("retries") and not headers.get(ATTEMPT_HEADER)
+
+
 def _delay_of(headers: Mapping[str, Any]) -> float:
     """Return how long after its due time a periodic task is meant to start, as with the option `countdown`."""
-    is_eta_of_beat = headers.get("eta") and not headers.get("retries") and not headers.get(ATTEMPT_HEADER)
-    due = _time_in(headers, DUE_HEADER) if is_eta_of_beat else 0
+    due = _time_in(headers, DUE_HEADER) if _has_first_eta(headers) else 0
     return round(max(0.0, _time_in(headers, "eta") - due)) if due else 0
 
 
@@ -82,6 +87,7 @@ class Observation:
 
     def started(self) -> None:
         self._started = time.time()
+        self._observer.activity.delayed.pop(self._name, None)
         if ENTRY_HEADER in self._headers and not self._has_ended:
             self._add_to_entry(Outcome.STARTED, worker=self._observer.worker_id)
 
@@ -108,8 +114,10 @@ class Observation:
         if self._has_ended:
             return
         self._has_ended = True
+        if not self._started:
+            self._observer.activity.delayed.pop(self._name, None)
         if outcome not in (Outcome.STARTED, Outcome.WAITING):
-            self._observer.count(self._name, self._run(outcome, detail))
+            self._observer.count(self._name, self._run(outcome, detail, self._observer.worker_id))
         # A periodic task that raises `Ignore`, or replaces itself, has done what it was called for.
         self._add_to_entry(Outcome.SUCCEEDED if outcome is Outcome.IGNORED else outcome, detail)
         if call := call_in(self._headers):

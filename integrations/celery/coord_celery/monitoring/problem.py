@@ -36,6 +36,7 @@ class Kind(StrEnum):
     QUEUE_STALLED = "queue_stalled"
     BLOCKED_WORKER = "blocked_worker"
     RESULT_BACKEND = "result_backend"
+    SLOW_TASK = "slow_task"
     BACKLOG = "backlog"
     NO_BEAT = "no_beat"
     MISSED_RUN = "missed_run"
@@ -47,6 +48,7 @@ class Kind(StrEnum):
     WORKER_GONE = "worker_gone"
     LIMIT_PAUSED = "limit_paused"
     WAITING = "waiting"
+    DELAYED = "delayed"
     REFUSED = "refused"
     HANDLERS = "handlers"
     #: Something could not be checked.

@@ -1,5 +1,6 @@
 """Finds the reasons why tasks do not run.  `apps.py` has those of brokers and queues, and `periodic.py` those of schedules."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,6 +31,7 @@ from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 from coord_celery.paths import WORKFLOW_TASK, is_uuid, limit_of_rate, resource_at
 from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Run, Runs
+from coord_celery.reports.queues import MEASURE_S
 from coord_core.text import command_line, show_duration
 
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
@@ -39,17 +41,26 @@ FAILURES = 3
 FAILED_S = 3 * 86_400.0
 #: A task is reported if it has been retried this many times, or runs this many times longer than usual.
 RETRIES, SLOWER = 5, 10
+#: While tasks wait, a kind is reported if its last runs have taken this many times longer than usual, and at least a second.
+SLOWDOWN = 4
+#: A worker is reported if it keeps this many tasks of a kind for their ETA, and starts none.
+DELAYED = 3
 #: A dead worker is reported until it is back, or until another worker has started and the dead one's last event is this many
 #: seconds old.
 DIED_S = 3600.0
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
+_COMPARE_WORKERS = "Check whether the two differ in their code, their settings or their machine"
+
 
 def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
     """Return the problems, the worst first.  Of equally bad ones, causes come before their effects."""
     order, shown = list(Kind), Counter[tuple[str, Kind]]()
-    found = [problem for namespace in namespaces for problems in _check(namespace) for problem in problems]
+    found = list[Problem]()
+    for namespace in namespaces:
+        own = [problem for problems in _check(namespace) for problem in problems]
+        found += *own, *_check_slowdowns(namespace, own)
     found.sort(key=lambda each: (LEVELS.index(each.level), each.kind is not Kind.UNKNOWN, order.index(each.kind)))
     kept = []
     for problem in found:
@@ -71,7 +82,8 @@ def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
         yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
     for check in (_check_failures, _check_retries, _check_long_tasks, _check_blocked_keys, _check_lost_tasks, _check_waiting):
         yield check(found)
-    yield from (_check_requeued_tasks(found), _check_refused_tasks(found), _check_handlers(found), _check_coverage(found))
+    for check in (_check_delayed_tasks, _check_requeued_tasks, _check_refused_tasks, _check_handlers, _check_coverage):
+        yield check(found)
 
 
 def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
@@ -117,6 +129,8 @@ def _check_failures(found: Namespace) -> Iterator[Problem]:
         elif what and failure.task_id not in periodic:
             how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
             cause, advice = explain_error(failure.detail)
+            if workers := _only_failing_worker(runs, found):
+                what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
             to_do = ". ".join(filter(None, (how, advice)))
             yield Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name)
     if internal:
@@ -128,6 +142,14 @@ def _check_failures(found: Namespace) -> Iterator[Problem]:
         )
         statement = f"Celery could not store or pass on the result of {name}{others}"
         yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
+
+
+def _only_failing_worker(runs: Runs, found: Namespace) -> tuple[str, str] | None:
+    """If all recent failures were on one worker, and another one succeeds, return the names of the two."""
+    names = {worker.info.id: worker.info.name for worker in found.snapshot.workers if worker.info is not None}
+    failing, succeeding = (names.get(run.worker) if run else None for run in (runs.failure, runs.success))
+    is_only = "s" in runs.recent.partition("f")[2] and runs.failed_there >= max(FAILURES, runs.recent.count("f"))
+    return (failing, succeeding) if is_only and failing and succeeding and failing != succeeding else None
 
 
 def _describe_failures(runs: Runs, failed_at: float) -> str:
@@ -142,6 +164,30 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
     reported_s = RECENT_S if beginnings >= FAILURES else LATE_S
     is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - reported_s
     return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""
+
+
+def _check_slowdowns(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem]:
+    """A task that has become slow is a problem only while tasks wait, and then as bad as that."""
+    levels = {each.level for each in problems if each.kind in (Kind.BACKLOG, Kind.WAITING)}
+    level: Level = "warning" if "warning" in levels else "notice"
+    for name, runs in found.snapshot.runs_by_kind.items() if levels else ():
+        if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, SLOWDOWN * runs.usual):
+            statement = f"{name} has become slow, and tasks wait: it takes {show_duration(round(runs.lately))}"
+            usual = f"It usually takes {show_duration(max(0.1, runs.usual))}{' or less' if runs.usual < 0.1 else ''}"
+            to_do = f"{usual}. Check what it calls, and what has changed, before you add workers or raise a limit"
+            yield Problem(level, Kind.SLOW_TASK, statement, to_do, found.path, "kind", name)
+
+
+def _check_delayed_tasks(found: Namespace) -> Iterator[Problem]:
+    delayed = (each.info.delayed for each in found.snapshot.workers if each.info is not None and each.info.delayed is not None)
+    for name, of_workers in grouped(delayed, attrgetter("name")).items():
+        number, eta = sum(each.number for each in of_workers), min(each.eta for each in of_workers)
+        since, success = min(each.since for each in of_workers), found.snapshot.runs_by_kind.get(name, Runs()).success
+        if number >= DELAYED and (success is None or success.at < time.time() - LATE_S):
+            first = show_duration(max(0, round(eta - time.time())))
+            statement = f"At least {number:,} tasks of {name} wait in workers for their ETA, the first for {first} more"
+            to_do = f"They came in the last {ago(since)}. If that is not meant, check `countdown`, and the time zone of `eta`"
+            yield Problem("notice", Kind.DELAYED, statement, to_do, found.path, "kind", name)
 
 
 def _check_retries(found: Namespace) -> Iterator[Problem]:
@@ -187,8 +233,13 @@ def _free_key_of(task_id: str, found: Namespace) -> Repair | None:
 
 def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
     late, stuck = time.time() - LATE_S, list[TaskInfo]()
+    # A message is not taken for lost if a queue has not been empty since it was sent.
+    reports = (queue.report for app in found.apps for queue in app.queues)
+    filled_at = min((each.filled_at for each in reports if each is not None and each.messages), default=math.inf)
     for task in found.tasks:
         is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
+        if is_at_broker and filled_at < task.since + 2 * MEASURE_S:
+            continue
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
         elif task.last_duplicate > time.time() - LONG_S and task.since < late and task.state is State.RUNNING:

@@ -8,6 +8,7 @@ from typing import TypeVar
 from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
 
 _K = TypeVar("_K", bound=Hashable)
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +49,9 @@ class Summary:
         return self.states[State.SUCCEEDED] + self.states[State.FAILED]
 
 
-def grouped(tasks: Iterable[TaskInfo], key: Callable[[TaskInfo], _K]) -> dict[_K, list[TaskInfo]]:
+def grouped(tasks: Iterable[_T], key: Callable[[_T], _K]) -> dict[_K, list[_T]]:
     """Return the tasks by a key.  They keep their order."""
-    groups = defaultdict[_K, list[TaskInfo]](list)
+    groups = defaultdict[_K, list[_T]](list)
     for task in tasks:
         groups[key(task)].append(task)
     return dict(groups)

@@ -7,14 +7,17 @@ import time
 from typing import Any
 
 from celery import bootsteps
+from msgspec.structs import replace
 
 from coord_celery.adapter.request import count_prefetched, running_here
 from coord_celery.adapter.steps import TASKS_STEP
 from coord_celery.reports.outcomes import text_of
-from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, LongTask
+from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, DelayedTasks, LongTask
 
 #: After this many seconds, a worker is reported as busy or idle, and a task as long.
 LASTING_S = 20.0
+#: A task counts as delayed if its ETA is this many seconds after its arrival.
+DELAYED_S = 300.0
 
 
 class Activity:
@@ -25,6 +28,15 @@ class Activity:
         #: Set for each message, and cleared by `sample`.
         self.has_received = False
         self._state, self._since = DISCONNECTED, time.time()
+        #: By the name of the task.  The start of a task removes its name.
+        self.delayed = dict[str, DelayedTasks]()
+
+    def received(self, name: str, eta: float) -> None:
+        """A message has arrived.  `eta`: 0 unless its caller has given it one."""
+        self.has_received = True
+        if eta and eta > (now := time.time()) + DELAYED_S:
+            former = self.delayed.get(name) or DelayedTasks(text_of(name), 0, round(now), eta)
+            self.delayed[name] = replace(former, number=former.number + 1, eta=min(eta, former.eta))
 
     def sample(self) -> dict[str, Any]:
         """Return the fields of `WorkerInfo` as they are now.  Call it every few seconds."""
@@ -44,9 +56,16 @@ class Activity:
             "activity": state if is_reported else WORKING,
             "activity_since": round(self._since) if is_reported else 0,
             "long_task": task if started < now - LASTING_S else None,
+            "delayed": self._most_delayed(now),
         }
         # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
         return fields if consumer is None else fields | {"queues": sorted(q.name for q in consumer.queues if not q.auto_delete)}
+
+    def _most_delayed(self, now: float) -> DelayedTasks | None:
+        """Its number is rounded down to one digit, so that few messages cause a write."""
+        lasting = (each for each in list(self.delayed.values()) if each.since < now - LASTING_S and each.eta > now)
+        found = max(lasting, key=lambda each: each.number, default=None)
+        return found and replace(found, number=found.number - found.number % 10 ** (len(str(found.number)) - 1))
 
 
 class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -61,3 +80,4 @@ class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def stop(self, consumer: Any) -> None:
         if hasattr(consumer.controller, "coord"):  # not if the start has failed
             consumer.controller.coord.activity.task_consumer = None
+            consumer.controller.coord.activity.delayed.clear()  # the broker delivers them again

@@ -6,6 +6,7 @@ Each worker collects its outcomes in a `Batch`, and merges that into the shards 
 not depend on the number of tasks.  A worker that is killed loses its last batch.
 """
 
+import math
 import time
 import zlib
 from enum import StrEnum
@@ -31,6 +32,8 @@ TEXT_MAX = 200
 
 #: With each success, `Runs.longest` shrinks by this factor, so that one slow run is forgotten after some dozens.
 _DECAY = 0.95
+#: `Runs.lately` and `Runs.usual` follow about this many successes.
+_LATELY, _USUAL = 5, 1_000
 
 
 class Outcome(StrEnum):
@@ -63,8 +66,9 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     detail: str = ""
     #: Seconds from the start to a success.
     took: Seconds = 0
-    #: For a periodic entry: the due time.  For `STARTED`: the id of the worker, unless it is a workflow.
+    #: For a periodic entry: the due time.
     due: Seconds = 0
+    #: The id of the worker: for a kind of task, and for an entry that is `STARTED`.  A workflow has none.
     worker: str = ""
     #: For a periodic entry: how many seconds after its due time its ETA is.
     delay: Seconds = 0
@@ -84,6 +88,11 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     #: For a kind: the number of runs by outcome, and "s" or "f" for each of the last successes and failures, the newest last.
     counts: dict[str, Count] = {}
     recent: str = ""
+    #: For a kind: how many of the last failures were on the worker of `failure`.
+    failed_there: Count = 0
+    #: For a kind: how long the last few successes have taken, and the last many.  Geometric means, so one slow run counts little.
+    lately: Seconds = 0
+    usual: Seconds = 0
     #: For a periodic entry: the name of its task.
     task: str = ""
 
@@ -95,6 +104,8 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     def of_kind(cls, run: Run) -> "Runs":
         found = cls.of_entry(run, "")
         found.counts, found.recent = {str(run.outcome): 1}, "s" if found.success else "f" if found.failure else ""
+        found.failed_there = int(found.failure is not None)
+        found.lately = found.usual = max(0.001, run.took) if found.success else 0
         return found
 
     @classmethod
@@ -105,15 +116,27 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
 
     def merged(self, new: "Runs") -> "Runs":
         """Return these runs, followed by `new`."""
+        failure = _newer(self.failure, new.failure)
+        earlier, later = (runs.counts.get(Outcome.SUCCEEDED, 0) for runs in (self, new))
         return Runs(
             _newer(self.success, new.success),
-            _newer(self.failure, new.failure),
+            failure,
             _newer(self.other, new.other),
             round(max(self.longest * _DECAY, new.longest), 3) if new.success else self.longest,
             {name: self.counts.get(name, 0) + new.counts.get(name, 0) for name in self.counts | new.counts},
             (self.recent + new.recent)[-RECENT_MAX:],
+            sum(runs.failed_there for runs in (self, new) if failure and runs.failure and runs.failure.worker == failure.worker),
+            _mean(self.lately, min(earlier, _LATELY), new.lately, later),
+            _mean(self.usual, min(earlier, _USUAL), new.usual, later),
             new.task or self.task,
         )
+
+
+def _mean(old: float, old_weight: int, new: float, new_weight: int) -> float:
+    """Return the weighted geometric mean.  0 is no value."""
+    if not (old and new and new_weight):
+        return old or new
+    return float(f"{old * math.pow(new / old, new_weight / (old_weight + new_weight)):.5g}")
 
 
 def _newer(*runs: Run | None) -> Run | None:

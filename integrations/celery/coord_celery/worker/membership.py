@@ -44,6 +44,17 @@ class LongTask(msgspec.Struct, frozen=True, array_like=True):
     prefetched: Count = 0
 
 
+class DelayedTasks(msgspec.Struct, frozen=True, array_like=True):
+    """The tasks of one kind that a worker has received for much later, since it has last started one."""
+
+    name: str
+    #: Their number is at least this.
+    number: Count
+    #: When the first has arrived, and the earliest ETA.
+    since: Seconds
+    eta: Seconds
+
+
 class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """The metadata of a member, as JSON."""
 
@@ -64,6 +75,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     activity_since: Seconds = 0
     #: The task that has run the longest, if that is a while.
     long_task: LongTask | None = None
+    #: The kind of which most tasks wait for their ETA, if they have done so for a while.
+    delayed: DelayedTasks | None = None
 
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":
