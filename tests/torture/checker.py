@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from tests.simulator.history import Observed
 from tests.simulator.linearizability import CheckResult, CheckStatus, check_history
 from tests.simulator.models import (
@@ -51,6 +53,8 @@ class Operation:
     file: str
     called: Called
     returned: Returned | None = None
+    #: How many sessions its client has lost before it returned.
+    sessions_lost: int = 0
 
     @property
     def result(self) -> str:
@@ -90,6 +94,8 @@ class Evidence:
                     self.beliefs[record.key, record.token] = record
                 case SessionStateChanged():
                     self.turns[record.state] += 1
+                    for one in calls.values() if record.state == "lost" else ():
+                        one.sessions_lost += one.called.client == record.client and one.returned is None
                 case LivenessProved():
                     self.proved.add(record.client)
         self.operations += calls.values()
@@ -138,9 +144,28 @@ def _check_register(key: str, operations: Sequence[Operation], check_report: Che
 
 
 def _check_lock(key: str, operations: Sequence[Operation], check_report: CheckReport) -> None:
+    operations = _with_an_acquire_for_each_grant(operations)
     observed = [_to_observed(one, _lock_action(one.called), _lock_outcome(one)) for one in _possibly_applied(operations)]
     model = LockModel(observed)
     _add_check_result(key, len(observed), check_history(model, model.known_effects(observed), steps_max=STEPS_MAX), check_report)
+
+
+def _with_an_acquire_for_each_grant(operations: Sequence[Operation]) -> list[Operation]:
+    """An acquire that loses its session goes on in the next one.  So it may have had one grant in each, of which it never learned.
+
+    If another client has seen such a grant, that gets its own label, and an acquire of unknown outcome.
+    """
+    found = list(operations)
+    for acquire in (one for one in operations if one.called.action == "acquire" and one.sessions_lost):
+        label = acquire.called.value
+        looks = [(at, one.returned) for at, one in enumerate(found) if one.result == "held" and one.returned.value == label]
+        last = acquire.returned.token if acquire.result == "holds" else max((seen.token for _, seen in looks), default=0)
+        for token in sorted({seen.token for _, seen in looks if seen.token < last})[: acquire.sessions_lost]:
+            found.append(Operation(acquire.file, structs.replace(acquire.called, value=f"{label}@{token}")))
+            for at, seen in looks:
+                if seen.token == token:
+                    found[at] = Operation(found[at].file, found[at].called, structs.replace(seen, value=f"{label}@{token}"))
+    return found
 
 
 def _possibly_applied(operations: Sequence[Operation]) -> Iterator[Operation]:

@@ -7,7 +7,7 @@ import pytest
 
 from tests.torture.actor import BARRIER, ONE_LOCK, SHARED
 from tests.torture.checker import Evidence, check_evidence
-from tests.torture.records import Believed, Called, Record, Recorder, Returned
+from tests.torture.records import Believed, Called, Record, Recorder, Returned, SessionStateChanged
 
 REGISTER, LOCK, COUNTER = "/registers/0/0", "/locks/0/0", "/counters/a"
 
@@ -104,6 +104,16 @@ def test_refused_write_that_took_effect_is_detected(script: Script, tmp_path: Pa
     script.returned(script.call("a", REGISTER, "set", value="one"), "denied", value="Unavailable")
     script.saw("one", 1)
     assert any("took effect" in one for one in violations(script, tmp_path))
+
+
+@pytest.mark.parametrize(("loser", "is_violation"), [("a", False), ("b", True)])
+def test_acquire_may_have_a_second_grant_only_in_a_new_session(script: Script, tmp_path: Path, loser: str, is_violation: bool):
+    acquire = script.call("a", LOCK, "acquire", value="a/1")
+    script.returned(script.call("b", LOCK, "look"), "held", value="a/1", token=5)
+    script.records.append(SessionStateChanged(script._now(), loser, "lost"))
+    script.held("c", 6)
+    script.returned(acquire, "holds", token=7)
+    assert bool(violations(script, tmp_path)) == is_violation
 
 
 def test_lock_with_two_holders_is_detected(script: Script, tmp_path: Path):
