@@ -42,8 +42,9 @@ class JobWorker(ParkingWorker):
             self._schedule_next_action()
 
     def _revoke_task(self) -> None:
-        """End the wait of all tasks of one key."""
-        self._call(Expire(LOT, (self._rng.choice(list(NEEDS)),)), lambda _: self._schedule_next_action())
+        """End the wait of all tasks of one key.  That is rare, or few tasks would wait until their turn."""
+        label = self._rng.choice(list(NEEDS)) if self._rng.random() < 0.02 else "unused"
+        self._call(Expire(LOT, (label,)), lambda _: self._schedule_next_action())
 
     def _run_task(self, turn: str, name: str) -> None:
         key, process, is_finishing = name.partition(" ")[0], self._process, self._shared_records.is_finishing
