@@ -64,9 +64,9 @@ class Stage:
     def park(self, *ids, path=LOCK):
         self.client.gather(lambda each: [each.parking(LOT).park(path, id, b"", lock=path) for id in ids])
 
-    def reserve(self, task_id, key="7", ago=0, **kind):
+    def reserve(self, task_id, key="7", ago=0, project="", **kind):
         then = time.time() - ago
-        queued = QueuedTask(task_id, Project(), then, then, then + 999, **kind)
+        queued = QueuedTask(task_id, Project.parse(project), then, then, then + 999, **kind)
         self.client.value(reservation_path("shop.sync", key)).set(queued.encode())
 
     def revoke(self, task_id):

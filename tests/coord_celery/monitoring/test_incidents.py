@@ -189,7 +189,7 @@ def test_worker_that_shuts_down_stores_its_last_outcomes(site):
     worker.terminate()
     worker.wait()
     assert site.console.metrics()["runs_total", "succeeded", "billing"] == 1
-    site.wait_for("No worker of shop runs")
+    site.wait_for("No worker of shop is connected to coord")
 
 
 @pytest.mark.slow

@@ -169,7 +169,7 @@ def test_first_page_explains_why_tasks_do_not_run(stage, console, project):
     stage.client.topic("/celery/events").seek("billing", "earliest")
     page = console.get("/")
     for expected in (
-        "3 tasks wait (shop.mail, shop.sync), and no worker of their app runs",
+        "3 tasks wait (shop.mail, shop.sync), and no worker of their app is connected to coord",
         "No beat runs, so 1 periodic task is not published nightly was due 1 h 30 m ago",
         "delay() sends nothing for shop.sync (7)",
         "celery -A APP coord queue clear shop.sync 7",
@@ -239,7 +239,7 @@ def test_console_shows_the_waiting_tasks_of_one_app_even_if_another_app_has_no_w
     stage.hold("mailing", mail := lock_path("billing.mail", ""))
     stage.client.parking(app_path("billing", "waiting")).park(mail, "mail", b"", lock=mail)
     first = console.get("/").text
-    assert "1 task waits (billing.mail), and no worker of its app runs" in first
+    assert "1 task waits (billing.mail), and no worker of its app is connected to coord" in first
     assert "The lock of shop.sync (7) is held: 2 tasks wait" in first
     assert console.get("/work").text.count("1 of 1 no worker") == 1
 

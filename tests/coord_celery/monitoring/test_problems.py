@@ -2,6 +2,7 @@
 
 import time
 import uuid
+from dataclasses import replace
 
 import pytest
 from celery.beat import ScheduleEntry
@@ -13,6 +14,7 @@ from coord_celery.reports.queues import QueueReport, report_path
 from coord_celery.worker.membership import DelayedTasks, LongTask
 
 import coord_core
+from coord_core.client.url import parse_url
 from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery
 
 FINE = ("good", "No problem found")
@@ -159,7 +161,7 @@ def test_broker_that_does_not_answer_is_the_headline_and_its_queues_are_not_know
         ),
         (lambda stage: stage.worker("old", dispatches=False, activity=""), "1 worker of shop reports nothing"),
         (lambda stage: stage.worker("w2", dispatches=False, queues=["new"]), "The length of the queue new is not known"),
-        (lambda stage: stage.member.leave(), "No worker of shop runs"),
+        (lambda stage: stage.member.leave(), "No worker of shop is connected to coord"),
     ],
 )
 def test_what_was_not_checked_is_never_called_fine(stage, console, change, statement):
@@ -255,6 +257,28 @@ def test_message_is_not_taken_for_lost_while_it_may_be_in_a_backlog(stage, conso
     assert ("sends nothing" in console.get("/").text) == is_reported
 
 
+def test_without_a_connected_worker_it_is_not_said_that_a_periodic_task_has_not_started(stage, console):
+    stage.was_due(600)
+    stage.member.leave()
+    assert console.headline() == ("warning", "No worker of shop is connected to coord")
+    assert "The periodic task nightly" not in console.get("/").text
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_beat_that_uses_another_database_than_the_workers_is_the_cause(cluster, namespace, console, database):
+    settings = parse_url(f"{cluster.url.rstrip('/')}{namespace}?ttl=60s&timeout=60s")
+    worker, beat = (coord_core.Client(replace(settings, machine=f"h1 shop@redis:6379/{each}")) for each in (0, database))
+    with worker, beat:
+        stage = Stage(worker)
+        stage.worker()
+        stage.candidacy = beat.election(BEAT).enter()
+        stage.was_due(600)
+        stage.reserve("unread", ago=100, project=f"shop@redis:6379/{database}")
+        headline = console.headline()[1]
+        assert (headline == "The beat publishes to shop@redis:6379/1, but the workers use shop@redis:6379/0") == bool(database)
+        assert ("sends nothing" in console.get("/").text) != bool(database)
+
+
 def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(stage, console):
     for name in ("shop.mail", "shop.sync"):
         stage.outcomes("failed", name=name, is_internal=True, ago=60 if name == "shop.mail" else 50)
@@ -274,7 +298,7 @@ def test_long_task_blocks_a_worker_only_if_no_slot_is_left_and_others_wait(
     if is_queued:
         stage.report(filled("celery", 60))
     _, found, rest = console.headline()[1].partition("on celery@w2, which has no slot left: ")
-    assert (rest if found else None) == (f"{waiting} tasks wait" if waiting else None)
+    assert (rest if found else None) == (f"{waiting} tasks wait, {prefetched} of them prefetched by it" if waiting else None)
 
 
 def test_worker_that_is_still_connecting_is_not_told_to_restart(stage, console):

@@ -152,8 +152,8 @@ def _with_backlog(queue: Queue, report: QueueReport, namespace: str, *, is_urgen
 
 def check_presence(app: App, namespace: str) -> Iterator[Problem]:
     if not app.workers:
-        to_do = f"{START_A_WORKER}. If one runs, its log says why it cannot reach the cluster"
-        yield Problem("warning", Kind.NO_WORKER, f"No worker of {app.name} runs", to_do, namespace, "workers")
+        statement = f"No worker of {app.name} is connected to coord"
+        yield Problem("warning", Kind.NO_WORKER, statement, START_A_WORKER, namespace, "workers")
 
 
 def check_coverage(app: App, namespace: str) -> Iterator[Problem]:

@@ -12,6 +12,7 @@ from coord_celery.beat.due_times import DUPLICATE
 from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, explain_error, plural, quoted
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.project import Project
 from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, shard_path
 from coord_core.text import show_duration
 
@@ -38,7 +39,7 @@ _ADVICE = {
     _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
     _LOST: "Check what it has done before you run it again",
     _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
-    _NOT_STARTED: "Its queue has a backlog or no worker, a `rate_limit` holds it back, or its message is lost",
+    _NOT_STARTED: "Its queue has a backlog or no worker, a `rate_limit` holds it back, the beat uses another broker, or it is lost",
     _INTERNAL: "It may have done its work",
     _SKIPPED: 'No beat could publish it in time, and its `catch_up` is "skip"',
     _UNSENDABLE: "The beat's log has the error",
@@ -137,7 +138,14 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
     elif unpublished:
         statement = f"The beat does not publish {plural(len(unpublished), 'periodic task', 'periodic tasks')}"
         yield Problem("error", Kind.NO_BEAT, statement, late + _ADVICE[_NOT_PUBLISHED], namespace, "schedule", schedule.path)
-    yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause != _NOT_PUBLISHED)
+    explained = {_NOT_PUBLISHED} if snapshot.workers else {_NOT_PUBLISHED, _NOT_STARTED}  # a worker may run, and be cut off
+    project = Project() if schedule.leader is None else Project.of_owner(schedule.leader)
+    if any(state.is_starving for state in missed) and snapshot.has_only_other_workers(project):
+        explained |= {_NOT_STARTED, _DUPLICATE}
+        statement = f"The beat publishes to {project}, but the workers use {Project.of_owner(snapshot.workers[0].owner)}"
+        to_do = "Give both the same `broker_url`. If the beat belongs to another project, start a worker of that one"
+        yield Problem("error", Kind.BROKER, statement, to_do, namespace, "schedule", schedule.path)
+    yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause not in explained)
     if active and not snapshot.reports:
         to_do = "No worker has reported. Workers need `init_app(app)`, and the namespace of the beat"
         statement = "It is not known whether the periodic tasks succeed"

@@ -15,7 +15,7 @@ LATE_S = 30.0
 #: A wait of this many seconds is a warning.
 LONG_S = 300.0
 
-START_A_WORKER = "Start one: `celery -A APP worker`"
+START_A_WORKER = "If one runs, its log says why it cannot reach coord. If not, start one: `celery -A APP worker`"
 
 _CELERY_ERRORS = {
     "NotRegistered": ("a worker does not know this task", "It discards the message. Deploy the task there, or check its queue"),

@@ -51,6 +51,9 @@ DIED_S = 3600.0
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
+_PREFETCH_LESS = (
+    "give it a queue of its own, or use `worker_prefetch_multiplier=1` with `acks_late`: no other worker can take prefetched tasks"
+)
 _COMPARE_WORKERS = "Check whether the two differ in their code, their settings or their machine"
 
 
@@ -98,9 +101,8 @@ def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
     if number:
         names = sorted({task.name for task in tasks if task.name})
         which = f" ({', '.join(names[:3])}{', …' if len(names) > 3 else ''})" if names else ""
-        statement = (
-            f"{plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {'its' if number == 1 else 'their'} app runs"
-        )
+        whose = "its" if number == 1 else "their"
+        statement = f"{plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {whose} app is connected to coord"
         yield Problem("error", Kind.NO_WORKER, statement, START_A_WORKER, found.path, "workers")
 
 
@@ -220,7 +222,8 @@ def _check_long_tasks(found: Namespace) -> Iterator[Problem]:
         statement, repair = f"{task.name} has run for {ago(task.since)} on {worker.name}", _free_key_of(task.id, found)
         if blocked:
             statement += f", which has no slot left: {plural(blocked, 'task waits', 'tasks wait')}"
-            to_do += ", and give it a `time_limit`. If not, start more workers"
+            to_do += f", and give it a `time_limit`. If not, {_PREFETCH_LESS if task.prefetched else 'start more workers'}"
+            statement += f", {task.prefetched:,} of them prefetched by it" if task.prefetched else ""
             yield Problem("warning", Kind.BLOCKED_WORKER, statement, to_do, found.path, "kind", task.name, repair)
         else:
             yield Problem(level, Kind.LONG_TASK, statement, to_do, found.path, "kind", task.name, repair)
@@ -238,7 +241,9 @@ def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
     filled_at = min((each.filled_at for each in reports if each is not None and each.messages), default=math.inf)
     for task in found.tasks:
         is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
-        if is_at_broker and filled_at < task.since + 2 * MEASURE_S:
+        reserved = found.snapshot.reserved.get(task.id)
+        is_foreign = reserved is not None and found.snapshot.has_only_other_workers(reserved.queued.project)
+        if is_at_broker and (filled_at < task.since + 2 * MEASURE_S or is_foreign):
             continue
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
@@ -268,8 +273,9 @@ def _check_lost_tasks(found: Namespace) -> Iterator[Problem]:
         last = max(task.since for task in tasks)
         statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}"
         to_do = (
-            f"Its last event was {ago(last)} ago. If it is dead, and not only frozen or cut off, check what its tasks have done, "
-            "and call them again. Those with `acks_late` come again by themselves, with Redis after its `visibility_timeout`"
+            f"Its last event was {ago(last)} ago. Tasks with `acks_late`, and those that it had prefetched, come again by "
+            "themselves, with Redis after its `visibility_timeout`. If it is dead, and not only frozen or cut off, check what the "
+            "others have done, and call them again"
         )
         back = [
             each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last

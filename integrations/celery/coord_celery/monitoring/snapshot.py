@@ -183,6 +183,10 @@ class Snapshot:
         prefix = kind_key("")
         return {key.removeprefix(prefix): runs for key, runs in self.outcomes.items() if key.startswith(prefix)}
 
+    def has_only_other_workers(self, project: Project) -> bool:
+        """Return whether there are workers, and all of them use another broker or database than this project."""
+        return bool(self.workers) and all(project.differs_from(Project.of_owner(worker.owner)) for worker in self.workers)
+
     def is_revoked(self, task_id: str) -> bool:
         if not self.revocations:
             return False
