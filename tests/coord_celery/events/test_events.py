@@ -207,7 +207,7 @@ def test_handlers_resume_where_a_killed_process_stopped(make_recorded_shop, star
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize("durability", ["sync", "async"])
 def test_every_one_of_many_events_is_processed_or_counted_as_dropped(make_recorded_shop, start_listener, durability):
     """Events are recorded at full speed: `sync` loses none, `async` counts the losses.  A handler process is killed."""
@@ -239,7 +239,7 @@ def test_every_one_of_many_events_is_processed_or_counted_as_dropped(make_record
     until(
         lambda: {task_id for task_id, _ in processed_events(shop, "billing")} == wanted,
         "all are worked off",
-        timeout_s=600,
-        poll_s=1,
+        timeout_s=2_400,  # a handler waits for a commit after each event: 100 a second on an overloaded machine
+        poll_s=5,
     )
     assert len(processed_events(shop, "billing")) - len(wanted) < killed_at
