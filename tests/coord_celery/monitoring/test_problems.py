@@ -113,7 +113,7 @@ def test_beat_that_leads_and_does_not_publish_is_reported(stage, console):
     stage.was_due(7_201, every=3_600)
     assert "The beat does not publish 1 periodic task nightly was due 1 h" in console.get("/").text
     stage.was_due(7_201, every=3_600, removed=True)
-    assert console.headline() == FINE
+    assert console.headline()[0] == "notice", "it has left the schedule"
 
 
 def filled(name, ago, *, moved_ago=None, **more):
@@ -277,6 +277,21 @@ def test_beat_that_uses_another_database_than_the_workers_is_the_cause(cluster, 
         headline = console.headline()[1]
         assert (headline == "The beat publishes to shop@redis:6379/1, but the workers use shop@redis:6379/0") == bool(database)
         assert ("sends nothing" in console.get("/").text) != bool(database)
+
+
+def test_entry_that_has_left_the_schedule_is_a_notice(stage, console):
+    stage.was_due(600, removed=True)
+    assert console.headline() == ("notice", "1 periodic task has left the schedule: nightly")
+    stage.was_due(3 * 86_400, removed=True)
+    assert console.headline() == FINE
+
+
+def test_backlog_names_a_worker_without_a_queue_and_ranks_above_the_duplicates_that_it_causes(stage, console):
+    stage.worker("w2", dispatches=False, queues=())
+    stage.was_due(8 * 3_600, unsent="duplicate")
+    stage.report(filled("celery", 60))
+    level, headline = console.headline()
+    assert (level, headline[:16], headline.partition(". ")[2]) == ("warning", "40 messages wait", "celery@w2 consumes no queue")
 
 
 def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(stage, console):

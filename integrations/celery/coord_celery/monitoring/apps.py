@@ -112,7 +112,7 @@ def check_queues(app: App, namespace: str, *, is_starving: bool) -> Iterator[Pro
         if not queue.has_worker and (app.workers or (queue.report and queue.report.messages)):
             yield _without_worker(queue, app, namespace)
         elif queue.report and queue.report.messages and queue.report.filled_at < time.time() - LATE_S:
-            yield _with_backlog(queue, queue.report, namespace, is_urgent=is_starving)
+            yield _with_backlog(queue, queue.report, app, namespace, is_urgent=is_starving)
 
 
 def _without_worker(queue: Queue, app: App, namespace: str) -> Problem:
@@ -132,7 +132,7 @@ def _without_worker(queue: Queue, app: App, namespace: str) -> Problem:
     return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers")
 
 
-def _with_backlog(queue: Queue, report: QueueReport, namespace: str, *, is_urgent: bool) -> Problem:
+def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *, is_urgent: bool) -> Problem:
     waiting = f"{plural(report.messages, 'message waits', 'messages wait')} in the queue {queue.name}"
     activities, is_stalled = {worker.activity for worker in queue.workers}, queue.stalled_s >= LATE_S
     is_connecting = any(worker.activity_since > time.time() - CONNECTING_S for worker in queue.workers)
@@ -146,6 +146,9 @@ def _with_backlog(queue: Queue, report: QueueReport, namespace: str, *, is_urgen
     statement = (
         f"{waiting}, and its workers are busy" if is_busy else f"{waiting}, which was last empty {ago(report.filled_at)} ago"
     )
+    if unused := next((worker.name for worker in app.active if worker.activity and not worker.queues), None):
+        statement += f". {unused} consumes no queue"
+        to_do = f"Give it this one: `{command_line('celery -A APP control add_consumer', queue.name, '-d', unused)}`. {to_do}"
     level: Level = "warning" if is_urgent or report.filled_at < time.time() - LONG_S or (is_busy and is_stalled) else "notice"
     return Problem(level, Kind.BACKLOG, statement, to_do, namespace, "workers")
 

@@ -18,6 +18,8 @@ from coord_core.text import show_duration
 
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
+#: An entry that has left the schedule is reported until this many seconds after the first due time that it misses.
+LEFT_S = 86_400.0
 
 _FAILED = "it has failed"
 _OUTCOME_TEXTS: Mapping[str, str] = {
@@ -43,7 +45,7 @@ _ADVICE = {
     _INTERNAL: "It may have done its work",
     _SKIPPED: 'No beat could publish it in time, and its `catch_up` is "skip"',
     _UNSENDABLE: "The beat's log has the error",
-    _DUPLICATE: "If that task hangs, or its message is lost, free the key",
+    _DUPLICATE: "That task may wait in a backlog. If it hangs, or its message is lost, free the key",
 }
 
 
@@ -60,8 +62,8 @@ class EntryState:
 
     @property
     def is_starving(self) -> bool:
-        """Whether it is missed only because no worker has started it."""
-        return self.is_missed and self.cause == _NOT_STARTED
+        """Whether it is missed because no worker has started it, or the earlier task that has its key."""
+        return self.is_missed and self.cause in (_NOT_STARTED, _DUPLICATE)
 
     @property
     def text(self) -> str:
@@ -146,10 +148,20 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
         to_do = "Give both the same `broker_url`. If the beat belongs to another project, start a worker of that one"
         yield Problem("error", Kind.BROKER, statement, to_do, namespace, "schedule", schedule.path)
     yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause not in explained)
+    if removed := [state.entry.name for state in states if _has_just_left(state.entry)]:
+        which = f"{', '.join(removed[:3])}{', …' if len(removed) > 3 else ''}"
+        statement = f"{plural(len(removed), 'periodic task has', 'periodic tasks have')} left the schedule: {which}"
+        to_do = "If that is not meant, check `beat_schedule`, and the beat's log for a refused entry. The notice ends by itself"
+        yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
     if active and not snapshot.reports:
         to_do = "No worker has reported. Workers need `init_app(app)`, and the namespace of the beat"
         statement = "It is not known whether the periodic tasks succeed"
         yield Problem("notice", Kind.UNKNOWN, statement, to_do, namespace, "schedule", schedule.path)
+
+
+def _has_just_left(entry: Entry) -> bool:
+    last = entry.last or entry.enabled_at
+    return entry.inactive == "removed" and (entry.due_after(last) or last) > time.time() - LEFT_S
 
 
 def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:

@@ -51,6 +51,7 @@ class Kind(StrEnum):
     DELAYED = "delayed"
     REFUSED = "refused"
     HANDLERS = "handlers"
+    LEFT_SCHEDULE = "left_schedule"
     #: Something could not be checked.
     UNKNOWN = "unknown"
 

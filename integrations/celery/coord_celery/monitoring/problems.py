@@ -257,7 +257,8 @@ def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
         command = command_line("celery -A APP coord queue clear", name, task.key or "*")
         to_do = (
             f"Its task was queued {ago(task.since)} ago, and no worker has it. If the message is lost, the first call after "
-            f"{PAUSE_S // 60} minutes sends it again; `{command}` frees the key at once"
+            f"{PAUSE_S // 60} minutes sends it again; `{command}` frees the key at once. A worker of another deployment may take "
+            "messages, too: `celery -A APP inspect active_queues` lists all"
         )
         repair = Repair("free", f"{found.snapshot.reserved[task.id].path.rpartition('/')[0]}/lock", task.id)
         level: Level = "warning" if task.since < late else "notice"
