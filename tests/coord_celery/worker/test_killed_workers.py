@@ -187,8 +187,7 @@ def test_child_killed_between_its_acquire_and_the_response_leaves_nothing_held(s
     cluster = start_dev("--nodes", "3")
     shop = make_shop(cluster)
     worker = shop.start_worker("-c", "1")
-    assert shop.task("guarded").delay("k").get(timeout=60)  # after this task, the pool process has joined the worker's session
-    until(lambda: kill_with_acquire_in_the_log(shop, cluster), "the acquire of a dead child is committed", timeout_s=60)
+    until(lambda: kill_with_acquire_in_the_log(shop, cluster), "the acquire of a dead child is committed", timeout_s=240)
     again = lambda: shop.app.send_task("tests.coord_celery.shop.guarded", ("k",)).get(timeout=60)  # noqa: E731
     assert until(again, "the lock is free again")
     assert worker.process.poll() is None
@@ -197,6 +196,7 @@ def test_child_killed_between_its_acquire_and_the_response_leaves_nothing_held(s
 def kill_with_acquire_in_the_log(shop, cluster):
     """Kill the child at that moment; return whether the leader remained the leader, and so committed the acquire."""
     gate = shop.gate()
+    assert shop.task("guarded").delay(str(gate)).get(timeout=60)  # after this task, the child has joined the worker's session
     slot = until(
         lambda: [slot for slot in shared_state_of(shop).occupied() if is_running(slot.pid, slot.started)], "there is a child"
     )[0]
