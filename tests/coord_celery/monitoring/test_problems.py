@@ -276,7 +276,9 @@ def test_beat_that_uses_another_database_than_the_workers_is_the_cause(cluster, 
         stage.reserve("unread", ago=100, project=f"shop@redis:6379/{database}")
         headline = console.headline()[1]
         assert (headline == "The beat publishes to shop@redis:6379/1, but the workers use shop@redis:6379/0") == bool(database)
-        assert ("sends nothing" in console.get("/").text) != bool(database)
+        text = console.get("/").text
+        assert ("sends nothing" in text) != bool(database)
+        assert ("A call of shop.sync was published to shop@redis:6379/1, which no worker uses" in text) == bool(database)
 
 
 def test_entry_that_has_left_the_schedule_is_a_notice(stage, console):

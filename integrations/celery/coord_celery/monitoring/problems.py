@@ -242,8 +242,13 @@ def _check_blocked_keys(found: Namespace) -> Iterator[Problem]:
     for task in found.tasks:
         is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
         reserved = found.snapshot.reserved.get(task.id)
-        is_foreign = reserved is not None and found.snapshot.has_only_other_workers(reserved.queued.project)
-        if is_at_broker and (filled_at < task.since + 2 * MEASURE_S or is_foreign):
+        if is_at_broker and reserved and found.snapshot.has_only_other_workers(project := reserved.queued.project):
+            if max(task.due, task.since) < late:
+                statement = f"A call of {task.name} was published to {project}, which no worker uses"
+                to_do = "Give its caller the `broker_url` of the workers, and call it again. Or start a worker for that broker"
+                yield Problem("warning", Kind.BROKER, statement, to_do, found.path, "task", task.id)
+            continue
+        if is_at_broker and filled_at < task.since + 2 * MEASURE_S:
             continue
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
