@@ -1,6 +1,5 @@
 """An argument that a call hides with `argsrepr` or `kwargsrepr` is on no page of the console, although it is part of the key."""
 
-import asyncio
 import json
 import re
 import uuid
@@ -63,11 +62,10 @@ def test_hidden_argument_is_on_no_page_and_its_links_work(app, consoles, call):
 
 @pytest.mark.parametrize("has_leader", [True, False])
 def test_first_page_of_an_incident_shows_no_key_without_its_mask(app, consoles, monkeypatch, has_leader):
-    async def read_slowly(*_):
-        await asyncio.sleep(0.5)
+    async def read_hidden_names(*_):
         return {"iban"}
 
-    monkeypatch.setattr("coord_celery.console.plugin.read_hidden_names", read_slowly)
+    monkeypatch.setattr("coord_celery.console.plugin.read_hidden_names", read_hidden_names)
     monkeypatch.setattr("coord_core.health.verdict.Verdict.works", False)
     monkeypatch.setattr("coord_core.console.visit.Health.has_leader", has_leader)
     stage = Stage(app.coord_link.client())

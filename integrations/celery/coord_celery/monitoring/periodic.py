@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from coord_celery.beat.due_times import DUPLICATE
-from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, explain_error, plural, quoted
+from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, explain_error, first_names, plural, quoted
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.project import Project
@@ -19,7 +19,7 @@ from coord_core.text import show_duration
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
 #: An entry that has left the schedule is reported until this many seconds after the first due time that it misses.
-LEFT_S = 86_400.0
+REMOVAL_REPORTED_S = 86_400.0
 
 _FAILED = "it has failed"
 _OUTCOME_TEXTS: Mapping[str, str] = {
@@ -149,8 +149,7 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
         yield Problem("error", Kind.BROKER, statement, to_do, namespace, "schedule", schedule.path)
     yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause not in explained)
     if removed := [state.entry.name for state in states if _has_just_left(state.entry)]:
-        which = f"{', '.join(removed[:3])}{', …' if len(removed) > 3 else ''}"
-        statement = f"{plural(len(removed), 'periodic task has', 'periodic tasks have')} left the schedule: {which}"
+        statement = f"{plural(len(removed), 'periodic task has', 'periodic tasks have')} left the schedule: {first_names(removed)}"
         to_do = "If that is not meant, check `beat_schedule`, and the beat's log for a refused entry. The notice ends by itself"
         yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
     if active and not snapshot.reports:
@@ -161,7 +160,7 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
 
 def _has_just_left(entry: Entry) -> bool:
     last = entry.last or entry.enabled_at
-    return entry.inactive == "removed" and (entry.due_after(last) or last) > time.time() - LEFT_S
+    return entry.inactive == "removed" and (entry.due_after(last) or last) > time.time() - REMOVAL_REPORTED_S
 
 
 def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:

@@ -1,6 +1,7 @@
 """`Problem`: one reason why tasks do not run, and what to do.  Texts have commands in `backquotes`."""
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Literal
@@ -83,6 +84,10 @@ class Problem:
 
 def plural(number: int, one: str, many: str) -> str:
     return f"{number:,} {one if number == 1 else many}"
+
+
+def first_names(names: Sequence[str]) -> str:
+    return ", ".join([*names[:3], "…"] if len(names) > 3 else names)
 
 
 def ago(when: float) -> str:

@@ -21,6 +21,7 @@ from coord_celery.monitoring.problem import (
     Repair,
     ago,
     explain_error,
+    first_names,
     plural,
     quoted,
 )
@@ -44,7 +45,7 @@ RETRIES, SLOWER = 5, 10
 #: While tasks wait, a kind is reported if its last runs have taken this many times longer than usual, and at least a second.
 SLOWDOWN = 4
 #: A worker is reported if it keeps this many tasks of a kind for their ETA, and starts none.
-DELAYED = 3
+DELAYED_TASKS_MIN = 3
 #: A dead worker is reported until it is back, or until another worker has started and the dead one's last event is this many
 #: seconds old.
 DIED_S = 3600.0
@@ -100,7 +101,7 @@ def _check_missing_workers(found: Namespace) -> Iterator[Problem]:
     number = len(tasks) + sum(each for path, each in found.unnamed.items() if not has_worker(path))
     if number:
         names = sorted({task.name for task in tasks if task.name})
-        which = f" ({', '.join(names[:3])}{', …' if len(names) > 3 else ''})" if names else ""
+        which = f" ({first_names(names)})" if names else ""
         whose = "its" if number == 1 else "their"
         statement = f"{plural(number, 'task waits', 'tasks wait')}{which}, and no worker of {whose} app is connected to coord"
         yield Problem("error", Kind.NO_WORKER, statement, START_A_WORKER, found.path, "workers")
@@ -185,7 +186,7 @@ def _check_delayed_tasks(found: Namespace) -> Iterator[Problem]:
     for name, of_workers in grouped(delayed, attrgetter("name")).items():
         number, eta = sum(each.number for each in of_workers), min(each.eta for each in of_workers)
         since, success = min(each.since for each in of_workers), found.snapshot.runs_by_kind.get(name, Runs()).success
-        if number >= DELAYED and (success is None or success.at < time.time() - LATE_S):
+        if number >= DELAYED_TASKS_MIN and (success is None or success.at < time.time() - LATE_S):
             first = show_duration(max(0, round(eta - time.time())))
             statement = f"At least {number:,} tasks of {name} wait in workers for their ETA, the first for {first} more"
             to_do = f"They came in the last {ago(since)}. If that is not meant, check `countdown`, and the time zone of `eta`"
