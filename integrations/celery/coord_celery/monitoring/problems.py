@@ -175,7 +175,7 @@ def _check_slowdowns(found: Namespace, problems: Sequence[Problem]) -> Iterator[
     level: Level = "warning" if "warning" in levels else "notice"
     for name, runs in found.snapshot.runs_by_kind.items() if levels else ():
         if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, SLOWDOWN * runs.usual):
-            statement = f"{name} has become slow, and tasks wait: it takes {show_duration(round(runs.lately))}"
+            statement = f"{name} has become slow, and tasks wait: its last run took {show_duration(runs.success.took)}"
             usual = f"It usually takes {show_duration(max(0.1, runs.usual))}{' or less' if runs.usual < 0.1 else ''}"
             to_do = f"{usual}. Check what it calls, and what has changed, before you add workers or raise a limit"
             yield Problem(level, Kind.SLOW_TASK, statement, to_do, found.path, "kind", name)
