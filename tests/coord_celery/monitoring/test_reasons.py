@@ -19,7 +19,7 @@ CRM = Need(PERMITS, "/crm", 4, 5, pauses=("/crm",))
 @pytest.fixture
 def stage(app, monkeypatch):
     """A worker.  Every queue counts as old enough for a warning."""
-    monkeypatch.setattr("coord_celery.monitoring.problems.LONG_S", -60)
+    monkeypatch.setattr("coord_celery.monitoring.checks.waits.LONG_S", -60)
     app.main = "shop"
     stage = Stage(app.coord_link.client())
     stage.worker()

@@ -12,9 +12,9 @@ from coord_celery.console.metrics import metrics_of
 from coord_celery.console.pages import PROJECTS, TaskPages, link_to, shared_context
 from coord_celery.console.repairs import Repairs, button_for
 from coord_celery.definition.hashed_keys import SECRET_NAMES
+from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.monitor import matching
 from coord_celery.monitoring.problem import Kind, Repair
-from coord_celery.monitoring.problems import gate_text
 from coord_celery.monitoring.projects import find_projects, read_hidden_names
 from coord_celery.monitoring.snapshot import Reserved, reserved_keys
 from coord_celery.monitoring.task_info import State

@@ -11,9 +11,9 @@ from starlette.routing import Route
 
 from coord_celery import paths
 from coord_celery.console.pages import TaskPages
+from coord_celery.monitoring.checks.waits import gate_text, resume_command
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.problem import Repair
-from coord_celery.monitoring.problems import gate_text, resume_command
 from coord_celery.monitoring.schedules import find_entry, run_now
 from coord_celery.monitoring.snapshot import Gate, clear_reservation, reserved_keys
 from coord_core import errors

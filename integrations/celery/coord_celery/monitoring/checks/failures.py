@@ -1,0 +1,94 @@
+"""Tasks that fail, or are retried again and again."""
+
+import time
+from collections.abc import Iterator
+from operator import attrgetter
+
+from coord_celery.monitoring.namespace import Namespace
+from coord_celery.monitoring.problem import (
+    LATE_S,
+    Kind,
+    Problem,
+    ago,
+    explain_error,
+    plural,
+    quoted,
+)
+from coord_celery.monitoring.states import RECENT_S
+from coord_celery.monitoring.statistics import grouped
+from coord_celery.monitoring.task_info import PENDING, State
+from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Run, Runs
+
+#: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
+#: also reported if it has failed in a tenth of its last runs, and still fails, or has begun to fail at least this many times.
+FAILURES = 3
+#: A task whose last run has failed is reported for this many seconds, which covers a weekend.
+FAILED_S = 3 * 86_400.0
+#: A task is reported if it has been retried this many times.
+RETRIES = 5
+
+_COMPARE_WORKERS = "Check whether the two differ in their code, their settings or their machine"
+
+
+def check_failures(found: Namespace) -> Iterator[Problem]:
+    kinds, now = found.snapshot.runs_by_kind, time.time()
+    periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    internal = dict[str, Run]()
+    for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
+        failure = runs.failure
+        if failure is None or failure.at < now - FAILED_S:
+            continue
+        if name == WORKFLOW_TASK and failure.detail.partition(": ")[0] in kinds:
+            continue  # the step is reported, with the name of its task
+        what = _describe_failures(runs, failure.at)
+        if failure.is_internal and (what or failure.task_id in periodic):
+            internal[name] = failure
+        elif what and failure.task_id not in periodic:
+            how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
+            cause, advice = explain_error(failure.detail)
+            if workers := _only_failing_worker(runs, found):
+                what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
+            to_do = ". ".join(filter(None, (how, advice)))
+            yield Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name)
+    if internal:
+        name, last = next(iter(internal.items()))
+        others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
+        to_do = (
+            f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
+            "work. Check the result backend, the broker for the next step of a chain, and hooks such as `on_success`"
+        )
+        statement = f"Celery could not store or pass on the result of {name}{others}"
+        yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
+
+
+def _only_failing_worker(runs: Runs, found: Namespace) -> tuple[str, str] | None:
+    """If all recent failures were on one worker, and another one succeeds, return the names of the two."""
+    names = {worker.info.id: worker.info.name for worker in found.snapshot.workers if worker.info is not None}
+    failing, succeeding = (names.get(run.worker) if run else None for run in (runs.failure, runs.success))
+    is_only = "s" in runs.recent.partition("f")[2] and runs.failed_there >= max(FAILURES, runs.recent.count("f"))
+    return (failing, succeeding) if is_only and failing and succeeding and failing != succeeding else None
+
+
+def _describe_failures(runs: Runs, failed_at: float) -> str:
+    """Return how a kind of task fails; "" if that is no problem."""
+    is_last = runs.success is None or runs.success.at < failed_at
+    in_a_row = max(1, len(runs.recent) - len(runs.recent.rstrip("f"))) if is_last else 0
+    if in_a_row >= FAILURES or (in_a_row and failed_at < time.time() - LATE_S):
+        number = f"{'at least ' if in_a_row >= RECENT_MAX else ''}{in_a_row}"
+        return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
+    # One outage that is over is no problem.  But a broken worker looks like one, because its failures are stored in batches.
+    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")
+    reported_s = RECENT_S if beginnings >= FAILURES else LATE_S
+    is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - reported_s
+    return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""
+
+
+def check_retries(found: Namespace) -> Iterator[Problem]:
+    often = (task for task in found.tasks if task.retries >= RETRIES and task.state in (State.RUNNING, *PENDING))
+    for name, tasks in grouped(sorted(often, key=attrgetter("retries"), reverse=True), attrgetter("name")).items():
+        statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} {'is' if len(tasks) == 1 else 'are'} retried again and again"
+        exception = next((f": {quoted(task.exception)}" for task in tasks if task.exception), "")
+        yield Problem(
+            "warning", Kind.RETRIES, statement, f"Up to retry {tasks[0].retries:,}{exception}", found.path, "task", tasks[0].id
+        )
