@@ -9,6 +9,7 @@ import os
 import shutil
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured
 
 from coord_celery import callbacks
-from coord_celery.adapter.pools import Pool, pool_of
+from coord_celery.adapter.pools import Pool, pool_of, slots_of
 from coord_celery.adapter.releases import check_worker
 from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
@@ -74,7 +75,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
         self.info = WorkerInfo.of(worker)
-        self.activity, batch = Activity(self.info.concurrency), Batch()
+        self.activity, batch = Activity(partial(slots_of, worker)), Batch()
         self._observer = worker.app.coord_observer = Observer(
             batch, self.activity, self.info.id, has_texts=bool(settings.events_topic)
         )

@@ -165,6 +165,11 @@ class AppLink:
                 self._connection = ProducerConnection(settings)
             return self._connection
 
+    @property
+    def open_connection(self) -> ProcessConnection | None:
+        """What `connection` has returned, unless that was closed since."""
+        return self._worker_session or self._connection
+
     def _close_in_background(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:

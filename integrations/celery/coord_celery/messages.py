@@ -62,6 +62,8 @@ FOLLOWS_HEADER = "coord_follows"
 
 #: When the call was published, as a Unix time in text.  Set only if events are recorded, and then for plain tasks, too.
 SENT_HEADER = "coord_sent"
+#: The headers that Celery's beat and django-celery-beat add.
+BEAT_HEADERS = frozenset({"celery_beat_task", "periodic_task_name"})
 
 # Headers of a task that has waited in the cluster for a lock, or that a worker has sent back to the broker.
 

@@ -10,6 +10,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coord_core.console.app import create_app
 from tests.console.browser import Browser
+from tests.coord_celery.conftest import url_of_new_namespace
+from tests.coord_celery.monitoring.site import Site
 from tests.support.dev_cluster import read_json_lines
 
 
@@ -97,6 +99,14 @@ def consoles(monkeypatch):
     yield lambda url: opened.append(Console(url)) or opened[-1]
     for console in opened:
         console.close()
+
+
+@pytest.fixture
+def site(tmp_path, cluster, consoles):
+    url = url_of_new_namespace(cluster)
+    site = Site(tmp_path, url, consoles(url))
+    yield site
+    site.close()
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """An app for real workers and a real beat, whose broker a test can stop.  The environment has its directory and its cluster."""
 
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -10,9 +11,11 @@ from coord_celery.reports import activity, queues, reporter
 
 
 def make_app(directory, url):
-    """Tasks fail while the directory has a file with their name.  The app records no events."""
+    """Tasks fail while the directory has a file with their name.  The app records events only if the environment says so."""
     app = init_app(Celery("shop", broker=f"redis+socket://{directory}/redis.sock", set_as_current=False))
     app.conf.update(coord_url=url, worker_prefetch_multiplier=1, result_backend=os.environ.get("INCIDENTS_BACKEND"))
+    app.conf.coord_events_topic = os.environ.get("INCIDENTS_TOPIC")
+    app.conf.broker_transport_options = {"visibility_timeout": int(os.environ.get("INCIDENTS_VISIBILITY", "3600"))}
 
     def work(name):
         with open(Path(directory, "runs"), "a") as log:
@@ -40,6 +43,20 @@ def make_app(directory, url):
     @app.task(name="call", shared=False)
     def call():
         time.sleep(3_600)
+
+    @app.task(name="ping", shared=False)
+    def ping(seconds=0):
+        work("ping")
+        time.sleep(seconds)
+
+    @app.task(name="crash", shared=False, acks_late=True, reject_on_worker_lost=True)
+    def crash():
+        time.sleep(0.2)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    @singleton_task(app, name="index", shared=False, debounce=2)
+    def index():
+        work("index")
 
     flow = singleton_workflow(export.si() | billing.si(), "flow")
     app.conf.beat_schedule = {

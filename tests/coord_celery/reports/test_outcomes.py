@@ -99,7 +99,7 @@ BEAT = {"coord_entry": "nightly", "coord_schedule": "/beat", "coord_due": "2027-
 def observed(*messages, has_texts=True):
     """Return the stored rows after messages: each is a name, its headers, and the arguments of `ended`."""
     values, batch = Values(), Batch()
-    observer = Observer(batch, Activity(1), "w1", has_texts=has_texts)
+    observer = Observer(batch, Activity(lambda: 1), "w1", has_texts=has_texts)
     for name, headers, *end in messages:
         observation = observer.observe(name, {"id": str(uuid.uuid4()), **headers})
         observation.started()
@@ -182,7 +182,7 @@ def test_average_times_lie_between_the_times_of_the_runs_however_they_are_batche
 
 @pytest.mark.parametrize("headers", [{"retries": 1}, {"coord_attempt": 1}, {"coord_window": "1 /w"}, BEAT, {"eta": "soon"}, {}])
 def test_only_the_eta_of_a_caller_counts_as_a_delay_until_a_task_of_that_kind_starts(headers):
-    observer = Observer(Batch(), activity := Activity(1), "w1", has_texts=False)
+    observer = Observer(Batch(), activity := Activity(lambda: 1), "w1", has_texts=False)
     observer.observe("sync", {"id": "a", "eta": "2999-01-01T00:00:00+00:00"} | headers)
     assert [each.number for each in activity.delayed.values()] == ([] if headers else [1])
     observer.observe("sync", {"id": "b"}).started()

@@ -27,6 +27,11 @@ def has_task(app: Celery, name: str) -> bool:
     return name in app._tasks
 
 
+def sends_events(app: Celery, name: str) -> bool:
+    """Return whether workers send events for this task, as far as the app knows.  This does not finalize it either."""
+    return bool(getattr(app._tasks.get(name), "send_events", True))
+
+
 @contextmanager
 def new_connections(app: Celery) -> Iterator[None]:
     """Let the app connect anew to its broker and result backend, and give it its former connections back at the end."""

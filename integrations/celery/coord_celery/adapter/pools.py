@@ -1,5 +1,6 @@
 """The pools that the plugin knows.  It must know where a pool runs tasks, or it could not stop them, nor notice their death."""
 
+from contextlib import suppress
 from enum import Enum, auto
 from typing import Any
 
@@ -37,3 +38,13 @@ def pool_of(worker: Any) -> Pool:
         f"coord_celery does not know the pool {kind.__module__}:{kind.__name__}, so it cannot protect tasks there; "
         "use --pool prefork, threads, solo, gevent or eventlet"
     )
+
+
+def slots_of(worker: Any) -> int:
+    """Return how many tasks the worker can run at a time now.  Any thread may call it."""
+    if most := getattr(worker, "max_concurrency", None):  # with `--autoscale`
+        return int(most)
+    if pool_of(worker) is Pool.PROCESSES:
+        with suppress(AttributeError):  # the pool has not started, or has ended
+            return int(worker.pool.num_processes)
+    return 1 if worker.pool_cls.__module__.endswith(".solo") else int(worker.concurrency or 0)

@@ -48,6 +48,7 @@ OF_WORKERS = (
     "celery.worker.request:Request.send_event",
     "celery.worker.request:Request.store_errors",
     "celery.worker.request:Request.time_start",
+    "celery.worker.request:Request.worker_pid",
     "celery.worker.state:active_requests",
     "celery.worker.state:requests",
     "celery.worker.state:reserved_requests",

@@ -65,8 +65,8 @@ class Recording(Protocol):
     def acknowledge(self, ack: Callable[..., object], *args: Any) -> None:
         """Call `ack(*args)`, which acknowledges or rejects the message, now or later."""
 
-    def send_event(self, send: Callable[..., object], type: str, details: Any) -> None:
-        """Call `send`, with further arguments for the event dispatcher."""
+    def send_event(self, send: Callable[..., object], type: str, details: Any, process: int | None) -> None:
+        """Call `send`, with further arguments for the event dispatcher.  `process`: the id of the one that runs the task."""
 
     def failed(self, error: BaseException, details: Any) -> None:
         """The task has ended without success.  Celery may have sent no event for that."""
@@ -116,6 +116,7 @@ class CoordRequest:
     id: str
     request_dict: dict[str, Any]
     acknowledged: bool
+    worker_pid: int | None
     reject: Callable[..., None]
     on_reject: Callable[..., Any]
     _on_ack: Callable[..., Any]
@@ -191,7 +192,7 @@ class CoordRequest:
         if self._recording is None:
             send(type, **fields)
         else:
-            self._recording.send_event(partial(send, type, **fields), type, details)
+            self._recording.send_event(partial(send, type, **fields), type, details, self.worker_pid)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         if self._observation is not None and not soft:

@@ -54,7 +54,7 @@ def link_to(visit: Visit, problem: Problem) -> str:
     if problem.about in _PAGES:
         path, field = _PAGES[problem.about]
         return visit.link(path, project=problem.namespace, **{field: problem.subject})
-    return visit.link(_PATHS[problem.about], name=problem.subject) if problem.subject else visit.link("/work/workers")
+    return visit.link("/work/workers") if problem.about == "workers" else visit.link(_PATHS[problem.about], name=problem.subject)
 
 
 def shared_context(overview: Overview) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What the plugin adds to Celery's events: the field `coord`, and three types of events.
+"""What the plugin adds to Celery's events: the field `coord`, and four types of events.
 
 Celery's events do not show that a task was parked or skipped, nor for which key.  Only the pool process knows that.  It attaches
 `Details` to the outcome that it returns to the main process anyway, so they cost no call of the cluster, and are in the last event
@@ -19,6 +19,8 @@ DETAILS, WORKER_ID = "coord", "worker_id"
 PARKED, IGNORED = "coord-parked", "coord-ignored"
 #: Event type for calls that a publisher has dropped as duplicates of a task.  The field `count` has their number.
 DUPLICATE = "coord-duplicate"
+#: Event type for calls that a publisher has sent, or has failed to send.  It has their `uuids`, and the fields of `calls.Route`.
+SENT = "coord-sent"
 
 
 class LimitInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -44,6 +46,12 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     acks_late: bool = False
     #: Whether the task holds a lock or a permit for as long as it runs.
     locks: bool = False
+    #: Whether the broker says that it has delivered the message before.
+    redelivered: bool = False
+    #: Celery's own `rate_limit` for the task in this worker.
+    rate_limit: str = ""
+    #: The task's `debounce`, if it has no `max_wait`.
+    endless_debounce: float = 0
     #: For consoles of release 0.4.  Later ones read the app's report.
     limits: tuple[LimitInfo, ...] = ()
 
@@ -60,6 +68,9 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     other: str = ""
     #: Why the task was skipped, or sent back to the broker.
     reason: str = ""
+
+    #: In `task-started`: the id of the process that runs the task.
+    process: int = 0
 
     #: In `task-received` of a workflow's step: the task id of the workflow's call.
     workflow: str = ""

@@ -15,7 +15,7 @@ from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
 
 from coord_celery.events.details import Details
-from coord_celery.messages import ATTEMPT_HEADER, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, WINDOW_HEADER
+from coord_celery.messages import ATTEMPT_HEADER, BEAT_HEADERS, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, WINDOW_HEADER
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
@@ -48,8 +48,10 @@ class Observer:
         text = saferepr(error) if self._has_texts else kind
         return text_of(text if text.startswith(kind) else f"{kind}: {safe_str(error)}")  # type: ignore[no-untyped-call]
 
-    def count(self, name: str, run: Run) -> None:
-        self._batch.add(kind_key(name), Runs.of_kind(run))
+    def count(self, name: str, run: Run, *, is_of_other_beat: bool = False) -> None:
+        runs = Runs.of_kind(run)
+        runs.other_beat = run.at if is_of_other_beat else 0
+        self._batch.add(kind_key(name), runs)
 
     def add_to_entry(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
         """Does nothing unless a beat has published the message with these headers."""
@@ -117,7 +119,10 @@ class Observation:
         if not self._started:
             self._observer.activity.delayed.pop(self._name, None)
         if outcome not in (Outcome.STARTED, Outcome.WAITING):
-            self._observer.count(self._name, self._run(outcome, detail, self._observer.worker_id))
+            is_of_other_beat = ENTRY_HEADER not in self._headers and not BEAT_HEADERS.isdisjoint(self._headers)
+            self._observer.count(
+                self._name, self._run(outcome, detail, self._observer.worker_id), is_of_other_beat=is_of_other_beat
+            )
         # A periodic task that raises `Ignore`, or replaces itself, has done what it was called for.
         self._add_to_entry(Outcome.SUCCEEDED if outcome is Outcome.IGNORED else outcome, detail)
         if call := call_in(self._headers):

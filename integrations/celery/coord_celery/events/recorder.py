@@ -19,6 +19,7 @@ from celery.events import Event as new_event
 from celery.exceptions import TimeLimitExceeded
 from celery.utils.saferepr import saferepr
 
+from coord_celery.copies import is_redelivered
 from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details, LimitInfo
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
@@ -182,14 +183,15 @@ class Recording:
         self._deferred_ack: Callable[[], object] | None = None
         facts = request.request_dict
         self._delivery = TaskDelivery(facts["id"], facts.get("retries") or 0, uuid4().hex, bool(self._task.acks_late))
-        recorder.arrived = self._delivery, _details_at_arrival(self._task, facts, request.kwargs)
+        recorder.arrived = self._delivery, _details_at_arrival(request)
 
     @classmethod
     def of(cls, request: Any) -> "Recording | None":
         recorder = getattr(request.task.app, "coord_recorder", None)
         return None if recorder is None else cls(recorder, request)
 
-    def send_event(self, send: Callable[..., object], type: str, details: Details | None) -> None:
+    def send_event(self, send: Callable[..., object], type: str, details: Details | None, process: int | None) -> None:
+        details = Details(process=process or 0) if type == _FIRST_EVENT else details
         # Add the task's name to `task-revoked`: a task that is revoked on arrival has no other event with its name.
         own = (details or Details()).field() | ({"name": self._task.name} if type == _REVOKED else {})
         send(delivery=self._delivery, recorded=own)
@@ -225,7 +227,8 @@ class Recording:
             self._recorder.acknowledge(ack)
 
 
-def _details_at_arrival(task: Any, headers: dict[str, Any], kwargs: Any) -> Details:
+def _details_at_arrival(request: Any) -> Details:
+    task, headers, kwargs = request.task, request.request_dict, request.kwargs
     options, place = getattr(task, "coord_options", None), Reservation.from_headers(headers) or WindowHeader.from_headers(headers)
     resource = None if place is None else resource_at(place.path)
     try:
@@ -237,6 +240,9 @@ def _details_at_arrival(task: Any, headers: dict[str, Any], kwargs: Any) -> Deta
         entry=str(headers.get(ENTRY_HEADER) or ""),
         acks_late=bool(task.acks_late),
         locks=options is not None and ((options._locks and not options._is_over_at_start) or bool(options.limits)),
+        redelivered=is_redelivered(request),
+        rate_limit="" if task.app.conf.worker_disable_rate_limits else str(task.rate_limit or ""),
+        endless_debounce=0 if getattr(options, "max_wait", None) else getattr(options, "debounce", None) or 0,
         limits=() if options is None else _limits_of(options),
         key=_lock_of_workflow(kwargs) if task.name == WORKFLOW_TASK else "" if resource is None else resource.key,
         workflow=str(call["id"]) if (call := call_in(headers)) else "",

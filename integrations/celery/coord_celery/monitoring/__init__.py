@@ -7,6 +7,7 @@
     periodic.py     whether each periodic task has succeeded since it was due
     limits.py       limits, and how full they are
     history.py      an index of the events topic
+    arrivals.py     its part about calls: how often they come, and which no worker has received
     states.py       the state of each task, from a snapshot and the history
     workflows.py    the state of a workflow's call, from its steps and its lock
     task_info.py    the records for that state
@@ -14,7 +15,7 @@
     namespace.py    all of that for one namespace
     statistics.py   numbers of tasks, their durations and waiting times
     problem.py      the record for a reason why tasks do not run
-    checks/         the checks of tasks: their failures, keys, waits and workers
+    checks/         the checks of tasks: their calls, failures, keys, waits and workers, and the causes of backlogs
     problems.py     finds all such reasons
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 

@@ -150,7 +150,7 @@ def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *
         statement += f". {unused} consumes no queue"
         to_do = f"Give it this one: `{command_line('celery -A APP control add_consumer', queue.name, '-d', unused)}`. {to_do}"
     level: Level = "warning" if is_urgent or report.filled_at < time.time() - LONG_S or (is_busy and is_stalled) else "notice"
-    return Problem(level, Kind.BACKLOG, statement, to_do, namespace, "workers")
+    return Problem(level, Kind.BACKLOG, statement, to_do, namespace, "workers", queue.name)
 
 
 def check_presence(app: App, namespace: str) -> Iterator[Problem]:

@@ -17,8 +17,9 @@ from typing import Any
 
 import msgspec
 
-from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
+from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, SENT, Details
 from coord_celery.events.records import GAP
+from coord_celery.monitoring.arrivals import Arrivals, Sent
 from coord_celery.monitoring.task_info import TaskInfo
 from coord_celery.paths import WORKFLOW_TASK
 from coord_core import AsyncDistributedTopic
@@ -68,6 +69,13 @@ class Event(msgspec.Struct, gc=False):
     expired: bool | None = None
     count: int = 0
     coord: Details = _NO_DETAILS
+    # The fields of `SENT`.
+    uuids: tuple[str, ...] = ()
+    queue: str | None = None
+    caller: str = ""
+    project: str = ""
+    is_declared: bool = False
+    error: str = ""
 
     def __post_init__(self) -> None:
         # After a time limit, or the death of a pool process, Celery reports billiard's wrapper in place of the exception.
@@ -110,7 +118,8 @@ class Delivery(msgspec.Struct, gc=False):
     #: The offsets of the delivery's first and last event in the topic.
     first_offset: int
     last_offset: int
-    #: When the call was published or, with an ETA, due.
+    #: When the call was published, if its publisher has said so; and when it was published or, with an ETA, due.
+    sent: float = 0
     due: float = 0
     started: float = 0
     #: The type of the event that has ended the delivery.
@@ -121,6 +130,10 @@ class Delivery(msgspec.Struct, gc=False):
     flag: bool = False
     acks_late: bool = False
     locks: bool = False
+    redelivered: bool = False
+    rate_limit: str = ""
+    endless_debounce: float = 0
+    process: int = 0
     #: The details of the event that has ended the delivery.
     details: Details = _NO_DETAILS
 
@@ -175,6 +188,9 @@ class History:
         #: The tasks by id, ordered by their newest event, oldest first.
         self.tasks: dict[str, TaskRecord] = {}
         self.workers: dict[tuple[str, str, int], SeenWorker] = {}
+        self.arrivals = Arrivals()
+        #: When any worker last dropped events.
+        self.gap = 0.0
         #: The history is complete from this time on; tasks that ended earlier may be missing.  0: there is no event.
         self.since = 0.0
         self._number, self._next = number, start
@@ -237,19 +253,34 @@ class History:
         kind, when = event.type, _time_of(event, published)
         self.since = self.since or when
         if kind == GAP:
+            self.gap = max(self.gap, when)
             for worker in self.workers.values():
                 if worker.name == event.hostname:
                     worker.gap = when
         elif kind in ("worker-online", "worker-offline"):
             self._update_worker(event, published).status = kind
+        elif kind == SENT:
+            self._add_sent(event, when)
         elif not 0 < len(event.uuid) <= _TEXT_MAX:
             return
         elif kind == DUPLICATE:
             record = self._update_task_record(event, offset)
             record.duplicates, record.last_duplicate = record.duplicates + max(0, event.count), when
+            self.arrivals.count(record.name, when)
         elif kind in _END_EVENTS or kind in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
             self._apply_event(record, self._get_or_add_delivery(record, event, when, published), event, when)
+            self.arrivals.unreceived.pop(record.id, None)
+            if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
+                self.arrivals.count(record.name, event.coord.sent if 0 < event.coord.sent < when else when)
+
+    def _add_sent(self, event: Event, when: float) -> None:
+        """The event of a publisher usually comes after that of the worker."""
+        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.error
+        name, queue, project, caller, host, error = ((text or "")[:_TEXT_MAX] for text in texts)
+        # A worker's events from before `since` may be missing.
+        ids = [id[:_TEXT_MAX] for id in event.uuids if when > self.since and not (id in self.tasks and self.tasks[id].deliveries)]
+        self.arrivals.add(Sent(name, when, queue, project, caller, host, event.is_declared, error), ids)
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
@@ -301,9 +332,11 @@ class History:
                 record.arguments, record.entry = arguments[:_TEXT_MAX], details.entry[:_TEXT_MAX]
             record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
             delivery.acks_late, delivery.locks = details.acks_late, details.locks
+            delivery.redelivered, delivery.rate_limit = details.redelivered, details.rate_limit[:_TEXT_MAX]
+            delivery.sent, delivery.endless_debounce = details.sent, details.endless_debounce
             delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
         elif event.type == STARTED:
-            delivery.started = when
+            delivery.started, delivery.process = when, details.process
         else:
             delivery.end, delivery.details = sys.intern(event.type), _truncate_details(details)
             delivery.exception, delivery.flag = (event.exception or "")[:_TEXT_MAX], bool(event.requeue or event.expired)
@@ -326,6 +359,7 @@ class History:
             other.duplicate_ids = (*other.duplicate_ids, record.id)[-_DUPLICATES_MAX:]
 
     def _drop_oldest(self) -> None:
+        self.arrivals.drop_oldest()
         if len(self.workers) > _WORKERS_MAX:
             self.workers = dict(sorted(self.workers.items(), key=lambda item: item[1].last)[-_WORKERS_MAX // 2 :])
         if (excess := len(self.tasks) - TASKS_MAX) <= 0:

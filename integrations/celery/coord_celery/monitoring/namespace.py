@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
@@ -62,6 +62,14 @@ class Namespace:
         found = self.snapshot
         return not (self.tasks or self.schedules or self.histories or self.loading or self.apps or found.lots)
 
+    def record_of(self, task_id: str) -> TaskRecord | None:
+        return next((history.tasks[task_id] for history in self.histories.values() if task_id in history.tasks), None)
+
+    def records_since(self, when: float) -> Iterator[TaskRecord]:
+        """Yield the tasks whose latest delivery has had an event since then."""
+        for history in self.histories.values():
+            yield from (record for record in history.tasks.values() if record.deliveries and record.deliveries[-1].last > when)
+
     def add_tasks(self) -> None:
         """Find the states of the tasks, when the histories are read."""
         snapshot, records = self.snapshot, dict[str, TaskRecord]()
@@ -95,7 +103,7 @@ class Namespace:
         for place, task in enumerate(self.tasks):
             if task.name != WORKFLOW_TASK or not (is_open(task) or task.id in self.steps):
                 continue
-            record = next((history.tasks[task.id] for history in self.histories.values() if task.id in history.tasks), None)
+            record = self.record_of(task.id)
             if is_open(task) or (task.state is State.SUCCEEDED and record is not None and not record.last_step):
                 self.tasks[place] = as_one_run(task, self.steps.get(task.id, ()), holders, self.snapshot)
 

@@ -13,7 +13,7 @@ from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, 
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
 from coord_celery.project import Project
-from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, shard_path
+from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, kind_key, shard_path
 from coord_core.text import show_duration
 
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
@@ -35,6 +35,15 @@ _OUTCOME_TEXTS: Mapping[str, str] = {
 _LOST, _NOT_PUBLISHED, _NOT_STARTED = "its worker is gone", "the beat has not published it", "no worker has started it"
 _UNSENDABLE, _DUPLICATE = "the beat could not send it", "an earlier task still has its key"
 _SKIPPED, _INTERNAL = "the beat has skipped it", "Celery could not store or pass on its result"
+
+_INACTIVE = {
+    "removed": (
+        "periodic task has left the schedule",
+        "periodic tasks have left the schedule",
+        "check `beat_schedule`, and the beat's log for a refused entry",
+    ),
+    "disabled": ("periodic task is disabled", "periodic tasks are disabled", "run `celery -A APP coord beat enable NAME`"),
+}
 
 _ADVICE = {
     _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
@@ -148,10 +157,15 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
         to_do = "Give both the same `broker_url`. If the beat belongs to another project, start a worker of that one"
         yield Problem("error", Kind.BROKER, statement, to_do, namespace, "schedule", schedule.path)
     yield from (_missed_run(schedule, state, snapshot) for state in missed if state.cause not in explained)
-    if removed := [state.entry.name for state in states if _has_just_left(state.entry)]:
-        statement = f"{plural(len(removed), 'periodic task has', 'periodic tasks have')} left the schedule: {first_names(removed)}"
-        to_do = "If that is not meant, check `beat_schedule`, and the beat's log for a refused entry. The notice ends by itself"
-        yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
+    for inactive, (one, many, advice) in _INACTIVE.items():
+        if names := [state.entry.name for state in states if state.entry.inactive == inactive and _has_just_left(state.entry)]:
+            statement = f"{plural(len(names), one, many)}: {first_names(names)}"
+            to_do = f"If that is not meant, {advice}. The notice ends by itself"
+            yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
+    if doubled := [state.entry.name for state in active if _has_second_beat(state, snapshot)]:
+        statement = f"A second beat, which is not coord's, also publishes {first_names(doubled)}"
+        to_do = "So these tasks can run twice. Stop it, or start it with `-S coord`. It may be a worker with `--beat`"
+        yield Problem("warning", Kind.SECOND_BEAT, statement, to_do, namespace, "schedule", schedule.path)
     if active and not snapshot.reports:
         to_do = "No worker has reported. Workers need `init_app(app)`, and the namespace of the beat"
         statement = "It is not known whether the periodic tasks succeed"
@@ -160,7 +174,15 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
 
 def _has_just_left(entry: Entry) -> bool:
     last = entry.last or entry.enabled_at
-    return entry.inactive == "removed" and (entry.due_after(last) or last) > time.time() - REMOVAL_REPORTED_S
+    return (entry.due_after(last) or last) > time.time() - REMOVAL_REPORTED_S
+
+
+def _has_second_beat(state: EntryState, snapshot: Snapshot) -> bool:
+    """Whether another beat has published the entry's task since about its last due time but one."""
+    entry, runs = state.entry, snapshot.outcomes.get(kind_key(state.runs.task))
+    if runs is None or entry.last is None or entry.next is None:
+        return False
+    return runs.other_beat > entry.last - (entry.next - entry.last) - LATE_S
 
 
 def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:

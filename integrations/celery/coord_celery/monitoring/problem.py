@@ -15,6 +15,8 @@ LEVELS = ("error", "warning", "notice")
 LATE_S = 30.0
 #: A wait of this many seconds is a warning.
 LONG_S = 300.0
+#: What is over, and may need a repair, is reported for this many seconds.
+REPORTED_S = 3600.0
 
 START_A_WORKER = "If one runs, its log says why it cannot reach coord. If not, start one: `celery -A APP worker`"
 
@@ -34,17 +36,27 @@ class Kind(StrEnum):
     BROKER = "broker"
     NO_WORKER = "no_worker"
     QUEUE_WITHOUT_WORKER = "queue_without_worker"
+    UNSENT_CALLS = "unsent_calls"
+    LOST_CALLS = "lost_calls"
+    RESTARTS = "restarts"
+    HELD = "held"
     QUEUE_STALLED = "queue_stalled"
     BLOCKED_WORKER = "blocked_worker"
     RESULT_BACKEND = "result_backend"
+    REPEATED = "repeated"
     SLOW_TASK = "slow_task"
+    FEWER_SLOTS = "fewer_slots"
+    MORE_CALLS = "more_calls"
     BACKLOG = "backlog"
     NO_BEAT = "no_beat"
+    SECOND_BEAT = "second_beat"
     MISSED_RUN = "missed_run"
     FAILURES = "failures"
     RETRIES = "retries"
+    NOT_RUN = "not_run"
     LONG_TASK = "long_task"
     BLOCKED_KEY = "blocked_key"
+    DUPLICATES = "duplicates"
     LOST_TASKS = "lost_tasks"
     WORKER_GONE = "worker_gone"
     LIMIT_PAUSED = "limit_paused"
@@ -53,6 +65,7 @@ class Kind(StrEnum):
     REFUSED = "refused"
     HANDLERS = "handlers"
     LEFT_SCHEDULE = "left_schedule"
+    NO_CALLS = "no_calls"
     #: Something could not be checked.
     UNKNOWN = "unknown"
 
@@ -75,8 +88,8 @@ class Problem:
     statement: str
     to_do: str
     namespace: str
-    #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task by its name,
-    #: and a lock, schedule or topic by its path.
+    #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task and a
+    #: queue with a backlog by their names, and a lock, schedule or topic by its path.
     about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
     subject: str = ""
     repair: Repair | None = None

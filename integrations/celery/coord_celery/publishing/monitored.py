@@ -16,20 +16,17 @@ from celery import Task
 from kombu.utils.uuid import uuid
 
 from coord_celery.adapter.signals import is_success_handled
-from coord_celery.messages import DUPLICATE_HEADER, NUMBER_HEADER, new_number
+from coord_celery.messages import BEAT_HEADERS, DUPLICATE_HEADER, NUMBER_HEADER, new_number
 
 #: True in the thread that runs a beat.
 is_in_beat = ContextVar("is_in_beat", default=False)
-
-#: The headers that Celery's beat and django-celery-beat add.
-_BEAT_HEADERS = frozenset({"celery_beat_task", "periodic_task_name"})
 
 
 def is_monitored(task: Task, headers: Mapping[str, Any]) -> bool:
     """Whether a monitor waits for the end of a call.  `headers`: as the caller gives them, before tracing tools add theirs."""
     if not is_in_beat.get():
         return False
-    has_others = any(name not in _BEAT_HEADERS and not name.startswith("coord_") for name in headers)
+    has_others = any(name not in BEAT_HEADERS and not name.startswith("coord_") for name in headers)
     return has_others and is_success_handled(task)
 
 

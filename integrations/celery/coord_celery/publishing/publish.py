@@ -37,7 +37,7 @@ from coord_celery.adapter.sending import Send
 from coord_celery.definition.call_key import key_of_message, set_tenant_header
 from coord_celery.definition.hashed_keys import hides_key, warn_of_hidden_arguments
 from coord_celery.errors import CoordUnavailable, DuplicateTask
-from coord_celery.events.duplicates import duplicates
+from coord_celery.events.calls import calls
 from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import (
     CONDITION_HEADER,
@@ -172,7 +172,7 @@ def complete(call: PreparedCall) -> Any:
         send_again(task, found, headers, options, send)
         if _has_caller_with_own_id(task, options):
             send(task_id=task_id, headers={**headers, JOINED_HEADER: found.task_id})
-        duplicates.add(link, task.name, key, found.task_id, str(headers.get(ENTRY_HEADER) or ""))
+        calls.add_duplicate(link, task.name, key, found.task_id, str(headers.get(ENTRY_HEADER) or ""))
         return _handle_duplicate(task, key, task_id, found.task_id)
     if found is None:
         return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)

@@ -4,6 +4,7 @@ Each change is a write.  So a state is reported only when it has lasted for a wh
 """
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 from celery import bootsteps
@@ -21,7 +22,8 @@ DELAYED_S = 300.0
 
 
 class Activity:
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: Callable[[], int]) -> None:
+        """`concurrency`: returns the number of slots, which remote control can change."""
         self._concurrency = concurrency
         #: Celery's consumer of tasks, while the worker is connected to its broker.
         self.task_consumer: Any = None
@@ -40,12 +42,12 @@ class Activity:
 
     def sample(self) -> dict[str, Any]:
         """Return the fields of `WorkerInfo` as they are now.  Call it every few seconds."""
-        now, consumer, running = time.time(), self.task_consumer, running_here()
+        now, consumer, running, slots = time.time(), self.task_consumer, running_here(), self._concurrency()
         has_received, self.has_received = self.has_received, False
         if consumer is None:
             state = DISCONNECTED
         else:
-            state = BUSY if len(running) >= self._concurrency > 0 else WORKING if running or has_received else IDLE
+            state = BUSY if len(running) >= slots > 0 else WORKING if running or has_received else IDLE
         if state != self._state:
             self._state, self._since = state, now
         is_reported = state == DISCONNECTED or (state != WORKING and self._since < now - LASTING_S)
@@ -53,6 +55,7 @@ class Activity:
         fills_pool = state == BUSY and max(running)[0] < now - LASTING_S
         task = LongTask(text_of(name), text_of(task_id), round(started), fills_pool, count_prefetched() if fills_pool else 0)
         fields = {
+            "concurrency": slots,
             "activity": state if is_reported else WORKING,
             "activity_since": round(self._since) if is_reported else 0,
             "long_task": task if started < now - LASTING_S else None,

@@ -26,7 +26,7 @@ SHARDS = 16
 SHARD_BYTES_MAX = 240 * 1024
 #: Maximum number of rows in a batch.  Outcomes of further names are not stored.
 BATCH_ROWS_MAX = 20_000
-#: How many successes and failures `Runs.recent` has.
+#: How many outcomes `Runs.recent` and `Runs.ends` have.
 RECENT_MAX = 50
 TEXT_MAX = 200
 
@@ -54,6 +54,8 @@ class Outcome(StrEnum):
 
 
 FAILURES = (Outcome.FAILED, Outcome.EXPIRED)
+#: The outcomes that are neither a success nor a failure have letters of their own.
+LETTERS: dict[str, str] = {Outcome.REVOKED: "v", Outcome.SKIPPED: "k", Outcome.RETRIED: "r", Outcome.IGNORED: "i"}
 
 
 class Run(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -88,6 +90,10 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     #: For a kind: the number of runs by outcome, and "s" or "f" for each of the last successes and failures, the newest last.
     counts: dict[str, Count] = {}
     recent: str = ""
+    #: For a kind: the same for all of its last outcomes, with `LETTERS`.
+    ends: str = ""
+    #: For a kind: when a worker last got a message of it from a beat that is not coord's.
+    other_beat: Seconds = 0
     #: For a kind: how many of the last failures were on the worker of `failure`.
     failed_there: Count = 0
     #: For a kind: how long the last few successes have taken, and the last many.  Geometric means, so one slow run counts little.
@@ -104,6 +110,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     def of_kind(cls, run: Run) -> "Runs":
         found = cls.of_entry(run, "")
         found.counts, found.recent = {str(run.outcome): 1}, "s" if found.success else "f" if found.failure else ""
+        found.ends = found.recent or LETTERS.get(run.outcome, "")
         found.failed_there = int(found.failure is not None)
         found.lately = found.usual = max(0.001, run.took) if found.success else 0
         return found
@@ -125,6 +132,8 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
             round(max(self.longest * _DECAY, new.longest), 3) if new.success else self.longest,
             {name: self.counts.get(name, 0) + new.counts.get(name, 0) for name in self.counts | new.counts},
             (self.recent + new.recent)[-RECENT_MAX:],
+            (self.ends + new.ends)[-RECENT_MAX:],
+            max(self.other_beat, new.other_beat),
             sum(runs.failed_there for runs in (self, new) if failure and runs.failure and runs.failure.worker == failure.worker),
             _mean(self.lately, min(earlier, _LATELY), new.lately, later),
             _mean(self.usual, min(earlier, _USUAL), new.usual, later),

@@ -8,6 +8,7 @@ import logging
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
@@ -28,6 +29,8 @@ logger = logging.getLogger("coord.celery")
 MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 60.0, 5.0
 #: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
+#: For how many seconds an empty queue remembers that it had more slots.
+SLOTS_KEPT_S = 600.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
 #: The options with which each kind of broker gives up after `TIMEOUT_S`.  Only these are asked about queues without a
@@ -47,6 +50,10 @@ class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
     left_at: Seconds | None = None
     #: False: its length is not known.
     is_measured: bool = True
+    #: The slots of its workers.  If they had more lately: the highest number, and when they last lost some.
+    slots: Count = 0
+    former_slots: Count = 0
+    shrunk_at: Seconds = 0
 
 
 class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,6 +73,16 @@ class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
     tasks: tuple[str, ...] = ()
 
 
+class ServerReport(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What Redis says of itself.  It loses messages in two ways."""
+
+    run_id: str = ""
+    evicted_keys: Count = 0
+    #: When these two were last seen to change.
+    restarted_at: Seconds = 0
+    evicted_at: Seconds = 0
+
+
 class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Since when all workers of the app report.
     since: Seconds
@@ -77,6 +94,7 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Whether there are more than `QUEUES_MAX` queues.
     is_cut: bool = False
     limits: tuple[LimitReport, ...] = ()
+    server: ServerReport = ServerReport()
 
     @classmethod
     def decode(cls, content: bytes) -> "AppReport | None":
@@ -103,9 +121,13 @@ class QueueMeter:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
         known = {queue.name: queue for queue in former.queues} if former else {}
-        consumed = {name for worker in workers if not worker.is_stopping for name in worker.queues} - {MORE_QUEUES}
+        consumed = Counter[str]()  # the slots of each queue
+        for worker in (worker for worker in workers if not worker.is_stopping):
+            consumed.update(dict.fromkeys(set(worker.queues) - {MORE_QUEUES}, worker.concurrency))
         since = former.since if former and all(worker.activity for worker in workers) else now
-        report = AppReport(since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX])
+        report = AppReport(
+            since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX], server=former.server if former else ServerReport()
+        )
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
         try:
             self._connect()
@@ -116,9 +138,12 @@ class QueueMeter:
             # Only the type: the text may have the broker's password.
             kind = type(error.__cause__ or error).__name__
             return msgspec.structs.replace(report, broker_error=kind, queues=tuple(known.values()))
-        queues = (_following(known.get(name, QueueReport(name)), lengths[name], name in consumed, now) for name in sorted(lengths))
+        queues = (
+            _following(known.get(name, QueueReport(name)), lengths[name], consumed.get(name), now) for name in sorted(lengths)
+        )
         kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
-        return msgspec.structs.replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX)
+        server = self._ask_server(report.server, now)
+        return msgspec.structs.replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -147,6 +172,18 @@ class QueueMeter:
     def _options(self) -> Sequence[str]:
         return _TIMEOUT_OPTIONS.get(self._driver, ())
 
+    def _ask_server(self, former: ServerReport, now: float) -> ServerReport:
+        if self._driver != "redis":
+            return former
+        try:
+            info = self._connection.default_channel.client.info()
+            run_id, evicted = text_of(info["run_id"]), int(info["evicted_keys"])
+        except Exception:  # noqa: BLE001 - a proxy or an ACL may refuse the command
+            return former
+        restarted_at = now if former.run_id not in ("", run_id) else former.restarted_at
+        evicted_at = now if former.run_id == run_id and evicted > former.evicted_keys else former.evicted_at
+        return ServerReport(run_id, evicted, restarted_at, evicted_at)
+
     def _ask(self, name: str) -> tuple[int, int] | None:
         """Return the numbers of messages and consumers; None if the broker has an error for this queue alone."""
         if time.monotonic() < self._missing_until.get(name, 0):
@@ -169,12 +206,16 @@ class QueueMeter:
         return int(messages), int(consumers)
 
 
-def _following(former: QueueReport, length: tuple[int, int] | None, has_worker: bool, now: float) -> QueueReport:
+def _following(former: QueueReport, length: tuple[int, int] | None, slots: int | None, now: float) -> QueueReport:
+    """`slots`: None if the queue has no worker."""
     messages, consumers = length or (0, 0)
     filled_at = (former.filled_at or now) if messages else 0
     moved_at = (now if messages < former.messages else former.moved_at or now) if messages else 0
-    left_at = 0 if has_worker or consumers else now if former.left_at == 0 else former.left_at
-    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None)
+    left_at = 0 if slots is not None or consumers else now if former.left_at == 0 else former.left_at
+    shrunk_at = now if (slots := slots or 0) < former.slots else former.shrunk_at
+    most = max(former.slots, former.former_slots)
+    lost = (most, shrunk_at) if slots < most and shrunk_at > (filled_at or now) - SLOTS_KEPT_S else (0, 0)
+    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None, slots, *lost)
 
 
 def _declared_queues(app: Celery) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from coord_celery.adapter.pools import slots_of
 from coord_celery.cleanup import cleanup
 from coord_celery.definition.hashed_keys import hashed
 from coord_celery.paths import app_path
@@ -81,8 +82,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":
         app, pool = worker.app, worker.pool_cls.__module__.rpartition(".")[2]
-        concurrency = 1 if pool == "solo" else int(getattr(worker, "max_concurrency", 0) or worker.concurrency or 0)
-        found = cls(os.urandom(8).hex(), worker.hostname, pool, concurrency, app.coord_link.settings.events_topic)
+        found = cls(os.urandom(8).hex(), worker.hostname, pool, slots_of(worker), app.coord_link.settings.events_topic)
         queues = sorted(queue.name for queue in app.amqp.queues.consume_from.values() if not queue.auto_delete)
         return found.changed(
             queues=queues, definitions=definitions_of(app), activity=DISCONNECTED, activity_since=round(time.time())

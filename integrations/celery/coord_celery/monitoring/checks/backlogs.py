@@ -1,28 +1,117 @@
-"""Why tasks have begun to wait."""
+"""Why tasks have begun to wait: runs have become slower, slots fewer, calls more, or workers lose time between tasks.
+
+None of these is a problem while nothing waits.  Then each is as bad as the wait, and ranks above it.
+"""
 
 import time
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
+from coord_celery.monitoring.apps import Queue
+from coord_celery.monitoring.history import Delivery
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import (
-    LONG_S,
-    Kind,
-    Level,
-    Problem,
-)
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural
+from coord_celery.monitoring.states import RECENT_S
+from coord_celery.reports.queues import MEASURE_S
+from coord_celery.worker.membership import BUSY
 from coord_core.text import show_duration
 
-#: While tasks wait, a kind is reported if its last runs have taken this many times longer than usual, and at least a second.
-SLOWDOWN = 4
+#: A kind is reported if its last runs have taken this many times longer than usual, and at least a second.  Or if it has been
+#: called this many times more often than before, and at least `CALLS_MIN` times.
+CHANGE, CALLS_MIN = 4, 20
+#: A queue is reported if it has less than this part of its slots left.
+SLOTS_LEFT = 0.75
+#: Workers with a backlog lose time between tasks if their slots are used for less than this part of the time.
+USED = 0.4
 
 
-def check_slowdowns(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem]:
-    """A task that has become slow is a problem only while tasks wait, and then as bad as that."""
-    levels = {each.level for each in problems if each.kind in (Kind.BACKLOG, Kind.WAITING)}
-    level: Level = "warning" if "warning" in levels else "notice"
-    for name, runs in found.snapshot.runs_by_kind.items() if levels else ():
-        if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, SLOWDOWN * runs.usual):
+def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem]:
+    """Yield the problems, and the causes of those that are waits."""
+    levels = {each.level for each in problems if each.kind in (Kind.BACKLOG, Kind.WAITING, Kind.HELD)}
+    if not levels:
+        yield from problems
+        return
+    level: Level = "notice" if levels == {"notice"} else "warning"
+    late = time.time() - LATE_S
+    consumed = (queue for app in found.apps for queue in app.queues if queue.workers)
+    queues = [queue for queue in consumed if queue.report and 0 < queue.report.filled_at < late]
+    for problem in problems:
+        if problem.kind is Kind.BACKLOG and (queue := next((each for each in queues if each.name == problem.subject), None)):
+            yield _with_load(problem, queue, found)
+        else:
+            yield replace(problem, level=level) if problem.kind is Kind.HELD and problem.level == "notice" else problem
+    yield from _check_slowdowns(found, level)
+    yield from _check_slots(found, queues, level)
+    starts = [queue.report.filled_at for queue in queues if queue.report]
+    starts += (gate.waits_since for gate in found.snapshot.gates.values() if gate.waits_since and gate.waits_since < late)
+    if starts:
+        yield from _check_calls(found, min(starts) - 2 * MEASURE_S, level)
+
+
+def _with_load(backlog: Problem, queue: Queue, found: Namespace) -> Problem:
+    """Add how the queue's workers have spent the last `LATE_S` seconds, during which it was never empty."""
+    now, workers, seconds = time.time(), {worker.id for worker in queue.workers}, defaultdict[str, float](float)
+    is_new = any(each.info and each.info.id in workers and (each.since or 0) > now - LATE_S for each in found.snapshot.workers)
+    if is_new or any(found.path + worker.events_topic not in found.histories for worker in queue.workers):
+        return backlog
+    started = list[Delivery]()
+    for record in found.records_since(now - RECENT_S):
+        run = record.deliveries[-1]
+        if run.started and run.worker.id in workers and (end := run.last if run.end else now) > now - LATE_S:
+            seconds[record.name] += end - max(run.started, now - LATE_S)
+            started.append(run)
+    available, used = LATE_S * sum(worker.concurrency for worker in queue.workers), sum(seconds.values())
+    if not started or not available or any(worker.activity == BUSY for worker in queue.workers if used < USED * available):
+        return backlog
+    if used >= USED * available:
+        name = max(seconds, key=seconds.__getitem__)
+        return replace(backlog, statement=f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time")
+    statement = f"{backlog.statement}. The workers run tasks for only {used / available:.0%} of the time"
+    if len({(run.worker.id, run.process) for run in started}) > max(2 * available / LATE_S, len(started) / CHANGE):
+        statement += ", because they keep replacing their processes"
+        to_do = "Raise `worker_max_tasks_per_child` or `worker_max_memory_per_child`, or let processes start faster"
+    else:
+        to_do = "They lose the rest between tasks. Check the delay to the broker, their CPU, `rate_limit`, and tasks with an ETA"
+    return replace(backlog, statement=statement, to_do=to_do)
+
+
+def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
+    for name, runs in found.snapshot.runs_by_kind.items():
+        if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, CHANGE * runs.usual):
             statement = f"{name} has become slow, and tasks wait: its last run took {show_duration(runs.success.took)}"
             usual = f"It usually takes {show_duration(max(0.1, runs.usual))}{' or less' if runs.usual < 0.1 else ''}"
             to_do = f"{usual}. Check what it calls, and what has changed, before you add workers or raise a limit"
             yield Problem(level, Kind.SLOW_TASK, statement, to_do, found.path, "kind", name)
+
+
+def _check_slots(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:
+    for queue in queues:
+        if (report := queue.report) is not None and report.slots < SLOTS_LEFT * report.former_slots:
+            slots = f"{plural(report.slots, 'slot', 'slots')} instead of {report.former_slots:,}"
+            waiting = plural(report.messages, "message waits", "messages wait")
+            statement = f"The workers of the queue {queue.name} have {slots}, and {waiting}"
+            left = first_names([f"{worker.name} with {worker.concurrency:,}" for worker in queue.workers])
+            to_do = f"That changed {ago(report.shrunk_at)} ago, and has left {left}. Start workers, or check their `-c` and `-Q`"
+            yield Problem(level, Kind.FEWER_SLOTS, statement, to_do, found.path, "workers")
+
+
+def _check_calls(found: Namespace, start: float, level: Level) -> Iterator[Problem]:
+    """Compare the calls since `start` with those of the hour before."""
+    now, before, since = time.time(), Counter[str](), Counter[str]()
+    earliest = max(start - REPORTED_S, min((history.since for history in found.histories.values()), default=now))
+    for record in found.records_since(earliest):
+        if (called := record.deliveries[0].sent or record.deliveries[0].first) > earliest:
+            (since if called > start else before)[record.name] += 1
+    for history in found.histories.values():
+        since.update(sent.name for sent in history.arrivals.unreceived.values() if sent.at > start)
+    for name, number in since.most_common(1) if start - earliest >= MEASURE_S else ():
+        usual = before[name] * (now - start) / (start - earliest)
+        if number >= max(CALLS_MIN, CHANGE * usual):
+            sent = next(filter(None, (history.arrivals.last_sent.get(name) for history in found.histories.values())), None)
+            statement = f"{name} is called far more often than before{f', by {sent.origin}' if sent else ''}, and tasks wait"
+            to_do = (
+                f"There were at least {number:,} calls in the last {ago(start)}, instead of about {usual:,.0f}. If that is meant, "
+                "add workers, or give it a queue of its own"
+            )
+            yield Problem(level, Kind.MORE_CALLS, statement, to_do, found.path, "kind", name)

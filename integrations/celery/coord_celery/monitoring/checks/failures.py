@@ -1,13 +1,15 @@
-"""Tasks that fail, or are retried again and again."""
+"""Tasks that end without a success."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import (
     LATE_S,
+    LONG_S,
     Kind,
+    Level,
     Problem,
     ago,
     explain_error,
@@ -18,7 +20,7 @@ from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
-from coord_celery.reports.outcomes import RECENT_MAX, Outcome, Run, Runs
+from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Runs
 
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
 #: also reported if it has failed in a tenth of its last runs, and still fails, or has begun to fail at least this many times.
@@ -27,6 +29,14 @@ FAILURES = 3
 FAILED_S = 3 * 86_400.0
 #: A task is reported if it has been retried this many times.
 RETRIES = 5
+
+#: For each outcome that is neither a success nor a failure: what has happened to the calls, and the advice.
+_NOT_RUN: Mapping[str, tuple[str, str]] = {
+    Outcome.REVOKED: ("were revoked", "Find what calls `revoke`. Workers also drop a new call that has the id of a revoked one"),
+    Outcome.SKIPPED: ("were skipped", "Its options say to skip a call whose lock or limit is not free"),
+    Outcome.RETRIED: ("ended with a retry", "What it needs may be down"),
+    Outcome.IGNORED: ("raised `Ignore`, or replaced themselves", "Check the task's code: it has no result, and no next step"),
+}
 
 _COMPARE_WORKERS = "Check whether the two differ in their code, their settings or their machine"
 
@@ -92,3 +102,27 @@ def check_retries(found: Namespace) -> Iterator[Problem]:
         yield Problem(
             "warning", Kind.RETRIES, statement, f"Up to retry {tasks[0].retries:,}{exception}", found.path, "task", tasks[0].id
         )
+
+
+def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
+    """Report an outcome that has become twice as frequent as ever, or has left a task without a success for long."""
+    now = time.time()
+    for name, runs in found.snapshot.runs_by_kind.items():
+        last, success = runs.other, runs.success
+        if last is None or last.outcome not in _NOT_RUN or last.at < now - LONG_S or name == WORKFLOW_TASK:
+            continue
+        letter, (what, advice) = LETTERS[last.outcome], _NOT_RUN[last.outcome]
+        *earlier, in_a_row = (spell.count(letter) for spell in runs.ends.split("s"))
+        number, total = runs.ends.count(letter), len(runs.ends)
+        is_unusual = number * sum(runs.counts.values()) >= 2 * runs.counts.get(last.outcome, 0) * total
+        # Some tasks always end with `Ignore`.
+        is_overdue = last.at > success.at + LATE_S + 2 * runs.longest if success else last.outcome != Outcome.IGNORED
+        detail = f"{quoted(last.detail)}. " if last.detail else ""
+        if is_overdue and in_a_row >= max(FAILURES, 2 * max(earlier, default=0)):
+            since = f"for {ago(success.at)}" if success else "yet"
+            statement = f"{name} has not succeeded {since}: {in_a_row} of its last calls {what}"
+            level: Level = "warning" if success and success.at < now - LONG_S - 2 * runs.longest else "notice"
+            yield Problem(level, Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)
+        elif is_unusual and number >= max(FAILURES, total / 4) and last.at > now - LATE_S:
+            statement = f"{number} of the last {total} calls of {name} {what}, far more than usual"
+            yield Problem("notice", Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from operator import attrgetter
 
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
@@ -10,6 +10,7 @@ from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import (
     LATE_S,
     LONG_S,
+    REPORTED_S,
     Kind,
     Level,
     Problem,
@@ -18,18 +19,18 @@ from coord_celery.monitoring.problem import (
 )
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
-from coord_celery.monitoring.task_info import State
+from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import Runs
-from coord_core.text import show_duration
+from coord_celery.worker.membership import IDLE
+from coord_core.text import command_line, show_duration
 
 #: A task is reported if it runs this many times longer than usual.
 SLOWER = 10
 #: A worker is reported if it keeps this many tasks of a kind for their ETA, and starts none.
 DELAYED_TASKS_MIN = 3
-#: A dead worker is reported until it is back, or until another worker has started and the dead one's last event is this many
-#: seconds old.
-DIED_S = 3600.0
+#: A worker is reported if it has ended this many times within `LONG_S`.
+RESTARTS = 3
 
 _PREFETCH_LESS = (
     "give it a queue of its own, or use `worker_prefetch_multiplier=1` with `acks_late`: no other worker can take prefetched tasks"
@@ -75,7 +76,53 @@ def check_delayed_tasks(found: Namespace) -> Iterator[Problem]:
             yield Problem("notice", Kind.DELAYED, statement, to_do, found.path, "kind", name)
 
 
+def check_held_tasks(found: Namespace, blocking: Collection[str]) -> Iterator[Problem]:
+    """Report tasks that a worker has received, and has not started although they are due.
+
+    `blocking`: the kinds that are reported for taking all slots of a worker.
+    """
+    late, workers = time.time() - LATE_S, {each.info.name: each.info for each in found.snapshot.workers if each.info is not None}
+    has_backlog = any(queue.report and queue.report.messages for app in found.apps for queue in app.queues)
+    for name, tasks in grouped((task for task in found.tasks if task.is_in_worker), attrgetter("worker")).items():
+        worker, held = workers.get(name), [task for task in tasks if task.state in PENDING and max(task.since, task.due) < late]
+        if not held or worker is None or worker.is_stopping or (worker.long_task and worker.long_task.name in blocking):
+            continue
+        task, running = (
+            min(held, key=lambda each: max(each.since, each.due)),
+            [each.name for each in tasks if each.state is State.RUNNING],
+        )
+        since, record = max(task.since, task.due), found.record_of(task.id)
+        rate = record.deliveries[-1].rate_limit if record and record.deliveries else ""
+        if rate:
+            cause, command = f": its `rate_limit` is {rate}", command_line("celery -A APP control rate_limit", task.name, "0")
+            advice = f"They can keep the worker from taking other tasks. `{command}` lifts the limit"
+        elif worker.activity == IDLE:
+            cause = ", although it runs no task"
+            advice = "Its pool may fail to start processes, or its clock may be wrong. Look at its log, and restart it"
+        elif running and not has_backlog:  # otherwise the queue's problem says the same
+            cause = f": {max(running, key=running.count)} keeps its {plural(worker.concurrency, 'slot', 'slots')} busy"
+            advice = f"If that task is long, {_PREFETCH_LESS}"
+        else:
+            continue
+        is_stalled = worker.activity == IDLE and (has_backlog or not rate)
+        level: Level = "error" if is_stalled else "warning" if since < time.time() - LONG_S else "notice"
+        statement = f"{name} has received {task.name}, and has not started it for {ago(since)}{cause}"
+        to_do = f"{plural(len(held), 'task is', 'tasks are')} late there. {advice}"
+        yield Problem(level, Kind.HELD, statement, to_do, found.path, "task", task.id)
+
+
+def check_restarts(found: Namespace) -> Iterator[Problem]:
+    ended = (each for each in found.former_workers if each.id and each.last > time.time() - LONG_S)
+    for name, lives in grouped(ended, attrgetter("name")).items():
+        if len(lives) >= RESTARTS:
+            how = "shut down" if lives[0].status == "worker-offline" else "died"
+            statement = f"The worker {name} restarts again and again: it has {how} {len(lives)} times in {ago(lives[-1].last)}"
+            to_do = "Look at the end of its log, at its use of memory, and at the health check of whatever starts it"
+            yield Problem("warning", Kind.RESTARTS, statement, to_do, found.path, "workers")
+
+
 def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
+    """A dead worker is reported until it is back, or until another worker has started and `REPORTED_S` have passed."""
     now = time.time()
     recent = (task for task in found.tasks if task.state is State.LOST and task.since > now - RECENT_S)
     lost = grouped((task for task in recent if task.name != WORKFLOW_TASK or not task.other), attrgetter("worker"))
@@ -90,10 +137,10 @@ def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
         back = [
             each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last
         ]
-        if not back or (back[0] or 0) > now - DIED_S:
+        if not back or (back[0] or 0) > now - REPORTED_S:
             yield Problem("notice" if back else "warning", Kind.LOST_TASKS, statement, to_do, found.path, "state", State.LOST)
     named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
-    replaced = min(now - DIED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
+    replaced = min(now - REPORTED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
     for former in found.former_workers:
         if former.id and former.status == "worker-online" and former.last > replaced and former.name not in named:
             statement = f"The worker {former.name} is gone without a shutdown"

@@ -1,4 +1,4 @@
-"""Recording duplicates causes no leak and no delay in the program that publishes them."""
+"""Recording calls causes no leak and no delay in the program that publishes them."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from coord_celery.events import duplicates
+from coord_celery.events import calls
 
 import coord_core
 from tests.coord_celery.conftest import url_of_new_namespace
@@ -22,7 +22,7 @@ PUBLISHER = """
 import os, time
 from celery import Celery
 from coord_celery import init_app, singleton_task
-from coord_celery.events import duplicates
+from coord_celery.events import calls
 
 app = init_app(Celery("shop", broker="memory://"))
 app.conf.update(coord_url=os.environ["URL"], coord_events_topic="/events")
@@ -32,15 +32,15 @@ def task():
     pass
 
 topic, files = app.coord_link.client().topic("/events"), []
-task.delay()
-duplicates.PAUSE_S = 0
-for number in range(20):
+calls.PAUSE_S = 0
+for number in range(21):
     task.delay()
     while not (status := topic.info()) or status.end <= number:
         time.sleep(0.005)
     files.append(len(os.listdir("/dev/fd")))
 print(files[-1] - files[4])
-duplicates.PAUSE_S, duplicates.EXIT_S = 600, 60
+calls.PAUSE_S, calls.EXIT_S = 600, 60
+task.delay()
 task.delay()
 """
 
@@ -52,7 +52,8 @@ def test_publisher_leaks_no_files_and_records_the_last_duplicates_at_its_exit(cl
     output = subprocess.check_output([sys.executable, "-c", PATCHES[library] + PUBLISHER], env=with_our_path(URL=url), timeout=120)
     assert int(output) < 10
     with coord_core.connect(url) as client:
-        assert sum(json.loads(each.payload)["count"] for each in client.topic("/events").read("earliest", 100)) == 21
+        sent, *duplicates = (json.loads(each.payload) for each in client.topic("/events").read("earliest", 100))
+    assert (sent["uuids"], sent["queue"], sum(each["count"] for each in duplicates)) == ([duplicates[0]["uuid"]], "celery", 22)
 
 
 def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
@@ -62,9 +63,13 @@ def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
         def topic(self, _):
             return SimpleNamespace(publish_all=lambda _: answered.append(answer.wait(60)))
 
-    monkeypatch.setattr(duplicates, "EXIT_S", 0.01)
-    own = duplicates.Duplicates()
-    own.add(SimpleNamespace(client=Silent, settings=SimpleNamespace(events_topic="/events")), "sync", "7", "first")
+    class Link:
+        settings = SimpleNamespace(events_topic="/events")
+        open_connection = SimpleNamespace(client=Silent, settings=settings)
+
+    monkeypatch.setattr(calls, "EXIT_S", 0.01)
+    own = calls.Calls()
+    own.add_duplicate(Link(), "sync", "7", "first")
     own.stop()
     assert not answered
     answer.set()

@@ -1,0 +1,61 @@
+"""`Arrivals`: the part of a `History` that knows how each kind of task is called, and which calls no worker has received."""
+
+from collections.abc import Iterable
+from itertools import islice
+
+import msgspec
+
+#: Maximum numbers of kinds, and of calls that no worker has received.  The oldest are dropped.
+KINDS_MAX, UNRECEIVED_MAX = 10_000, 100_000
+
+
+class Sent(msgspec.Struct, frozen=True, gc=False):
+    """Calls that one process has sent within a second.  `events.calls.Route` explains the fields."""
+
+    name: str
+    at: float
+    queue: str
+    project: str
+    caller: str
+    host: str
+    is_declared: bool
+    error: str
+
+    @property
+    def origin(self) -> str:
+        return f"the task {self.caller}" if self.caller else f"a program on {self.host}"
+
+
+class Cadence(msgspec.Struct, gc=False):
+    """The calls of one kind, without those of coord's beat."""
+
+    first: float
+    last: float
+    number: int = 0
+    longest_pause: float = 0
+
+
+class Arrivals:
+    def __init__(self) -> None:
+        #: By task id, the oldest first.
+        self.unreceived = dict[str, Sent]()
+        #: All three by the name of the task.
+        self.cadences = dict[str, Cadence]()
+        self.last_sent, self.last_unsent = dict[str, Sent](), dict[str, Sent]()
+
+    def add(self, sent: Sent, unreceived: Iterable[str]) -> None:
+        (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
+        self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
+
+    def count(self, name: str, when: float) -> None:
+        if (cadence := self.cadences.get(name)) is None:
+            cadence = self.cadences[name] = Cadence(when, when)
+        cadence.number += 1
+        if when > cadence.last:
+            cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
+
+    def drop_oldest(self) -> None:
+        for rows in (self.unreceived, self.cadences, self.last_sent, self.last_unsent):
+            most = UNRECEIVED_MAX if rows is self.unreceived else KINDS_MAX
+            for key in list(islice(rows, max(0, len(rows) - most))):
+                del rows[key]

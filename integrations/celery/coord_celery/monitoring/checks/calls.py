@@ -1,0 +1,177 @@
+"""Calls come, and each of them reaches a worker, once.  These checks compare the events of publishers with those of workers."""
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+
+from coord_celery.monitoring.apps import App, Queue
+from coord_celery.monitoring.arrivals import Sent
+from coord_celery.monitoring.history import Delivery, TaskRecord
+from coord_celery.monitoring.namespace import Namespace
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, plural, quoted
+from coord_celery.monitoring.states import RECENT_S, Liveness
+from coord_celery.monitoring.statistics import grouped
+from coord_celery.project import Project
+from coord_celery.reports.outcomes import kind_key
+from coord_celery.reports.queues import MEASURE_S, ServerReport
+from coord_celery.worker.membership import MORE_QUEUES
+from coord_core.text import command_line, show_duration
+
+#: A message is meant to come again if its run was cut off.  That is reported when it has been started this many times.
+STARTS_MAX = 3
+#: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
+#: longer than any before.
+STEADY_CALLS, STEADY_S, PAUSES = 20, 20.0, 10
+
+
+def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
+    failed = (sent for history in found.histories.values() for sent in history.arrivals.last_unsent.values())
+    for error, kinds in grouped((sent for sent in failed if sent.at > time.time() - LONG_S), attrgetter("error")).items():
+        last, names = max(kinds, key=attrgetter("at")), first_names(sorted(sent.name for sent in kinds))
+        statement = f"Calls of {names} could not be published: {last.origin} got {quoted(error)}, last {ago(last.at)} ago"
+        if error == "EncodeError":
+            to_do = "The serializer cannot encode an argument. Pass ids instead of objects"
+        else:
+            to_do = f"It uses {last.project}. Check that it can reach its broker and its result backend, and log in"
+        yield Problem("warning", Kind.UNSENT_CALLS, statement, to_do, found.path, "kind", last.name)
+
+
+def check_lost_calls(found: Namespace) -> Iterator[Problem]:
+    """Report calls that no worker has received, unless they may still be in their queue."""
+    snapshot, now = found.snapshot, time.time()
+    kinds = snapshot.runs_by_kind
+    for topic, history in found.histories.items() if snapshot.workers else ():
+        unreceived = (sent for id, sent in history.arrivals.unreceived.items() if id not in snapshot.reserved)
+        late = Counter(sent for sent in unreceived if now - REPORTED_S < sent.at < now - LATE_S)
+        own = (sent for sent in late if sent.queue and (sent.is_declared or sent.name in kinds))
+        for (name, project), batches in grouped(own, attrgetter("queue", "project")).items():
+            app, queue = next(((app, each) for app in found.apps for each in app.queues if each.name == name), (None, None))
+            is_elsewhere = snapshot.has_only_other_workers(Project.parse(project))
+            lost = batches if is_elsewhere or queue is None else [each for each in batches if _is_lost(each, queue, found, topic)]
+            if not lost:
+                continue
+            names, last = first_names(sorted({each.name for each in lost})), max(lost, key=attrgetter("at"))
+            source = f"At least {sum(late[each] for each in lost):,} of them, the last {ago(last.at)} ago from {last.origin}"
+            if is_elsewhere:
+                statement = f"Calls of {names} were published to {project}, but the workers use {_project_of_workers(found)}"
+                to_do = f"{source}. Give it the `broker_url` of the workers, and repeat the calls"
+                yield Problem("error", Kind.BROKER, statement, to_do, found.path, "workers")
+            elif app is not None and queue is not None:
+                cause, advice = _explain_loss(lost, app, found)
+                statement = f"Calls of {names} were sent to the queue {name}, and never reached a worker: {cause}"
+                yield Problem("warning", Kind.LOST_CALLS, statement, f"{source}. {advice}", found.path, "kind", last.name)
+            elif _are_all_queues_known(found):
+                command = command_line("celery -A APP worker -Q", name)
+                statement = f"The queue {name} has no worker, but calls of {names} were sent to it"
+                to_do = f"{source}. No setting names this queue, so check its spelling. A worker gets the messages with `{command}`"
+                yield Problem("error", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers")
+
+
+def _is_lost(sent: Sent, queue: Queue, found: Namespace, topic: str) -> bool:
+    """Whether the queue has been empty since, and the worker that got the message would have recorded that."""
+    report, history = queue.report, found.histories[topic]
+    if report is None or (report.messages and report.filled_at < sent.at + 2 * MEASURE_S):
+        return False
+    if any(found.path + worker.events_topic != topic for worker in queue.workers):
+        return False
+    runs = found.snapshot.outcomes.get(kind_key(sent.name))
+    if runs and runs.failure and runs.failure.at > sent.at and runs.failure.task_id in history.arrivals.unreceived:
+        return False  # a worker has discarded it; Celery sends no event for a message that it cannot read
+    return sent.at > history.gap
+
+
+def _are_all_queues_known(found: Namespace) -> bool:
+    reports = [app.report for app in found.apps if app.workers]
+    has_unlisted = found.snapshot.has_more_workers or any(MORE_QUEUES in each.queues for app in found.apps for each in app.active)
+    return all(report is not None and not report.is_cut for report in reports) and not has_unlisted
+
+
+def _project_of_workers(found: Namespace) -> Project:
+    return Project.of_owner(found.snapshot.workers[0].owner)
+
+
+def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str, str]:
+    first, last = min(each.at for each in lost), max(lost, key=attrgetter("at"))
+    server, used = app.report.server if app.report else ServerReport(), Project.parse(last.project).broker
+    if server.evicted_at > first:
+        return "Redis is full, and evicts keys", "Give it more memory, set `maxmemory-policy` to `noeviction`, and repeat the calls"
+    if server.restarted_at > last.at:
+        return f"Redis has restarted {ago(server.restarted_at)} ago", "Repeat the calls, and set `appendonly` to keep messages"
+    if used and all(Project.of_owner(worker.owner).broker not in ("", used) for worker in found.snapshot.workers):
+        cause = f"the caller uses the broker {used}, and the workers {_project_of_workers(found).broker}"
+        return cause, "If these are two servers, give the caller the `broker_url` of the workers, and repeat the calls"
+    others = "`celery -A APP inspect active_queues` lists workers that lack the plugin, or belong to another deployment"
+    of_kind = (record for record in found.records_since(first) if record.name == last.name)
+    if any(first + MEASURE_S < record.deliveries[0].due < last.at - MEASURE_S for record in of_kind):
+        return "others have, so something else takes a part of the messages", others
+    return "the queue was purged, or something else has taken them", f"Repeat the calls, unless they have run elsewhere: {others}"
+
+
+def check_repeats(found: Namespace) -> Iterator[Problem]:
+    """Report messages whose task has run more than once.  A retry is another message."""
+    liveness = Liveness(found.snapshot)
+    several = (record for record in found.records_since(time.time() - REPORTED_S) if len(record.deliveries) > 1)
+    repeated = ((record, runs) for record in several if len(runs := _runs_of_one_message(record)) > 1)
+    for name, tasks in grouped(repeated, lambda each: each[0].name).items():
+        if twice := [(record, runs) for record, runs in tasks if _was_kept(runs[0], runs[1], liveness)]:
+            record, runs = twice[-1]
+            reason = "for its ETA" if runs[0].due > runs[1].first else "while it ran" if runs[0].acks_late else "before it started"
+            statement = (
+                f"{plural(len(twice), 'call', 'calls')} of {name} ran more than once: the broker delivered the message again after "
+                f"{show_duration(max(1, round(runs[1].first - runs[0].first)))}, although a worker kept it {reason}"
+            )
+            to_do = (
+                "Make the broker's `visibility_timeout` longer than every countdown and run, in all workers; with RabbitMQ, its "
+                "`consumer_timeout`. A lost connection has the same effect. A `@singleton_task` drops such copies"
+            )
+            yield Problem("warning", Kind.REPEATED, statement, to_do, found.path, "task", record.id)
+        record, runs = max(tasks, key=lambda each: len(each[1]))
+        if len(runs) >= STARTS_MAX and not twice:
+            ends = {run.end for run in runs[:-1]}
+            cause = "its worker dies" if ends == {""} else "its process is killed, or it rejects its message"
+            statement = f"One call of {name} has been started again and again: each time {cause}, and it goes back to the queue"
+            to_do = (
+                f"The last start was {ago(runs[-1].started)} ago. Check its arguments and its use of memory. To end the loop: "
+                f"`{command_line('celery -A APP control revoke', record.id)}`"
+            )
+            yield Problem("warning", Kind.REPEATED, statement, to_do, found.path, "task", record.id)
+
+
+def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
+    """Return the deliveries that have called the task's body, for the message that has the most.
+
+    Until a task with a lock has ended, it is not known whether it runs or is dropped as a copy.
+    """
+    messages = grouped(record.deliveries, attrgetter("retries", "sent"))
+    ran = (
+        [each for each in deliveries if each.started and not each.details.not_run and (each.end or not each.locks)]
+        for deliveries in messages.values()
+        if any(each.redelivered for each in deliveries)
+    )
+    most: list[Delivery] = max(ran, key=len, default=[])
+    return sorted(most, key=attrgetter("first"))
+
+
+def _was_kept(first: Delivery, second: Delivery, liveness: Liveness) -> bool:
+    """Whether a worker still had the message when the broker delivered it again."""
+    return first.last > second.first if first.end else liveness.is_alive(first.worker) and first.last > first.worker.gap
+
+
+def check_silence(found: Namespace) -> Iterator[Problem]:
+    """Report kinds that were called steadily, and are not called any more."""
+    now = time.time()
+    for arrivals in (history.arrivals for history in found.histories.values()):
+        for name, cadence in arrivals.cadences.items():
+            sent, span = arrivals.last_sent.get(name), cadence.last - cadence.first
+            pause = now - max(cadence.last, sent.at if sent else 0)
+            is_steady = cadence.number >= STEADY_CALLS and span >= STEADY_S
+            if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, PAUSES * span):
+                origin = f" by {sent.origin}" if sent else ""
+                usual = show_duration(max(0.1, span / cadence.number))
+                statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
+                to_do = (
+                    "If that is not meant, check its caller: it may be down, fail to publish, or run tasks itself with "
+                    "`task_always_eager`. The body of a chord is called only if each task of its header stores a result"
+                )
+                yield Problem("notice", Kind.NO_CALLS, statement, to_do, found.path, "kind", name)
