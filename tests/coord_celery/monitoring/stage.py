@@ -88,6 +88,12 @@ def delivery(task_id, *kinds, worker="w1", ago=60, retries=0, name="shop.sync", 
     return events
 
 
+def sent(*ids, ago=60, **fields):
+    """Return the event of a publisher."""
+    own = {"type": "coord-sent", "uuids": ids, "name": "shop.sync", "queue": "celery", "is_declared": True, "hostname": "web"}
+    return [own | {"timestamp": time.time() - ago} | fields]
+
+
 def parked(task_id, **more):
     return delivery(task_id, "started", "coord-parked", coord={"not_run": True, "comes_again": True, "waits_for": LOCK}, **more)
 

@@ -4,6 +4,7 @@ import pytest
 import redis
 from kombu.exceptions import EncodeError
 
+from tests.coord_celery.command_line import invoke
 from tests.coord_celery.monitoring.site import FINE
 from tests.support.waiting import until
 
@@ -35,8 +36,8 @@ def test_queue_that_only_a_call_names_is_reported_until_a_worker_has_its_message
     send(site, 3, queue="mial")
     site.wait_for("The queue mial has no worker, but calls of ping were sent to it")
     site.app.control.add_consumer("mial")
+    until(lambda: site.runs("ping") == 4, "the tasks run")
     site.wait_for(FINE)
-    assert site.runs("ping") == 4
 
 
 def test_call_that_cannot_be_published_is_reported(site, worker):
@@ -85,7 +86,7 @@ def test_message_that_kills_each_process_is_reported(site, worker):
     site.wait_for("One call of crash has been started again and again: each time its process is killed")
 
 
-def test_rate_limit_that_holds_up_a_worker_is_the_cause_until_it_is_lifted(site, worker):
+def test_rate_limit_that_holds_up_a_worker_is_the_cause(site, worker):
     until(lambda: site.app.control.rate_limit("ping", "1/h", reply=True, limit=1, timeout=5), "the worker answers")
     send(site, 10)
     site.wait_for("its rate_limit is 1/h")
@@ -109,7 +110,6 @@ def test_debounce_that_never_ends_is_reported(site, worker):
 
 def test_second_beat_is_reported(site, worker):
     site.celery("beat", "-S", "coord")
-    until(lambda: "nightly" in site.console.get("/work/beat").text, "the beat has read its schedule")
-    site.press("Run now", "/work/beat")
+    until(lambda: invoke(site.app, "beat", "run", "nightly")[0] == 0, "the beat leads")
     site.app.send_task("billing", headers={"celery_beat_task": True})
     site.wait_for("A second beat, which is not coord's, also publishes")

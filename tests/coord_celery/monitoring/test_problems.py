@@ -10,12 +10,12 @@ from coord_celery.beat.entries import BeatEntry
 from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
-from coord_celery.reports.queues import QueueReport, report_path
+from coord_celery.reports.queues import QueueReport, ServerReport, report_path
 from coord_celery.worker.membership import DelayedTasks, LongTask
 
 import coord_core
 from coord_core.client.url import parse_url
-from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery
+from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery, sent
 
 FINE = ("good", "No problem found")
 
@@ -361,3 +361,168 @@ def test_request_to_run_now_is_published_once_by_any_number_of_leaders_and_moves
             shard_plan.published(entry, due_ms)
         shard_plan.close(now_ms + 5_000)
     assert (published, StoredProgress(client, settings).entries["nightly"].until_ms) == ([now_ms], now_ms)
+
+
+# --- Each call reaches a worker, once ---------------------------------------------------------------------------------------------
+
+LOST = "Calls of shop.sync were sent to the queue celery, and never reached a worker: "
+
+
+@pytest.mark.parametrize(
+    ("server", "cause"),
+    [
+        ({}, "the queue was purged"),
+        ({"evicted_at": 50}, "Redis is full"),
+        ({"restarted_at": 50}, "Redis has restarted"),
+        ({"restarted_at": 70}, "the queue was purged"),
+    ],
+)
+def test_call_that_has_left_its_queue_and_reached_no_worker_is_lost(stage, console, server, cause):
+    stage.report(server=ServerReport(**{name: time.time() - ago for name, ago in server.items()}))
+    stage.publish(sent("a", "b"), delivery("a", "started", "succeeded"))
+    assert console.headline()[1].startswith(LOST + cause)
+    assert "At least 1 of them" in console.get("/").text
+    stage.publish(delivery("b", "started", "succeeded"))
+    assert console.headline() == FINE
+
+
+def test_calls_that_are_lost_between_others_have_another_consumer(stage, console):
+    stage.publish(sent("a", ago=100), delivery("b", "started", "succeeded", ago=80), sent("c", ago=60))
+    assert console.headline()[1].startswith(f"{LOST}others have")
+
+
+@pytest.mark.quick(3)
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda stage: stage.publish(delivery("a", "started", "succeeded"), sent("a")),
+        lambda stage: stage.publish(sent("a", ago=-3_600)),
+        lambda stage: stage.publish(sent("a", ago=3_599, queue="")),
+        lambda stage: stage.publish(sent("a", queue="of another service", is_declared=False)),
+        lambda stage: (stage.publish(sent("a")), stage.report(filled("celery", 100))),
+        lambda stage: (stage.publish(sent("a")), stage.worker("w2", dispatches=False, events_topic="")),
+        lambda stage: stage.publish(sent("a"), [{"type": "coord-gap", "hostname": "celery@w1"}]),
+        lambda stage: (stage.publish(sent("t0")), stage.outcomes("failed", ago=50, detail="ContentDisallowed")),
+    ],
+    ids=["received first", "just sent", "exchange", "foreign", "backlog", "worker without events", "gap", "discarded"],
+)
+def test_call_is_not_taken_for_lost_if_it_may_not_be(stage, console, change):
+    change(stage)
+    assert "were sent to" not in console.get("/").text
+
+
+def test_call_to_an_unknown_queue_and_one_that_failed_are_reported(stage, console):
+    stage.publish(sent("a", queue="mial", caller="shop.order"), sent("b", error="EncodeError"))
+    assert console.headline() == ("error", "The queue mial has no worker, but calls of shop.sync were sent to it")
+    text = console.get("/").text
+    assert ("from the task shop.order" in text, "a program on web got EncodeError" in text, LOST in text) == (True, True, False)
+
+
+def run_of(worker, received, ended, *, end="succeeded", details=(), **more):
+    """Return a delivery of one message, which lasts from `received` to `ended` seconds ago."""
+    first, *rest = delivery("a", "started", end, worker=worker, ago=ended, **more)
+    return [first | {"timestamp": time.time() - received, "coord": {"sent": 1e9, "acks_late": True, **dict(details)}}, *rest]
+
+
+AGAIN = {"redelivered": True}
+
+
+@pytest.mark.parametrize(
+    ("runs", "statement"),
+    [
+        (lambda: [run_of("w1", 90, 50), run_of("w1", 70, 30, details=AGAIN)], "1 call of shop.sync ran more than once"),
+        (
+            lambda: [run_of("w1", ago, ago - 1, end="rejected", details=AGAIN, requeue=True) for ago in (9, 6, 3)],
+            "One call of shop.sync has been started again and again",
+        ),
+        (lambda: [run_of("w1", 90, 50), run_of("w1", 70, 30, details=AGAIN, coord={"not_run": True})], FINE[1]),
+        (lambda: [run_of("w1", 90, 50, end="retried"), run_of("w1", 70, 30, details=AGAIN, retries=1)], FINE[1]),
+        (lambda: [run_of("w1", 90, 50), run_of("w1", 70, 30, details={"sent": 1e9 + 1})], FINE[1]),
+        (lambda: [run_of("dead", 90, 80, end="worker-offline"), run_of("w1", 70, 30, details=AGAIN)], FINE[1]),
+    ],
+    ids=["twice", "loop", "dropped copy", "retry", "id used again", "after a death"],
+)
+def test_message_is_reported_only_if_it_runs_more_often_than_it_should(stage, console, runs, statement):
+    stage.publish(*runs())
+    assert console.headline()[1].startswith(statement)
+
+
+@pytest.mark.parametrize(
+    ("agos", "is_reported"),
+    [(range(400, 100, -5), True), (range(400, 0, -5), False), ([200] * 60, False), ([3_000, *range(400, 100, -5)], False)],
+    ids=["stopped", "goes on", "one batch", "has paused before"],
+)
+def test_steady_calls_that_stop_are_a_notice(stage, console, agos, is_reported):
+    stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=ago) for number, ago in enumerate(agos)))
+    assert console.headline()[1].startswith("shop.sync has not been called for" if is_reported else FINE[1])
+
+
+@pytest.mark.parametrize(("usual", "is_reported"), [(0, True), (2, False)])
+def test_duplicates_are_reported_only_if_they_have_become_far_more(stage, console, usual, is_reported):
+    for number in range(30):
+        count = 3 if number >= 20 else usual
+        duplicate = {"type": "coord-duplicate", "uuid": f"t{number}", "hostname": "web", "count": count}
+        stage.publish(delivery(f"t{number}", "started", "succeeded", ago=30 - number), [duplicate] if count else [])
+    assert console.headline()[1].startswith("Far more calls of shop.sync than before are dropped" if is_reported else FINE[1])
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "statement"),
+    [
+        (["succeeded"] * 9, ["revoked"] * 5, "shop.sync has not succeeded for"),
+        (["succeeded"] * 200, ["succeeded", "skipped"] * 20, "20 of the last 50 calls of shop.sync were skipped"),
+        (["succeeded", "skipped"] * 100, ["succeeded", "skipped"] * 20, FINE[1]),
+        ([*["retried"] * 4, "succeeded"] * 5, ["retried"] * 4, FINE[1]),
+        (["ignored"] * 9, ["ignored"] * 9, FINE[1]),
+    ],
+)
+def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, earlier, later, statement):
+    stage.outcomes(*earlier, ago=100)
+    stage.outcomes(*later, ago=-3_600)
+    assert console.headline()[1].startswith(statement)
+
+
+def test_disabled_entry_is_a_notice(stage, console):
+    stage.was_due(600)
+    stage.client.value(f"{BEAT}/entries/3").set(b'{"nightly": {"enabled": false}}')
+    assert console.headline() == ("notice", "1 periodic task is disabled: nightly")
+
+
+def test_worker_that_keeps_ending_is_reported(stage, console):
+    ends = [{"type": "worker-offline", "hostname": "celery@w2", "worker_id": f"life {number}"} for number in range(3)]
+    stage.publish(ends[:2])
+    assert console.headline() == FINE
+    stage.publish(ends[2:])
+    assert console.headline()[1].startswith("The worker celery@w2 restarts again and again: it has shut down 3 times")
+
+
+# --- Why tasks wait ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("activity", "details", "cause"),
+    [
+        ("working", {"rate_limit": "2/m"}, "its rate_limit is 2/m"),
+        ("idle", {}, "although it runs no task"),
+        ("busy", {}, "2 slots busy"),
+    ],
+)
+def test_task_that_a_worker_does_not_start_is_reported_with_the_cause(stage, console, activity, details, cause):
+    stage.worker("w2", dispatches=False, activity=activity)
+    stage.publish(delivery("held", worker="w2", coord=details), delivery("other", "started", worker="w2"))
+    assert console.headline()[1].startswith("celery@w2 has received shop.sync, and has not started it for")
+    assert console.headline()[1].endswith(cause)
+
+
+@pytest.mark.parametrize(
+    ("former_slots", "calls", "cause"),
+    [
+        (8, 0, "The workers of the queue celery have 2 slots instead of 8"),
+        (0, 50, "shop.sync is called far more often than before, by a program on web"),
+        (0, 5, "40 messages wait"),
+    ],
+)
+def test_cause_of_a_backlog_ranks_above_it(stage, console, former_slots, calls, cause):
+    stage.report(filled("celery", 60, slots=2, former_slots=former_slots))
+    stage.publish(sent(*map(str, range(calls)), ago=50))
+    assert console.headline()[1].startswith(cause)

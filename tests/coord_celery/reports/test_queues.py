@@ -63,7 +63,18 @@ def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names,
             seen += [(queue.messages, queue.filled_at, queue.moved_at, queue.left_at) for queue in report.queues]
         assert seen == [(1, 1_010, 1_010, 0), (2, 1_010, 1_010, 0), (1, 1_010, 1_030, 1_030), (0, 0, 0, 1_030)]
         now[0] += 86_400
-        assert meter.measure(report, []) == AppReport(1_010, now[0])
+        assert meter.measure(report, []) == AppReport(1_010, now[0], server=report.server)
+
+
+def test_queue_remembers_lost_slots_until_they_are_back_or_were_not_missed(shop_app, names, monkeypatch):
+    now, report, seen = [1_000], None, []
+    monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: now[0], monotonic=time.monotonic))
+    with closing(QueueMeter(shop_app)) as meter:
+        for pause, sizes in ((0, [4, 4]), (10, [4]), (10, [1]), (10, [8]), (10, [2]), (601, [2])):
+            now[0] += pause
+            report = meter.measure(report, [WorkerInfo("id", "name", concurrency=size, queues=(names[0],)) for size in sizes])
+            seen += [(queue.slots, queue.former_slots) for queue in report.queues]
+    assert seen == [(8, 0), (4, 8), (1, 8), (8, 0), (2, 8), (2, 0)]
 
 
 def test_error_of_the_broker_is_reported_without_its_text(tmp_path):

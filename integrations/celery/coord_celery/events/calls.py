@@ -15,6 +15,9 @@ from collections import Counter, defaultdict
 from queue import Empty
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from coord_celery.events.details import DUPLICATE, SENT, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
 from coord_celery.link import AppLink
@@ -31,7 +34,7 @@ EXIT_S = 1.0
 TASKS_MAX, ROUTES_MAX, SENT_MAX = 1_000, 100, 100
 
 
-class Route(NamedTuple):
+class Route(Struct, frozen=True):
     """What sent calls have in common."""
 
     name: str
@@ -86,7 +89,7 @@ class Calls:
         with contextlib.suppress(RuntimeError), self._counting:
             self._wake()
             if (link, route) not in self._sent and len(self._sent) < ROUTES_MAX:
-                self._sent[link, route] = _event(SENT, **route._asdict(), project=str(link.settings.project), uuids=[])
+                self._sent[link, route] = _event(SENT, **asdict(route), project=str(link.settings.project), uuids=[])
             if (event := self._sent.get((link, route))) is not None and len(event["uuids"]) < SENT_MAX:
                 event["uuids"].append(task_id)
 

@@ -178,11 +178,10 @@ def _has_just_left(entry: Entry) -> bool:
 
 
 def _has_second_beat(state: EntryState, snapshot: Snapshot) -> bool:
-    """Whether another beat has published the entry's task since about its last due time but one."""
+    """Whether another beat has published the entry's task since its last due time but one, and since this beat has had it."""
     entry, runs = state.entry, snapshot.outcomes.get(kind_key(state.runs.task))
-    if runs is None or entry.last is None or entry.next is None:
-        return False
-    return runs.other_beat > entry.last - (entry.next - entry.last) - LATE_S
+    former_due = 2 * entry.last - entry.next - LATE_S if entry.last and entry.next else 0
+    return runs is not None and runs.other_beat > max(former_due, entry.enabled_at)
 
 
 def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:
