@@ -4,28 +4,25 @@ A message can be that of a guarded task, a step of a workflow, both or neither. 
 """
 
 import logging
-import time
-from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
 from celery import Celery, Task, states
-from celery.exceptions import ImproperlyConfigured, InvalidTaskError, NotRegistered, TaskRevokedError
+from celery.exceptions import InvalidTaskError, NotRegistered, TaskRevokedError
 
-from coord_celery.adapter.app import has_task, sends_events
 from coord_celery.adapter.request import DELIVERY, Duties, PoolProcesses, use_request
 from coord_celery.adapter.sending import Send
 from coord_celery.adapter.tracer import Tracer, wrap_tracer
 from coord_celery.copies import acknowledge_former
 from coord_celery.definition.declaration import check_plain
-from coord_celery.events.calls import Route, calls
+from coord_celery.events.calls import calls
 from coord_celery.events.observer import Observer
 from coord_celery.events.recorder import Recording
-from coord_celery.messages import OBSERVED, PARKED_HEADER, SENT_HEADER, forget_waiting, receive, turn_keys
+from coord_celery.messages import OBSERVED, PARKED_HEADER, forget_waiting, receive, turn_keys
 from coord_celery.pool.arrival_order import give_ticket
 from coord_celery.publishing.monitored import is_in_beat
 from coord_celery.publishing.publish import send_call
+from coord_celery.publishing.recorded import send_recorded
 from coord_celery.running import runner
 from coord_celery.running.unstarted import abandon, keeps_result
 from coord_celery.stamps import stamp_in
@@ -35,9 +32,6 @@ from coord_celery.workflows import pending, steps
 from coord_celery.workflows.sending import send_step
 
 logger = logging.getLogger("coord.celery")
-
-#: The app that is publishing a call in this thread, if it records events.  Celery's signal does not name it.
-_recording_app = ContextVar[Celery | None]("recording_app", default=None)
 
 
 # --- In any process that publishes ------------------------------------------------------------------------------------------------
@@ -52,31 +46,8 @@ def on_beat() -> None:
     is_in_beat.set(True)
 
 
-def _send_now(app: Celery, send: Send, name: str, /, *call: Any, **options: Any) -> Any:
-    if not app.conf.get("coord_events_topic"):
-        return send_step(app, send, name, *call, **options)
-    options["headers"] = {**(options.get("headers") or {}), SENT_HEADER: f"{time.time():.3f}"}
-    token = _recording_app.set(app)
-    try:
-        return send_step(app, send, name, *call, **options)
-    except Exception as error:
-        _record_call(app, name, options.get("task_id") or "", error=type(error).__name__)
-        raise
-    finally:
-        _recording_app.reset(token)
-
-
-def on_published(name: str, headers: dict[str, Any], queue: str) -> None:
-    """Record the call, if a worker should report it at once.  Some brokers keep a message until its ETA."""
-    if (app := _recording_app.get()) is not None and "id" in headers and not headers.get("eta") and sends_events(app, name):
-        _record_call(app, name, headers["id"], queue)
-
-
-def _record_call(app: Celery, name: str, task_id: object, queue: str = "", error: str = "") -> None:
-    with suppress(ImproperlyConfigured):  # a publisher of plain tasks needs no `coord_url`
-        app.coord_link.connection()
-        route = Route(str(name), queue, getattr(app.current_worker_task, "name", ""), has_task(app, str(name)), error)
-        calls.add_sent(app.coord_link, route, str(task_id))
+def _send_now(app: Celery, send: Send, /, *call: Any, **options: Any) -> Any:
+    return send_step(app, partial(send_recorded, app, send) if app.conf.get("coord_events_topic") else send, *call, **options)
 
 
 # --- In the process that runs a task ----------------------------------------------------------------------------------------------
@@ -87,6 +58,10 @@ def on_pool_process(app: Celery) -> None:
         app.coord_link.become_pool_process()
         for task in app.tasks.values():
             wrap_tracer(task, trace)
+
+
+def on_pool_process_end() -> None:
+    calls.stop()
 
 
 def trace(task: Task, tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any = None) -> Any:

@@ -68,4 +68,5 @@ def make_app(directory, url):
 
 if "INCIDENTS_URL" in os.environ:
     activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, reporter.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
+    queues.REFRESH_S = 2.0
     app = make_app(os.environ["INCIDENTS_DIRECTORY"], os.environ["INCIDENTS_URL"])

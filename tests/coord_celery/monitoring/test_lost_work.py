@@ -2,6 +2,7 @@
 
 import pytest
 import redis
+from coord_celery.reports.queues import AppReport, report_path
 from kombu.exceptions import EncodeError
 
 from tests.coord_celery.command_line import invoke
@@ -34,7 +35,7 @@ def send(site, number, *args, **options):
 
 def test_queue_that_only_a_call_names_is_reported_until_a_worker_has_its_messages(site, worker):
     send(site, 3, queue="mial")
-    site.wait_for("The queue mial has no worker, but calls of ping were sent to it")
+    site.wait_for("Calls of ping were sent to the queue mial, which no worker")
     site.app.control.add_consumer("mial")
     until(lambda: site.runs("ping") == 4, "the tasks run")
     site.wait_for(FINE)
@@ -93,6 +94,8 @@ def test_rate_limit_that_holds_up_a_worker_is_the_cause(site, worker):
 
 
 def test_pool_that_has_shrunk_is_the_cause_of_a_backlog(site, worker):
+    report = site.app.coord_link.client().value(report_path("shop"))
+    until(lambda: all(queue.usual_slots for queue in AppReport.decode(report.get().value).queues), "two slots are usual")
     until(lambda: site.app.control.pool_shrink(1, reply=True, limit=1, timeout=5), "the worker answers")
     send(site, 15, 20)
     site.wait_for("The workers of the queue celery have 1 slot instead of 2")

@@ -10,6 +10,7 @@ from coord_celery.beat.entries import BeatEntry
 from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
+from coord_celery.monitoring.snapshot import Worker
 from coord_celery.reports.queues import QueueReport, ServerReport, report_path
 from coord_celery.worker.membership import DelayedTasks, LongTask
 
@@ -368,6 +369,17 @@ def test_request_to_run_now_is_published_once_by_any_number_of_leaders_and_moves
 LOST = "Calls of shop.sync were sent to the queue celery, and never reached a worker: "
 
 
+@pytest.fixture
+def _old_workers(monkeypatch):
+    monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *fields: Worker(*fields[:3], time.time() - 3_600))
+
+
+def test_call_from_before_the_workers_have_started_is_not_taken_for_lost(stage, console):
+    """Their predecessors may have recorded no events."""
+    stage.publish(sent("a"))
+    assert console.headline() == FINE
+
+
 @pytest.mark.parametrize(
     ("server", "cause"),
     [
@@ -377,6 +389,7 @@ LOST = "Calls of shop.sync were sent to the queue celery, and never reached a wo
         ({"restarted_at": 70}, "the queue was purged"),
     ],
 )
+@pytest.mark.usefixtures("_old_workers")
 def test_call_that_has_left_its_queue_and_reached_no_worker_is_lost(stage, console, server, cause):
     stage.report(server=ServerReport(**{name: time.time() - ago for name, ago in server.items()}))
     stage.publish(sent("a", "b"), delivery("a", "started", "succeeded"))
@@ -386,6 +399,7 @@ def test_call_that_has_left_its_queue_and_reached_no_worker_is_lost(stage, conso
     assert console.headline() == FINE
 
 
+@pytest.mark.usefixtures("_old_workers")
 def test_calls_that_are_lost_between_others_have_another_consumer(stage, console):
     stage.publish(sent("a", ago=100), delivery("b", "started", "succeeded", ago=80), sent("c", ago=60))
     assert console.headline()[1].startswith(f"{LOST}others have")
@@ -399,13 +413,18 @@ def test_calls_that_are_lost_between_others_have_another_consumer(stage, console
         lambda stage: stage.publish(sent("a", ago=-3_600)),
         lambda stage: stage.publish(sent("a", ago=3_599, queue="")),
         lambda stage: stage.publish(sent("a", queue="of another service", is_declared=False)),
-        lambda stage: (stage.publish(sent("a")), stage.report(filled("celery", 100))),
+        lambda stage: (stage.publish(sent("a")), stage.report(filled("celery", 1))),
         lambda stage: (stage.publish(sent("a")), stage.worker("w2", dispatches=False, events_topic="")),
+        lambda stage: (
+            stage.publish(sent("a")),
+            stage.worker("w2", dispatches=False, pool="solo", long_task=LongTask("t", "t", 1)),
+        ),
         lambda stage: stage.publish(sent("a"), [{"type": "coord-gap", "hostname": "celery@w1"}]),
         lambda stage: (stage.publish(sent("t0")), stage.outcomes("failed", ago=50, detail="ContentDisallowed")),
     ],
-    ids=["received first", "just sent", "exchange", "foreign", "backlog", "worker without events", "gap", "discarded"],
+    ids=["received first", "just sent", "exchange", "foreign", "backlog", "worker without events", "solo", "gap", "discarded"],
 )
+@pytest.mark.usefixtures("_old_workers")
 def test_call_is_not_taken_for_lost_if_it_may_not_be(stage, console, change):
     change(stage)
     assert "were sent to" not in console.get("/").text
@@ -413,7 +432,10 @@ def test_call_is_not_taken_for_lost_if_it_may_not_be(stage, console, change):
 
 def test_call_to_an_unknown_queue_and_one_that_failed_are_reported(stage, console):
     stage.publish(sent("a", queue="mial", caller="shop.order"), sent("b", error="EncodeError"))
-    assert console.headline() == ("error", "The queue mial has no worker, but calls of shop.sync were sent to it")
+    assert console.headline() == (
+        "warning",
+        "Calls of shop.sync were sent to the queue mial, which no worker with the plugin consumes",
+    )
     text = console.get("/").text
     assert ("from the task shop.order" in text, "a program on web got EncodeError" in text, LOST in text) == (True, True, False)
 
@@ -482,6 +504,27 @@ def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, ea
     assert console.headline()[1].startswith(statement)
 
 
+@pytest.mark.parametrize(("earlier", "is_reported"), [(1, True), (2, False)])
+def test_calls_that_have_begun_to_come_in_pairs_are_a_notice(stage, console, earlier, is_reported):
+    for number in range(40):
+        copies = (
+            delivery(f"t{number} {copy}", ago=40 - number, args=f"({number},)") for copy in range(earlier if number < 25 else 2)
+        )
+        stage.publish(*([*events, events[0] | {"type": "task-succeeded"}] for events in copies))
+    assert console.headline()[1].startswith("shop.sync is now called twice with the same arguments" if is_reported else FINE[1])
+
+
+def test_absurd_count_of_duplicates_breaks_nothing(stage, console):
+    stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=30 - number) for number in range(30)))
+    stage.publish([{"type": "coord-duplicate", "uuid": "t0", "hostname": "web", "count": 10**400}])
+    assert console.headline() == FINE
+
+
+def test_task_that_often_fails_is_not_said_to_fail_in_a_row(stage, console):
+    stage.outcomes(*["failed", "failed", "succeeded"] * 5, *["failed"] * 3, ago=-3_600, detail="DoesNotExist()")
+    assert console.headline()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 s ago: it does not find its row"
+
+
 def test_disabled_entry_is_a_notice(stage, console):
     stage.was_due(600)
     stage.client.value(f"{BEAT}/entries/3").set(b'{"nightly": {"enabled": false}}')
@@ -515,14 +558,22 @@ def test_task_that_a_worker_does_not_start_is_reported_with_the_cause(stage, con
 
 
 @pytest.mark.parametrize(
-    ("former_slots", "calls", "cause"),
+    ("usual_slots", "calls", "cause"),
     [
         (8, 0, "The workers of the queue celery have 2 slots instead of 8"),
         (0, 50, "shop.sync is called far more often than before, by a program on web"),
         (0, 5, "40 messages wait"),
     ],
 )
-def test_cause_of_a_backlog_ranks_above_it(stage, console, former_slots, calls, cause):
-    stage.report(filled("celery", 60, slots=2, former_slots=former_slots))
+def test_cause_of_a_backlog_ranks_above_it(stage, console, usual_slots, calls, cause):
+    stage.report(filled("celery", 60, slots=2, usual_slots=usual_slots))
     stage.publish(sent(*map(str, range(calls)), ago=50))
     assert console.headline()[1].startswith(cause)
+
+
+@pytest.mark.parametrize(("priority", "is_reported"), [("9", True), ("0", False)])
+def test_calls_that_others_overtake_with_their_priority_are_named(stage, console, priority, is_reported):
+    stage.report(filled("celery", 100))
+    stage.publish(sent("slow", ago=90, name="shop.export", priority=priority), sent("fast", ago=5, priority="0"))
+    stage.publish(delivery("fast", "started", "succeeded", ago=4))
+    assert console.headline()[1].startswith("shop.export has waited in the queue celery for" if is_reported else "40 messages wait")

@@ -5,9 +5,14 @@ import subprocess
 import sys
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
+from coord_celery import init_app
 from coord_celery.events import calls
+from kombu.common import Broadcast
 
 import coord_core
 from tests.coord_celery.conftest import url_of_new_namespace
@@ -64,7 +69,7 @@ def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
             return SimpleNamespace(publish_all=lambda _: answered.append(answer.wait(60)))
 
     class Link:
-        settings = SimpleNamespace(events_topic="/events")
+        role, settings = None, SimpleNamespace(events_topic="/events")
         open_connection = SimpleNamespace(client=Silent, settings=settings)
 
     monkeypatch.setattr(calls, "EXIT_S", 0.01)
@@ -73,3 +78,33 @@ def test_exit_does_not_wait_for_a_cluster_that_does_not_answer(monkeypatch):
     own.stop()
     assert not answered
     answer.set()
+
+
+@pytest.mark.parametrize(
+    ("options", "queue"),
+    [
+        ({"queue": "mail"}, "mail"),
+        ({"countdown": 5}, None),
+        ({"expires": 5}, None),
+        ({"queue": Broadcast("all")}, None),
+    ],
+)
+def test_call_is_recorded_if_a_worker_should_report_it_at_once(app, monkeypatch, options, queue):
+    app.conf.update(coord_events_topic="/events")
+    recorded = []
+    monkeypatch.setattr(calls.calls, "add_sent", lambda _, route, task_id: recorded.append((route.queue, task_id)))
+    result = app.send_task("any", **options)
+    assert recorded == ([(queue, result.id)] if queue else [])
+
+
+def test_soft_time_limit_that_expires_during_the_recording_reaches_the_task(app, monkeypatch):
+    app.conf.update(coord_events_topic="/events")
+    monkeypatch.setattr(calls.calls, "add_sent", Mock(side_effect=SoftTimeLimitExceeded))
+    with pytest.raises(SoftTimeLimitExceeded):
+        app.send_task("any")
+
+
+def test_publisher_of_plain_tasks_needs_no_cluster():
+    with init_app(Celery("shop", broker="memory://", set_as_current=False)) as app:
+        app.conf.update(coord_events_topic="/events", task_default_queue="of no cluster")
+        assert app.send_task("any").id

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from celery.beat import ScheduleEntry
 from coord_celery import Limit, limited_task
-from coord_celery.reports.queues import AppReport, QueueMeter, QueueWatch, report_path
+from coord_celery.reports.queues import AppReport, QueueMeter, QueueReport, QueueWatch, report_path
 from coord_celery.worker.membership import WorkerInfo
 
 from tests.coord_celery.conftest import on_both_brokers
@@ -66,15 +66,28 @@ def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names,
         assert meter.measure(report, []) == AppReport(1_010, now[0], server=report.server)
 
 
-def test_queue_remembers_lost_slots_until_they_are_back_or_were_not_missed(shop_app, names, monkeypatch):
+def test_slots_of_a_queue_are_usual_when_they_have_lasted(shop_app, names, monkeypatch):
+    """The workers start, are replaced in a rolling deploy, and become fewer."""
     now, report, seen = [1_000], None, []
     monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: now[0], monotonic=time.monotonic))
     with closing(QueueMeter(shop_app)) as meter:
-        for pause, sizes in ((0, [4, 4]), (10, [4]), (10, [1]), (10, [8]), (10, [2]), (601, [2])):
+        for pause, sizes in ((0, [4]), (5, [4, 4]), (30, [4, 4]), (5, [8, 8]), (200, [8, 8]), (5, [8]), (5, [2]), (601, [2])):
             now[0] += pause
             report = meter.measure(report, [WorkerInfo("id", "name", concurrency=size, queues=(names[0],)) for size in sizes])
-            seen += [(queue.slots, queue.former_slots) for queue in report.queues]
-    assert seen == [(8, 0), (4, 8), (1, 8), (8, 0), (2, 8), (2, 0)]
+            seen += [(queue.slots, queue.usual_slots) for queue in report.queues]
+    assert seen == [(4, 0), (8, 0), (8, 8), (16, 8), (16, 8), (8, 8), (2, 8), (2, 2)]
+
+
+def test_queue_is_not_taken_for_empty_while_it_cannot_be_measured(shop_app, names, monkeypatch):
+    workers = [WorkerInfo("id", "name", queues=(names[0],))]
+    with closing(QueueMeter(shop_app)) as meter:
+        report = AppReport(1, 100, queues=(QueueReport(names[0], left_at=0),))
+        with monkeypatch.context() as patch:
+            patch.setattr(meter, "_connect", lambda: 1 / 0)
+            report = meter.measure(meter.measure(report, workers), workers)
+        shop_app.send_task("any")
+        report = meter.measure(report, workers)
+    assert [(queue.messages, report.last_empty(queue)) for queue in report.queues] == [(1, 100)]
 
 
 def test_error_of_the_broker_is_reported_without_its_text(tmp_path):

@@ -14,11 +14,11 @@ class Callbacks(Protocol):
     def on_pool_process(self, app: Celery) -> None:
         """This process is about to run the app's tasks.  The solo pool reports that, too."""
 
+    def on_pool_process_end(self) -> None:
+        """This pool process is about to exit, without Python's exit handlers."""
+
     def on_beat(self) -> None:
         """This thread is about to run a beat, with any scheduler."""
-
-    def on_published(self, name: str, headers: dict[str, Any], queue: str) -> None:
-        """The broker has taken a message from this thread.  `queue`: "" if an exchange decides."""
 
     def on_ended(self, task: Task, task_id: str, state: str | None, result: Any) -> None:
         """A task has ended in this thread."""
@@ -49,11 +49,11 @@ def connect(callbacks: Callbacks) -> None:
         if _state.default_app is not None:
             callbacks.on_pool_process(_state.default_app)
 
+    def process_shutdown(**_: Any) -> None:
+        callbacks.on_pool_process_end()
+
     def beat_init(**_: Any) -> None:
         callbacks.on_beat()
-
-    def published(sender: str = "", headers: Any = None, exchange: Any = None, routing_key: Any = None, **_: Any) -> None:
-        callbacks.on_published(sender, headers or {}, str(routing_key or "") if exchange == "" else "")
 
     def postrun(task: Any = None, task_id: str = "", state: str | None = None, retval: Any = None, **_: Any) -> None:
         callbacks.on_ended(task, task_id, state, retval)
@@ -79,8 +79,8 @@ def connect(callbacks: Callbacks) -> None:
 
     for signal, handler in (
         (signals.worker_process_init, process_init),
+        (signals.worker_process_shutdown, process_shutdown),
         (signals.beat_init, beat_init),
-        (signals.after_task_publish, published),
         (signals.task_postrun, postrun),
         (signals.task_received, received),
         (signals.task_failure, failure),

@@ -1,6 +1,7 @@
 """Records a publisher's calls: those that it has sent, and those that it has not sent because another task had their key.
 
 A call must not wait for a write.  So a thread publishes them, at most once a second, and the last ones when the program exits.
+A pool process leaves out its last ones, or one that is replaced after each task would attach to its session only for that.
 They are only informational: if the cluster does not answer, or the process is killed, they are lost.
 
 The thread lasts as long as the process.  gevent and eventlet give each thread that waits an event loop, and never close its files.
@@ -20,7 +21,7 @@ from msgspec.structs import asdict
 
 from coord_celery.events.details import DUPLICATE, SENT, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
-from coord_celery.link import AppLink
+from coord_celery.link import AppLink, Role
 from coord_core import errors
 from coord_core.system import forks
 from coord_core.system.greenlets import RLock, SimpleQueue, Thread, start_thread
@@ -38,12 +39,12 @@ class Route(Struct, frozen=True):
     """What sent calls have in common."""
 
     name: str
-    #: "" if an exchange decides.
     queue: str
     #: The task that has made the calls, if any.
     caller: str
     #: Whether the publisher's app has the task.  If not, it may be that of a service without the plugin.
     is_declared: bool
+    priority: str = ""
     #: The type of the exception, if the calls could not be sent.  Its text may have the broker's password.
     error: str = ""
 
@@ -94,7 +95,7 @@ class Calls:
                 event["uuids"].append(task_id)
 
     def stop(self) -> None:
-        """Record what is left, for at most `EXIT_S`."""
+        """Record what is left, for at most `EXIT_S`.  Nobody would close an attachment that a pool process is just opening."""
         forks.generation()  # This call resets the object in a child process that was forked without running the at-fork hooks.
         if self._thread is not None:
             self._stopping.put(None)
@@ -108,15 +109,15 @@ class Calls:
             self._work.put(None)
 
     def _run(self) -> None:
-        while True:
+        is_last = False
+        while not is_last:
             self._work.get()
-            self._publish()
             with contextlib.suppress(Empty):
                 self._stopping.get(timeout=PAUSE_S)
-                self._publish()
-                return
+                is_last = True
+            self._publish(is_last=is_last)
 
-    def _publish(self) -> None:
+    def _publish(self, *, is_last: bool) -> None:
         with self._counting:
             duplicates, sent, self._duplicates, self._sent = self._duplicates, self._sent, Counter(), {}
         events = defaultdict[AppLink, list[Event]](list)
@@ -128,10 +129,10 @@ class Calls:
         for link, own in events.items():
             try:
                 # Not `link.client()`: that would open a new session if the program has closed its own meanwhile.
-                if (connection := link.open_connection) is not None:
+                if (connection := link.open_connection) is not None and not (is_last and link.role is Role.POOL_PROCESS):
                     for batch in in_batches(map(encode, own)):
                         connection.client().topic(connection.settings.events_topic).publish_all(batch)
-            except (errors.CoordError, RuntimeError) as error:  # the latter: a program that exits cannot start threads
+            except (errors.CoordError, OSError, RuntimeError) as error:  # the last: a program that exits cannot start threads
                 logger.debug("%d events about calls are not recorded: %s", len(own), error)
 
 

@@ -1,24 +1,26 @@
 """`Arrivals`: the part of a `History` that knows how each kind of task is called, and which calls no worker has received."""
 
 from collections.abc import Iterable
-from itertools import islice
+from itertools import islice, pairwise
 
 import msgspec
 
 #: Maximum numbers of kinds, and of calls that no worker has received.  The oldest are dropped.
 KINDS_MAX, UNRECEIVED_MAX = 10_000, 100_000
+RECENT, TWIN_S = 20, 1.0
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
     """Calls that one process has sent within a second.  `events.calls.Route` explains the fields."""
 
-    name: str
     at: float
+    is_declared: bool
+    name: str
     queue: str
     project: str
     caller: str
     host: str
-    is_declared: bool
+    priority: str
     error: str
 
     @property
@@ -33,6 +35,16 @@ class Cadence(msgspec.Struct, gc=False):
     last: float
     number: int = 0
     longest_pause: float = 0
+    #: The arguments and the time of each of the last calls.
+    recent: list[tuple[str, float]] = []
+    #: How many of the first `RECENT` calls were twins: they came within `TWIN_S` after another one with the same arguments.
+    first_twins: int = 0
+
+    @property
+    def twins(self) -> int:
+        """The same for the last calls."""
+        pairs = pairwise(sorted(self.recent))
+        return sum(bool(arguments) and arguments == other and later - at < TWIN_S for (arguments, at), (other, later) in pairs)
 
 
 class Arrivals:
@@ -47,10 +59,14 @@ class Arrivals:
         (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
         self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
 
-    def count(self, name: str, when: float) -> None:
+    def count(self, name: str, when: float, arguments: str = "") -> None:
         if (cadence := self.cadences.get(name)) is None:
             cadence = self.cadences[name] = Cadence(when, when)
         cadence.number += 1
+        cadence.recent.append((arguments, when))
+        del cadence.recent[:-RECENT]
+        if cadence.number == RECENT:
+            cadence.first_twins = cadence.twins
         if when > cadence.last:
             cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
 

@@ -75,6 +75,7 @@ class Event(msgspec.Struct, gc=False):
     caller: str = ""
     project: str = ""
     is_declared: bool = False
+    priority: str = ""
     error: str = ""
 
     def __post_init__(self) -> None:
@@ -265,22 +266,22 @@ class History:
             return
         elif kind == DUPLICATE:
             record = self._update_task_record(event, offset)
-            record.duplicates, record.last_duplicate = record.duplicates + max(0, event.count), when
+            record.duplicates, record.last_duplicate = record.duplicates + min(max(0, event.count), 2**31), when
             self.arrivals.count(record.name, when)
         elif kind in _END_EVENTS or kind in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
             self._apply_event(record, self._get_or_add_delivery(record, event, when, published), event, when)
             self.arrivals.unreceived.pop(record.id, None)
             if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
-                self.arrivals.count(record.name, event.coord.sent if 0 < event.coord.sent < when else when)
+                called = event.coord.sent if 0 < event.coord.sent < when else when
+                self.arrivals.count(record.name, called, "" if event.coord.locks else record.arguments)
 
     def _add_sent(self, event: Event, when: float) -> None:
         """The event of a publisher usually comes after that of the worker."""
-        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.error
-        name, queue, project, caller, host, error = ((text or "")[:_TEXT_MAX] for text in texts)
-        # A worker's events from before `since` may be missing.
-        ids = [id[:_TEXT_MAX] for id in event.uuids if when > self.since and not (id in self.tasks and self.tasks[id].deliveries)]
-        self.arrivals.add(Sent(name, when, queue, project, caller, host, event.is_declared, error), ids)
+        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.priority, event.error
+        sent = Sent(when, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
+        unreceived = [id[:_TEXT_MAX] for id in event.uuids if not (id in self.tasks and self.tasks[id].deliveries)]
+        self.arrivals.add(sent, unreceived if when > self.since else ())  # a worker's events from before that may be missing
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid

@@ -20,13 +20,17 @@ REPORTED_S = 3600.0
 
 START_A_WORKER = "If one runs, its log says why it cannot reach coord. If not, start one: `celery -A APP worker`"
 
-_CELERY_ERRORS = {
+_KNOWN_ERRORS = {
     "NotRegistered": ("a worker does not know this task", "It discards the message. Deploy the task there, or check its queue"),
     "ContentDisallowed": (
         "a worker refuses its serializer",
         "It discards the message. Check `task_serializer` and `accept_content`",
     ),
     "WorkerLostError": ("its process was killed", "The usual reason is a lack of memory"),
+    **dict.fromkeys(
+        ("DoesNotExist", "NoResultFound"),
+        ("it does not find its row", "If the row is there later, the call was published before its transaction had committed"),
+    ),
 }
 
 
@@ -47,6 +51,7 @@ class Kind(StrEnum):
     SLOW_TASK = "slow_task"
     FEWER_SLOTS = "fewer_slots"
     MORE_CALLS = "more_calls"
+    OVERTAKEN = "overtaken"
     BACKLOG = "backlog"
     NO_BEAT = "no_beat"
     SECOND_BEAT = "second_beat"
@@ -113,5 +118,5 @@ def quoted(text: str) -> str:
 
 
 def explain_error(detail: str) -> tuple[str, str]:
-    """Return what Celery means by one of its own errors, for the end of a statement, and the advice.  Both are "" for others."""
-    return next(((f": {cause}", advice) for name, (cause, advice) in _CELERY_ERRORS.items() if detail.startswith(name)), ("", ""))
+    """Return what a well-known error means, for the end of a statement, and the advice.  Both are "" for others."""
+    return next(((f": {cause}", advice) for name, (cause, advice) in _KNOWN_ERRORS.items() if detail.startswith(name)), ("", ""))

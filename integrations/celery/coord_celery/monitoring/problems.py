@@ -55,7 +55,12 @@ def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
         yield () if without_worker else apps.check_presence(app, found.path)
     for schedule in found.schedules:
         yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
-    yield from (calls.check_unsent_calls(found), calls.check_lost_calls(found), calls.check_repeats(found))
+    yield from (
+        calls.check_unsent_calls(found),
+        calls.check_lost_calls(found),
+        calls.check_repeats(found),
+        calls.check_twins(found),
+    )
     yield from (failures.check_failures(found), failures.check_retries(found), failures.check_other_outcomes(found))
     yield from (keys.check_blocked_keys(found), keys.check_duplicates(found), keys.check_debounces(found))
     yield (long := list(workers.check_long_tasks(found)))

@@ -65,6 +65,8 @@ class Gate:
     taken: int = 0
     #: The label of the client that has held the lock or a permit for the longest time.
     holder: str = ""
+    #: That client's process.
+    owner: Owner | None = None
     #: When a lock that nobody holds can be acquired again, such as at the end of a cooldown.
     closed_until: float | None = None
     #: The number of waiting tasks whose ids were not read.  Such a task is far back in the queue, or it is allowed to run but no
@@ -91,6 +93,7 @@ class Gate:
         holder = "" if row.holder is None else row.holder.owner.label
         found = replace(self, limit=row.limit, taken=row.taken, holder=holder, closed_until=closed_until)
         found.is_set, found.is_stopped = (row.kind == "semaphore" and not number for number in (row.taken, row.limit))
+        found.owner = None if row.holder is None else row.holder.owner
         found.held_since = None if row.holder is None else time.time() - row.holder.since_ms / 1000
         return found
 

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from celery import Celery
 from kombu.exceptions import ChannelError
+from msgspec.structs import replace
 
 from coord_celery.definition.limit import limits_of
 from coord_celery.paths import app_path, task_prefixes
@@ -26,11 +27,12 @@ from coord_core import Client, errors
 logger = logging.getLogger("coord.celery")
 
 #: How often the queues are measured, how often an unchanged report is stored again, and how long the broker may take, in seconds.
-MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 60.0, 5.0
+MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 20.0, 5.0
 #: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
-#: For how many seconds an empty queue remembers that it had more slots.
-SLOTS_KEPT_S = 600.0
+#: After this many seconds, a number of slots is the usual one.  In a rolling deploy, a queue has more for a shorter time.
+USUAL_S = 600.0
+_MISSING_S = 60.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
 #: The options with which each kind of broker gives up after `TIMEOUT_S`.  Only these are asked about queues without a
@@ -50,10 +52,12 @@ class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
     left_at: Seconds | None = None
     #: False: its length is not known.
     is_measured: bool = True
-    #: The slots of its workers.  If they had more lately: the highest number, and when they last lost some.
+    #: While it has messages: when it was last known to be empty.  That can be long before `filled_at`.
+    empty_at: Seconds = 0
+    #: The slots of its workers, since when it has had that many, and how many it usually has.
     slots: Count = 0
-    former_slots: Count = 0
-    shrunk_at: Seconds = 0
+    slots_since: Seconds = 0
+    usual_slots: Count = 0
 
 
 class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -96,6 +100,10 @@ class AppReport(msgspec.Struct, frozen=True, omit_defaults=True):
     limits: tuple[LimitReport, ...] = ()
     server: ServerReport = ServerReport()
 
+    def last_empty(self, queue: QueueReport) -> float:
+        """Return when one of the queues was last known to be empty."""
+        return queue.empty_at if queue.messages or self.broker_error or not queue.is_measured else self.at
+
     @classmethod
     def decode(cls, content: bytes) -> "AppReport | None":
         try:
@@ -120,7 +128,7 @@ class QueueMeter:
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
-        known = {queue.name: queue for queue in former.queues} if former else {}
+        known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues} if former else {}
         consumed = Counter[str]()  # the slots of each queue
         for worker in (worker for worker in workers if not worker.is_stopping):
             consumed.update(dict.fromkeys(set(worker.queues) - {MORE_QUEUES}, worker.concurrency))
@@ -129,21 +137,24 @@ class QueueMeter:
             since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX], server=former.server if former else ServerReport()
         )
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
+        is_new = self._connection is None
         try:
             self._connect()
             lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
+            if not is_new:  # only this connection may be broken
+                return self.measure(former, workers)
             logger.debug("the lengths of the queues are not known: %r", error)
             # Only the type: the text may have the broker's password.
             kind = type(error.__cause__ or error).__name__
-            return msgspec.structs.replace(report, broker_error=kind, queues=tuple(known.values()))
+            return replace(report, broker_error=kind, queues=tuple(known.values()))
         queues = (
             _following(known.get(name, QueueReport(name)), lengths[name], consumed.get(name), now) for name in sorted(lengths)
         )
         kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
         server = self._ask_server(report.server, now)
-        return msgspec.structs.replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
+        return replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -201,7 +212,7 @@ class QueueMeter:
                 logger.debug("the length of the queue %s is not known: %r", name, error)
                 return None
             if self._driver == "amqp":
-                self._missing_until[name] = time.monotonic() + REFRESH_S
+                self._missing_until[name] = time.monotonic() + _MISSING_S
             return 0, 0
         return int(messages), int(consumers)
 
@@ -212,10 +223,11 @@ def _following(former: QueueReport, length: tuple[int, int] | None, slots: int |
     filled_at = (former.filled_at or now) if messages else 0
     moved_at = (now if messages < former.messages else former.moved_at or now) if messages else 0
     left_at = 0 if slots is not None or consumers else now if former.left_at == 0 else former.left_at
-    shrunk_at = now if (slots := slots or 0) < former.slots else former.shrunk_at
-    most = max(former.slots, former.former_slots)
-    lost = (most, shrunk_at) if slots < most and shrunk_at > (filled_at or now) - SLOTS_KEPT_S else (0, 0)
-    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None, slots, *lost)
+    slots = slots or 0
+    since = former.slots_since if slots == former.slots else now
+    is_usual = now - since >= (USUAL_S if former.usual_slots else REFRESH_S) and (slots > former.usual_slots or not messages)
+    more = former.empty_at if messages else 0, slots, since, slots if is_usual else former.usual_slots
+    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None, *more)
 
 
 def _declared_queues(app: Celery) -> Iterator[str]:
@@ -284,7 +296,7 @@ class QueueWatch:
     def check(self) -> None:
         """Measure the queues, and store the report if it has changed.  Raises the errors of the cluster."""
         former, report = _measure(self._meter, self._app, self._client)
-        if former is None or not 0 <= report.at - former.at < REFRESH_S or msgspec.structs.replace(report, at=former.at) != former:
+        if former is None or not 0 <= report.at - former.at < REFRESH_S or replace(report, at=former.at) != former:
             self._client.value(report_path(self._app.main)).set(msgspec.json.encode(report), APP_KEPT_S)
 
     def _run(self) -> None:

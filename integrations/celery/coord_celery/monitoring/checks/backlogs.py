@@ -1,18 +1,19 @@
-"""Why tasks have begun to wait: runs have become slower, slots fewer, calls more, or workers lose time between tasks.
+"""Why tasks have begun to wait: runs have become slower, slots fewer, calls more or more urgent, or workers lose time in between.
 
 None of these is a problem while nothing waits.  Then each is as bad as the wait, and ranks above it.
 """
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from operator import attrgetter
 
 from coord_celery.monitoring.apps import Queue
-from coord_celery.monitoring.history import Delivery
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural
 from coord_celery.monitoring.states import RECENT_S
+from coord_celery.monitoring.statistics import grouped
 from coord_celery.reports.queues import MEASURE_S
 from coord_celery.worker.membership import BUSY
 from coord_core.text import show_duration
@@ -36,11 +37,14 @@ def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem
     late = time.time() - LATE_S
     consumed = (queue for app in found.apps for queue in app.queues if queue.workers)
     queues = [queue for queue in consumed if queue.report and 0 < queue.report.filled_at < late]
+    loads = _loads_of(found) if queues else {}
     for problem in problems:
-        if problem.kind is Kind.BACKLOG and (queue := next((each for each in queues if each.name == problem.subject), None)):
-            yield _with_load(problem, queue, found)
+        # Two apps can have a queue with this name.
+        if problem.kind is Kind.BACKLOG and len(own := [each for each in queues if each.name == problem.subject]) == 1:
+            yield _with_load(problem, own[0], found, loads)
         else:
             yield replace(problem, level=level) if problem.kind is Kind.HELD and problem.level == "notice" else problem
+    yield from _check_priorities(found, queues, level)
     yield from _check_slowdowns(found, level)
     yield from _check_slots(found, queues, level)
     starts = [queue.report.filled_at for queue in queues if queue.report]
@@ -49,31 +53,70 @@ def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem
         yield from _check_calls(found, min(starts) - 2 * MEASURE_S, level)
 
 
-def _with_load(backlog: Problem, queue: Queue, found: Namespace) -> Problem:
-    """Add how the queue's workers have spent the last `LATE_S` seconds, during which it was never empty."""
-    now, workers, seconds = time.time(), {worker.id for worker in queue.workers}, defaultdict[str, float](float)
-    is_new = any(each.info and each.info.id in workers and (each.since or 0) > now - LATE_S for each in found.snapshot.workers)
-    if is_new or any(found.path + worker.events_topic not in found.histories for worker in queue.workers):
-        return backlog
-    started = list[Delivery]()
+@dataclass(slots=True)
+class _Load:
+    """What a worker has run in the last `LATE_S` seconds."""
+
+    #: By the name of the task.
+    seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    processes: set[int] = field(default_factory=set)
+    runs: int = 0
+
+
+def _loads_of(found: Namespace) -> Mapping[str, _Load]:
+    """Return the load of each worker, by its id."""
+    now, loads = time.time(), defaultdict[str, _Load](_Load)
     for record in found.records_since(now - RECENT_S):
         run = record.deliveries[-1]
-        if run.started and run.worker.id in workers and (end := run.last if run.end else now) > now - LATE_S:
-            seconds[record.name] += end - max(run.started, now - LATE_S)
-            started.append(run)
-    available, used = LATE_S * sum(worker.concurrency for worker in queue.workers), sum(seconds.values())
-    if not started or not available or any(worker.activity == BUSY for worker in queue.workers if used < USED * available):
+        if run.started and (end := run.last if run.end else now) > now - LATE_S:
+            load = loads[run.worker.id]
+            load.seconds[record.name] += end - max(run.started, now - LATE_S)
+            load.processes.add(run.process)
+            load.runs += 1
+    return loads
+
+
+def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[str, _Load]) -> Problem:
+    """Add how the queue's workers have spent the last `LATE_S` seconds, during which it was never empty."""
+    late, ids = time.time() - LATE_S, {worker.id for worker in queue.workers}
+    is_new = any(each.info and each.info.id in ids and (each.since or 0) > late for each in found.snapshot.workers)
+    if is_new or any(found.path + worker.events_topic not in found.histories for worker in queue.workers):
+        return backlog
+    own, seconds = [loads[id] for id in ids & loads.keys()], defaultdict[str, float](float)
+    for name, spent in (each for load in own for each in load.seconds.items()):
+        seconds[name] += spent
+    slots, used = sum(worker.concurrency for worker in queue.workers), sum(seconds.values())
+    available = LATE_S * slots
+    if not own or not slots or (used < USED * available and any(worker.activity == BUSY for worker in queue.workers)):
         return backlog
     if used >= USED * available:
         name = max(seconds, key=seconds.__getitem__)
         return replace(backlog, statement=f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time")
     statement = f"{backlog.statement}. The workers run tasks for only {used / available:.0%} of the time"
-    if len({(run.worker.id, run.process) for run in started}) > max(2 * available / LATE_S, len(started) / CHANGE):
+    if sum(len(load.processes) for load in own) > max(2 * slots, sum(load.runs for load in own) / CHANGE):
         statement += ", because they keep replacing their processes"
         to_do = "Raise `worker_max_tasks_per_child` or `worker_max_memory_per_child`, or let processes start faster"
     else:
         to_do = "They lose the rest between tasks. Check the delay to the broker, their CPU, `rate_limit`, and tasks with an ETA"
     return replace(backlog, statement=statement, to_do=to_do)
+
+
+def _check_priorities(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:
+    """Report the oldest call in a queue, if later calls with another priority have overtaken it."""
+    now, filled = time.time(), {queue.name: queue.report.filled_at for queue in queues if queue.report}
+    for arrivals in (history.arrivals for history in found.histories.values()):
+        waiting = (sent for sent in arrivals.unreceived.values() if sent.at > filled.get(sent.queue, now) - 2 * MEASURE_S)
+        for queue, (oldest, *later) in grouped(waiting, attrgetter("queue")).items():
+            others = (sent for sent in arrivals.last_sent.values() if sent.queue == queue and sent.priority != oldest.priority)
+            received = (sent for sent in others if sent.name in arrivals.cadences)
+            if other := next((sent for sent in received if arrivals.cadences[sent.name].last > oldest.at + LATE_S), None):
+                statement = (
+                    f"{oldest.name} has waited in the queue {queue} for {ago(oldest.at)} with the priority {oldest.priority}, "
+                    f"while later calls of {other.name} with the priority {other.priority} overtake it"
+                )
+                number = 1 + sum(sent.name == oldest.name for sent in later)
+                to_do = f"At least {number:,} wait. With Redis, 0 is the highest priority. Change it, or use another queue"
+                yield Problem(level, Kind.OVERTAKEN, statement, to_do, found.path, "kind", oldest.name)
 
 
 def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
@@ -87,12 +130,12 @@ def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
 
 def _check_slots(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:
     for queue in queues:
-        if (report := queue.report) is not None and report.slots < SLOTS_LEFT * report.former_slots:
-            slots = f"{plural(report.slots, 'slot', 'slots')} instead of {report.former_slots:,}"
+        if (report := queue.report) is not None and report.slots < SLOTS_LEFT * report.usual_slots:
+            slots = f"{plural(report.slots, 'slot', 'slots')} instead of {report.usual_slots:,}"
             waiting = plural(report.messages, "message waits", "messages wait")
             statement = f"The workers of the queue {queue.name} have {slots}, and {waiting}"
             left = first_names([f"{worker.name} with {worker.concurrency:,}" for worker in queue.workers])
-            to_do = f"That changed {ago(report.shrunk_at)} ago, and has left {left}. Start workers, or check their `-c` and `-Q`"
+            to_do = f"That changed {ago(report.slots_since)} ago, and has left {left}. Start workers, or check their `-c` and `-Q`"
             yield Problem(level, Kind.FEWER_SLOTS, statement, to_do, found.path, "workers")
 
 

@@ -3,10 +3,12 @@
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from operator import attrgetter
 
+from coord_celery.events.calls import PAUSE_S
 from coord_celery.monitoring.apps import App, Queue
-from coord_celery.monitoring.arrivals import Sent
+from coord_celery.monitoring.arrivals import RECENT, Sent
 from coord_celery.monitoring.history import Delivery, TaskRecord
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, plural, quoted
@@ -20,9 +22,11 @@ from coord_core.text import command_line, show_duration
 
 #: A message is meant to come again if its run was cut off.  That is reported when it has been started this many times.
 STARTS_MAX = 3
+#: Maximum number of queues whose unreceived calls are checked, the newest first.
+ROUTES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
-#: longer than any before.
-STEADY_CALLS, STEADY_S, PAUSES = 20, 20.0, 10
+#: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
+STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
 
 
 def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
@@ -33,7 +37,7 @@ def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
         if error == "EncodeError":
             to_do = "The serializer cannot encode an argument. Pass ids instead of objects"
         else:
-            to_do = f"It uses {last.project}. Check that it can reach its broker and its result backend, and log in"
+            to_do = f"Its log has the traceback. If a connection fails, check its result backend and broker, {last.project}"
         yield Problem("warning", Kind.UNSENT_CALLS, statement, to_do, found.path, "kind", last.name)
 
 
@@ -44,41 +48,53 @@ def check_lost_calls(found: Namespace) -> Iterator[Problem]:
     for topic, history in found.histories.items() if snapshot.workers else ():
         unreceived = (sent for id, sent in history.arrivals.unreceived.items() if id not in snapshot.reserved)
         late = Counter(sent for sent in unreceived if now - REPORTED_S < sent.at < now - LATE_S)
-        own = (sent for sent in late if sent.queue and (sent.is_declared or sent.name in kinds))
-        for (name, project), batches in grouped(own, attrgetter("queue", "project")).items():
-            app, queue = next(((app, each) for app in found.apps for each in app.queues if each.name == name), (None, None))
-            is_elsewhere = snapshot.has_only_other_workers(Project.parse(project))
-            lost = batches if is_elsewhere or queue is None else [each for each in batches if _is_lost(each, queue, found, topic)]
-            if not lost:
-                continue
-            names, last = first_names(sorted({each.name for each in lost})), max(lost, key=attrgetter("at"))
-            source = f"At least {sum(late[each] for each in lost):,} of them, the last {ago(last.at)} ago from {last.origin}"
-            if is_elsewhere:
-                statement = f"Calls of {names} were published to {project}, but the workers use {_project_of_workers(found)}"
-                to_do = f"{source}. Give it the `broker_url` of the workers, and repeat the calls"
-                yield Problem("error", Kind.BROKER, statement, to_do, found.path, "workers")
-            elif app is not None and queue is not None:
-                cause, advice = _explain_loss(lost, app, found)
-                statement = f"Calls of {names} were sent to the queue {name}, and never reached a worker: {cause}"
-                yield Problem("warning", Kind.LOST_CALLS, statement, f"{source}. {advice}", found.path, "kind", last.name)
-            elif _are_all_queues_known(found):
-                command = command_line("celery -A APP worker -Q", name)
-                statement = f"The queue {name} has no worker, but calls of {names} were sent to it"
-                to_do = f"{source}. No setting names this queue, so check its spelling. A worker gets the messages with `{command}`"
-                yield Problem("error", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers")
+        own = (sent for sent in reversed(late) if sent.queue and (sent.is_declared or sent.name in kinds))
+        for batches in islice(grouped(own, attrgetter("queue", "project")).values(), ROUTES_MAX):
+            yield from _check_route(found, topic, batches, late)
 
 
-def _is_lost(sent: Sent, queue: Queue, found: Namespace, topic: str) -> bool:
+def _check_route(found: Namespace, topic: str, batches: Sequence[Sent], numbers: Counter[Sent]) -> Iterator[Problem]:
+    """`batches`: unreceived calls that were sent to one queue of one broker."""
+    name, project = batches[0].queue, Project.parse(batches[0].project)
+    # A broker can have several names, so only another database rules an app out.
+    apps = sorted((app for app in found.apps if app.workers), key=lambda app: project.differs_from(_project_of(app)))
+    apps = [app for app in apps if not Project(database=project.database).differs_from(_project_of(app))]
+    app, queue = next(((app, each) for app in apps for each in app.queues if each.name == name), (None, None))
+    lost = batches if app is None or queue is None else [each for each in batches if _is_lost(each, app, queue, found, topic)]
+    if not lost:
+        return
+    names, last = first_names(sorted({each.name for each in lost})), max(lost, key=attrgetter("at"))
+    source = f"At least {sum(numbers[each] for each in lost):,} of them, the last {ago(last.at)} ago from {last.origin}"
+    if not apps:
+        statement = (
+            f"Calls of {names} were published to {project}, but the workers use {Project.of_owner(found.snapshot.workers[0].owner)}"
+        )
+        to_do = f"{source}. Give it the `broker_url` of the workers, and repeat the calls"
+        yield Problem("error", Kind.BROKER, statement, to_do, found.path, "workers")
+    elif app is not None:
+        cause, advice = _explain_loss(lost, app, found)
+        statement = f"Calls of {names} were sent to the queue {name}, and never reached a worker: {cause}"
+        yield Problem("warning", Kind.LOST_CALLS, statement, f"{source}. {advice}", found.path, "kind", last.name)
+    elif _are_all_queues_known(found):
+        statement = f"Calls of {names} were sent to the queue {name}, which no worker with the plugin consumes"
+        to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', name)}`"
+        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers")
+
+
+def _is_lost(sent: Sent, app: App, queue: Queue, found: Namespace, topic: str) -> bool:
     """Whether the queue has been empty since, and the worker that got the message would have recorded that."""
-    report, history = queue.report, found.histories[topic]
-    if report is None or (report.messages and report.filled_at < sent.at + 2 * MEASURE_S):
+    history, ids = found.histories[topic], {worker.id for worker in queue.workers}
+    if app.report is None or queue.report is None or app.report.last_empty(queue.report) < sent.at + PAUSE_S + 1:
         return False
-    if any(found.path + worker.events_topic != topic for worker in queue.workers):
+    # A solo worker reports no message while it runs a task.
+    if any(found.path + each.events_topic != topic or (each.pool == "solo" and each.long_task) for each in queue.workers):
         return False
     runs = found.snapshot.outcomes.get(kind_key(sent.name))
     if runs and runs.failure and runs.failure.at > sent.at and runs.failure.task_id in history.arrivals.unreceived:
         return False  # a worker has discarded it; Celery sends no event for a message that it cannot read
-    return sent.at > history.gap
+    # Earlier workers may have recorded no events.
+    oldest = min((each.since or 0 for each in found.snapshot.workers if each.info and each.info.id in ids), default=0)
+    return sent.at > max(history.gap, oldest)
 
 
 def _are_all_queues_known(found: Namespace) -> bool:
@@ -87,8 +103,8 @@ def _are_all_queues_known(found: Namespace) -> bool:
     return all(report is not None and not report.is_cut for report in reports) and not has_unlisted
 
 
-def _project_of_workers(found: Namespace) -> Project:
-    return Project.of_owner(found.snapshot.workers[0].owner)
+def _project_of(app: App) -> Project:
+    return Project.of_owner(app.workers[0].owner)
 
 
 def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str, str]:
@@ -99,7 +115,7 @@ def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str
     if server.restarted_at > last.at:
         return f"Redis has restarted {ago(server.restarted_at)} ago", "Repeat the calls, and set `appendonly` to keep messages"
     if used and all(Project.of_owner(worker.owner).broker not in ("", used) for worker in found.snapshot.workers):
-        cause = f"the caller uses the broker {used}, and the workers {_project_of_workers(found).broker}"
+        cause = f"the caller uses the broker {used}, and the workers {_project_of(app).broker}"
         return cause, "If these are two servers, give the caller the `broker_url` of the workers, and repeat the calls"
     others = "`celery -A APP inspect active_queues` lists workers that lack the plugin, or belong to another deployment"
     of_kind = (record for record in found.records_since(first) if record.name == last.name)
@@ -146,8 +162,8 @@ def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
     messages = grouped(record.deliveries, attrgetter("retries", "sent"))
     ran = (
         [each for each in deliveries if each.started and not each.details.not_run and (each.end or not each.locks)]
-        for deliveries in messages.values()
-        if any(each.redelivered for each in deliveries)
+        for (_, sent), deliveries in messages.items()
+        if sent or any(each.redelivered for each in deliveries)
     )
     most: list[Delivery] = max(ran, key=len, default=[])
     return sorted(most, key=attrgetter("first"))
@@ -158,6 +174,19 @@ def _was_kept(first: Delivery, second: Delivery, liveness: Liveness) -> bool:
     return first.last > second.first if first.end else liveness.is_alive(first.worker) and first.last > first.worker.gap
 
 
+def check_twins(found: Namespace) -> Iterator[Problem]:
+    """Report kinds whose calls have begun to come in pairs."""
+    for arrivals in (history.arrivals for history in found.histories.values()):
+        for name, cadence in arrivals.cadences.items():
+            is_new = cadence.number >= 2 * RECENT and not cadence.first_twins and cadence.last > time.time() - LONG_S
+            if is_new and (twins := cadence.twins) >= RECENT / 3:
+                origin = f" by {sent.origin}" if (sent := arrivals.last_sent.get(name)) else ""
+                statement = f"{name} is now called twice with the same arguments{origin}, and runs twice"
+                advice = "Find the second call, or make it a `@singleton_task`"
+                to_do = f"{twins} of its last {RECENT} calls repeat another one within a second. {advice}"
+                yield Problem("notice", Kind.REPEATED, statement, to_do, found.path, "kind", name)
+
+
 def check_silence(found: Namespace) -> Iterator[Problem]:
     """Report kinds that were called steadily, and are not called any more."""
     now = time.time()
@@ -166,7 +195,7 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
             sent, span = arrivals.last_sent.get(name), cadence.last - cadence.first
             pause = now - max(cadence.last, sent.at if sent else 0)
             is_steady = cadence.number >= STEADY_CALLS and span >= STEADY_S
-            if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, PAUSES * span):
+            if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
                 origin = f" by {sent.origin}" if sent else ""
                 usual = show_duration(max(0.1, span / cadence.number))
                 statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"

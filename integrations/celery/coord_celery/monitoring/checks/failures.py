@@ -84,11 +84,13 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
     """Return how a kind of task fails; "" if that is no problem."""
     is_last = runs.success is None or runs.success.at < failed_at
     in_a_row = max(1, len(runs.recent) - len(runs.recent.rstrip("f"))) if is_last else 0
-    if in_a_row >= FAILURES or (in_a_row and failed_at < time.time() - LATE_S):
+    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")
+    # A task that fails now and then also does so several times in a row.
+    is_chance = beginnings > FAILURES and "f" * (in_a_row // 2) in runs.recent.rstrip("f") and failed_at > time.time() - LATE_S
+    if (in_a_row >= FAILURES and not is_chance) or (in_a_row and failed_at < time.time() - LATE_S):
         number = f"{'at least ' if in_a_row >= RECENT_MAX else ''}{in_a_row}"
         return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
     # One outage that is over is no problem.  But a broken worker looks like one, because its failures are stored in batches.
-    failed, beginnings = runs.recent.count("f"), f"s{runs.recent}".count("sf")
     reported_s = RECENT_S if beginnings >= FAILURES else LATE_S
     is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - reported_s
     return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""

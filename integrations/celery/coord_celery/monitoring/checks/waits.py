@@ -65,6 +65,8 @@ def _explain_wait(gate: Gate, name: str) -> tuple[str, str, bool]:
         to_do = f"{gate.taken:,} of {gate.limit:,} are taken. It starts when running tasks have ended"
         return f"The limit of {name} has too little room for the cost of the next task", to_do, False
     holder = "A task" if resource_at(gate.path) or is_uuid(gate.holder) else gate.holder or "A program"
+    if gate.owner is not None and not is_uuid(gate.holder) and " " not in gate.owner.host:  # a Celery process adds its project
+        holder = f"{gate.holder or 'A program'} (process {gate.owner.pid} on {gate.owner.host}, which is no Celery task)"
     held = f"{holder} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
     if gate.limit <= 1 and not gate.path.endswith("/permits"):
         return f"The lock of {name} is held", f"{held}If its holder hangs, break the lock", False
