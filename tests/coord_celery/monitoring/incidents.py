@@ -49,6 +49,11 @@ def make_app(directory, url):
         work("ping")
         time.sleep(seconds)
 
+    @app.task(name="flaky", shared=False, bind=True, autoretry_for=(OSError,), default_retry_delay=0)
+    def flaky(self):
+        if not self.request.retries:
+            raise OSError("not yet")
+
     @app.task(name="crash", shared=False, acks_late=True, reject_on_worker_lost=True)
     def crash():
         time.sleep(0.2)

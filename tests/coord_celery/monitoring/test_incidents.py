@@ -113,6 +113,18 @@ def test_console_says_that_a_worker_keeps_tasks_for_their_eta(site):
     site.wait_for("At least 10 tasks of call wait in workers for their ETA, the first for 1 h")
 
 
+@pytest.mark.parametrize("pool", [pytest.param("prefork", marks=pytest.mark.more), pytest.param("threads", marks=pytest.mark.slow)])
+def test_retry_after_an_exception_is_no_failure(site, pool):
+    site.worker("web@h1", "-P", pool)
+    site.app.send_task("flaky")
+
+    def counts():
+        return {key[1]: value for key, value in site.console.metrics().items() if key[0] == "runs_total" and value}
+
+    until(lambda: sum(counts().values()) == 2, "both runs are counted", poll_s=0.3)
+    assert counts() == {"retried": 1, "succeeded": 1}
+
+
 @pytest.mark.slow
 def test_worker_that_shuts_down_stores_its_last_outcomes(site):
     worker = site.worker("web@h1", "-P", "solo")

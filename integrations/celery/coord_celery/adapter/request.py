@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
+from billiard.einfo import ExceptionWithTraceback
 from celery import Task
 from celery.exceptions import Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
@@ -204,7 +205,7 @@ class CoordRequest:
     def on_failure(self, exc_info: Any, *args: Any, **options: Any) -> Any:
         """Acknowledge, because the pool process may be dead.  After a cold shutdown the message goes back to the broker instead."""
         _accepted.pop(self.request_dict.get(DELIVERY, ""), None)
-        error = getattr(exc_info.exception, "exc", exc_info.exception)  # billiard may wrap the exception
+        error = exc_info.exception.exc if isinstance(exc_info.exception, ExceptionWithTraceback) else exc_info.exception
         self._details = attached_to(exc_info)
         try:
             if isinstance(error, WorkerLostError) and self._was_stopped_before_its_body():
