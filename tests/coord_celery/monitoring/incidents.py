@@ -6,8 +6,19 @@ import time
 from pathlib import Path
 
 from celery import Celery
+from celery.exceptions import Ignore, Reject
 from coord_celery import Limit, init_app, limited_task, singleton_task, singleton_workflow
 from coord_celery.reports import activity, queues, reporter
+
+#: The ways in which a task can end without a success, and the outcomes that these count as.
+ENDS = {
+    "fail": {"failed"},
+    "reject": {"failed"},
+    "ignore": {"ignored"},
+    "replace": {"ignored"},
+    "retry": {"retried", "succeeded"},
+    "autoretry": {"retried", "succeeded"},
+}
 
 
 def make_app(directory, url):
@@ -49,10 +60,20 @@ def make_app(directory, url):
         work("ping")
         time.sleep(seconds)
 
-    @app.task(name="flaky", shared=False, bind=True, autoretry_for=(OSError,), default_retry_delay=0)
-    def flaky(self):
-        if not self.request.retries:
-            raise OSError("not yet")
+    def end(self, how):
+        errors = {"ignore": Ignore(), "reject": Reject(), "fail": ValueError(), "autoretry": OSError()}
+        if self.request.retries:
+            return None
+        if how == "retry":
+            raise self.retry()
+        if how == "replace":
+            return self.replace(ping.si())
+        raise errors[how]
+
+    for how in ENDS:
+        options = {"shared": False, "bind": True, "autoretry_for": (OSError,), "default_retry_delay": 0}
+        app.task(name=how, **options)(end)
+        singleton_task(app, name=f"singleton {how}", **options)(end)
 
     @app.task(name="crash", shared=False, acks_late=True, reject_on_worker_lost=True)
     def crash():
@@ -73,5 +94,5 @@ def make_app(directory, url):
 
 if "INCIDENTS_URL" in os.environ:
     activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, reporter.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
-    queues.REFRESH_S = 2.0
+    queues.REFRESH_S, queues.SLOW_S = 2.0, 60.0
     app = make_app(os.environ["INCIDENTS_DIRECTORY"], os.environ["INCIDENTS_URL"])

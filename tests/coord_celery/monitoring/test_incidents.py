@@ -13,11 +13,13 @@ import pytest
 import redis
 
 from tests.coord_celery.command_line import invoke
+from tests.coord_celery.monitoring.incidents import ENDS
 from tests.coord_celery.monitoring.site import FINE
 from tests.support.dev_cluster import COORD
 from tests.support.waiting import until
 
 ALERTS = Path(__file__).parents[3] / "docs" / "alerts.yml"
+POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
 
 
 @pytest.mark.more
@@ -113,16 +115,22 @@ def test_console_says_that_a_worker_keeps_tasks_for_their_eta(site):
     site.wait_for("At least 10 tasks of call wait in workers for their ETA, the first for 1 h")
 
 
-@pytest.mark.parametrize("pool", [pytest.param("prefork", marks=pytest.mark.more), pytest.param("threads", marks=pytest.mark.slow)])
-def test_retry_after_an_exception_is_no_failure(site, pool):
+@pytest.mark.parametrize(
+    "pool", [pytest.param(pool, marks=pytest.mark.more if pool == "prefork" else pytest.mark.slow) for pool in POOLS]
+)
+def test_each_end_of_a_task_is_counted_as_what_it_is(site, pool):
     site.worker("web@h1", "-P", pool)
-    site.app.send_task("flaky")
+    expected = {(outcome, prefix + how) for how, outcomes in ENDS.items() for outcome in outcomes for prefix in ("", "singleton ")}
+    for name in {name for _, name in expected}:
+        site.app.tasks[name].delay(name.removeprefix("singleton "))
 
     def counts():
-        return {key[1]: value for key, value in site.console.metrics().items() if key[0] == "runs_total" and value}
+        return {
+            key[1:]: value for key, value in site.console.metrics().items() if key[0] == "runs_total" and value and key[2] != "ping"
+        }
 
-    until(lambda: sum(counts().values()) == 2, "both runs are counted", poll_s=0.3)
-    assert counts() == {"retried": 1, "succeeded": 1}
+    until(lambda: sum(counts().values()) >= len(expected), "all runs are counted", poll_s=0.3)
+    assert counts() == dict.fromkeys(expected, 1)
 
 
 @pytest.mark.slow

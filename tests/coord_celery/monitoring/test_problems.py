@@ -492,7 +492,7 @@ def test_duplicates_are_reported_only_if_they_have_become_far_more(stage, consol
     ("earlier", "later", "statement"),
     [
         (["succeeded"] * 9, ["revoked"] * 5, "shop.sync has not succeeded for"),
-        (["succeeded"] * 200, ["succeeded", "skipped"] * 20, "20 of the last 50 calls of shop.sync were skipped"),
+        (["succeeded"] * 200, ["succeeded", "skipped"] * 20, "20 of the last 50 runs of shop.sync were skipped"),
         (["succeeded", "skipped"] * 100, ["succeeded", "skipped"] * 20, FINE[1]),
         ([*["retried"] * 4, "succeeded"] * 5, ["retried"] * 4, FINE[1]),
         (["ignored"] * 9, ["ignored"] * 9, FINE[1]),
@@ -523,6 +523,21 @@ def test_absurd_count_of_duplicates_breaks_nothing(stage, console):
 def test_task_that_often_fails_is_not_said_to_fail_in_a_row(stage, console):
     stage.outcomes(*["failed", "failed", "succeeded"] * 5, *["failed"] * 3, ago=-3_600, detail="DoesNotExist()")
     assert console.headline()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 s ago: it does not find its row"
+
+
+@pytest.mark.parametrize(("detail", "is_reported"), [("TimeoutError()", True), ("", False)])
+def test_usual_retries_are_a_notice_unless_they_have_no_error(stage, console, detail, is_reported):
+    stage.outcomes(*["retried", "succeeded"] * 99, ago=-3_600, detail=detail)
+    assert console.headline()[1] == (
+        "25 of the last 50 runs of shop.sync ended with a retry after an error" if is_reported else FINE[1]
+    )
+
+
+@pytest.mark.parametrize(("detail", "is_shared"), [("OSError(24, 'Too many open files')", True), ("OSError", False)])
+def test_tasks_that_fail_with_the_same_error_are_one_problem(stage, console, detail, is_shared):
+    for name in ("shop.mail", "shop.sync"):
+        stage.outcomes("failed", name=name, detail=detail)
+    assert ("shop.sync, shop.mail fail with the same error" in console.headline()[1]) == is_shared
 
 
 def test_disabled_entry_is_a_notice(stage, console):
@@ -577,3 +592,9 @@ def test_calls_that_others_overtake_with_their_priority_are_named(stage, console
     stage.publish(sent("slow", ago=90, name="shop.export", priority=priority), sent("fast", ago=5, priority="0"))
     stage.publish(delivery("fast", "started", "succeeded", ago=4))
     assert console.headline()[1].startswith("shop.export has waited in the queue celery for" if is_reported else "40 messages wait")
+
+
+@pytest.mark.parametrize(("slow_ago", "is_reported"), [(-3_600, True), (60, False)])
+def test_slow_broker_is_the_cause_of_a_backlog(stage, console, slow_ago, is_reported):
+    stage.report(filled("celery", 60), server=ServerReport(delay=0.7, slow_at=time.time() - slow_ago))
+    assert console.headline()[1].startswith("The broker of shop is slow" if is_reported else "40 messages wait")

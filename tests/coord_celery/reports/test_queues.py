@@ -1,9 +1,11 @@
 """One worker measures the queues of its app, at a real broker."""
 
+import itertools
 import time
 import uuid
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 from celery import Celery
@@ -63,7 +65,7 @@ def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names,
             seen += [(queue.messages, queue.filled_at, queue.moved_at, queue.left_at) for queue in report.queues]
         assert seen == [(1, 1_010, 1_010, 0), (2, 1_010, 1_010, 0), (1, 1_010, 1_030, 1_030), (0, 0, 0, 1_030)]
         now[0] += 86_400
-        assert meter.measure(report, []) == AppReport(1_010, now[0], server=report.server)
+        assert meter.measure(report, []) == AppReport(1_010, now[0], server=ANY)
 
 
 def test_slots_of_a_queue_are_usual_when_they_have_lasted(shop_app, names, monkeypatch):
@@ -90,6 +92,13 @@ def test_queue_is_not_taken_for_empty_while_it_cannot_be_measured(shop_app, name
     assert [(queue.messages, report.last_empty(queue)) for queue in report.queues] == [(1, 100)]
 
 
+def test_broker_that_takes_long_to_answer_is_reported_as_slow(shop_app, monkeypatch):
+    monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: 7, monotonic=itertools.count().__next__))
+    with closing(QueueMeter(shop_app)) as meter:
+        servers = [meter.measure(None, []).server for _ in range(2)]
+    assert [(server.delay, server.slow_at) for server in servers] == [(0, 0), (1, 7)]
+
+
 def test_error_of_the_broker_is_reported_without_its_text(tmp_path):
     with (
         Celery(broker=f"redis+socket://:secret@{tmp_path}/none.sock", set_as_current=False) as app,
@@ -103,6 +112,7 @@ def test_unchanged_report_is_not_written_again_and_has_the_declared_limits(app, 
     client = app.coord_link.client()
     watch, value = QueueWatch(app, client), client.value(report_path(app.main))
     monkeypatch.setattr("coord_celery.reports.queues.REFRESH_S", 3_600)
+    monkeypatch.setattr("coord_celery.reports.queues.SLOW_S", 3_600)
     watch.check()
     first = value.get()
     watch.check()

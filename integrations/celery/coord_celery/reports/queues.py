@@ -32,6 +32,8 @@ MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 20.0, 5.0
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
 #: After this many seconds, a number of slots is the usual one.  In a rolling deploy, a queue has more for a shorter time.
 USUAL_S = 600.0
+#: Redis and RabbitMQ are slow if an answer takes this many seconds, in two measurements in a row.
+SLOW_S = 0.1
 _MISSING_S = 60.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
@@ -78,8 +80,12 @@ class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServerReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What Redis says of itself.  It loses messages in two ways."""
+    """The broker's server."""
 
+    #: How many seconds it took for each answer when it was last slow, and when that was.
+    delay: Seconds = 0
+    slow_at: Seconds = 0
+    #: What Redis says of itself.  It loses messages in two ways.
     run_id: str = ""
     evicted_keys: Count = 0
     #: When these two were last seen to change.
@@ -124,6 +130,8 @@ class QueueMeter:
         self._connection: Any = None
         #: RabbitMQ logs an error for each question about a queue that it lacks.  So that is not asked again before this time.
         self._missing_until = dict[str, float]()
+        #: How long an answer has taken in the last measurement.
+        self._delay_s = 0.0
 
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
@@ -140,6 +148,7 @@ class QueueMeter:
         is_new = self._connection is None
         try:
             self._connect()
+            started_s = time.monotonic()
             lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
@@ -154,6 +163,9 @@ class QueueMeter:
         )
         kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
         server = self._ask_server(report.server, now)
+        former_delay_s, self._delay_s = self._delay_s, (time.monotonic() - started_s) / (len(lengths) + 1)
+        if self._options and min(former_delay_s, self._delay_s) >= SLOW_S:
+            server = replace(server, delay=round(self._delay_s, 1), slow_at=now)
         return replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
@@ -193,7 +205,7 @@ class QueueMeter:
             return former
         restarted_at = now if former.run_id not in ("", run_id) else former.restarted_at
         evicted_at = now if former.run_id == run_id and evicted > former.evicted_keys else former.evicted_at
-        return ServerReport(run_id, evicted, restarted_at, evicted_at)
+        return replace(former, run_id=run_id, evicted_keys=evicted, restarted_at=restarted_at, evicted_at=evicted_at)
 
     def _ask(self, name: str) -> tuple[int, int] | None:
         """Return the numbers of messages and consumers; None if the broker has an error for this queue alone."""

@@ -1,4 +1,4 @@
-"""Why tasks have begun to wait: runs have become slower, slots fewer, calls more or more urgent, or workers lose time in between.
+"""Why tasks have begun to wait: slower runs, a slow broker, fewer slots, more or more urgent calls, or time lost in between.
 
 None of these is a problem while nothing waits.  Then each is as bad as the wait, and ranks above it.
 """
@@ -44,6 +44,7 @@ def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem
             yield _with_load(problem, own[0], found, loads)
         else:
             yield replace(problem, level=level) if problem.kind is Kind.HELD and problem.level == "notice" else problem
+    yield from _check_broker(found, level)
     yield from _check_priorities(found, queues, level)
     yield from _check_slowdowns(found, level)
     yield from _check_slots(found, queues, level)
@@ -99,6 +100,16 @@ def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[
     else:
         to_do = "They lose the rest between tasks. Check the delay to the broker, their CPU, `rate_limit`, and tasks with an ETA"
     return replace(backlog, statement=statement, to_do=to_do)
+
+
+def _check_broker(found: Namespace, level: Level) -> Iterator[Problem]:
+    for app in found.apps:
+        if app.is_broker_up and app.report and app.report.server.slow_at > time.time() - 3 * MEASURE_S:
+            statement = (
+                f"The broker of {app.name} is slow, and tasks wait: an answer takes {show_duration(app.report.server.delay)}"
+            )
+            to_do = "Check its load and its other users (with Redis: `SLOWLOG GET`), the network, and the CPU of the workers"
+            yield Problem(level, Kind.BROKER, statement, to_do, found.path, "workers")
 
 
 def _check_priorities(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:

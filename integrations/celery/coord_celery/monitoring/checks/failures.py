@@ -1,7 +1,9 @@
 """Tasks that end without a success."""
 
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from operator import attrgetter
 
 from coord_celery.monitoring.namespace import Namespace
@@ -13,6 +15,7 @@ from coord_celery.monitoring.problem import (
     Problem,
     ago,
     explain_error,
+    first_names,
     plural,
     quoted,
 )
@@ -34,7 +37,7 @@ RETRIES = 5
 _NOT_RUN: Mapping[str, tuple[str, str]] = {
     Outcome.REVOKED: ("were revoked", "Find what calls `revoke`. Workers also drop a new call that has the id of a revoked one"),
     Outcome.SKIPPED: ("were skipped", "Its options say to skip a call whose lock or limit is not free"),
-    Outcome.RETRIED: ("ended with a retry", "What it needs may be down"),
+    Outcome.RETRIED: ("ended with a retry", "Each retry repeats what the task has done before the error"),
     Outcome.IGNORED: ("raised `Ignore`, or replaced themselves", "Check the task's code: it has no result, and no next step"),
 }
 
@@ -44,7 +47,7 @@ _COMPARE_WORKERS = "Check whether the two differ in their code, their settings o
 def check_failures(found: Namespace) -> Iterator[Problem]:
     kinds, now = found.snapshot.runs_by_kind, time.time()
     periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
-    internal = dict[str, Run]()
+    internal, by_error = dict[str, Run](), defaultdict[str, list[Problem]](list)
     for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
         failure = runs.failure
         if failure is None or failure.at < now - FAILED_S:
@@ -60,7 +63,13 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
             if workers := _only_failing_worker(runs, found):
                 what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
             to_do = ". ".join(filter(None, (how, advice)))
-            yield Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name)
+            # Without events, only the type of an exception is known.
+            error = failure.detail if "(" in failure.detail.removesuffix("()") and not (workers or cause) else name
+            by_error[error].append(Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name))
+    for error, (first, *more) in by_error.items():
+        statement = f"{first_names([each.subject for each in (first, *more)])} fail with the same error: {quoted(error)}"
+        to_do = f"So the cause is something that they share: a service, a setting, or their process. {first.statement}"
+        yield replace(first, statement=statement, to_do=to_do) if more else first
     if internal:
         name, last = next(iter(internal.items()))
         others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
@@ -107,7 +116,10 @@ def check_retries(found: Namespace) -> Iterator[Problem]:
 
 
 def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
-    """Report an outcome that has become twice as frequent as ever, or has left a task without a success for long."""
+    """Report an outcome that has become twice as frequent as ever, or has left a task without a success for long.
+
+    Frequent retries are reported even if they are usual, unless they have no exception, as those of a task that polls.
+    """
     now = time.time()
     for name, runs in found.snapshot.runs_by_kind.items():
         last, success = runs.other, runs.success
@@ -117,6 +129,7 @@ def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
         *earlier, in_a_row = (spell.count(letter) for spell in runs.ends.split("s"))
         number, total = runs.ends.count(letter), len(runs.ends)
         is_unusual = number * sum(runs.counts.values()) >= 2 * runs.counts.get(last.outcome, 0) * total
+        has_error = last.outcome == Outcome.RETRIED and bool(last.detail)
         # Some tasks always end with `Ignore`.
         is_overdue = last.at > success.at + LATE_S + 2 * runs.longest if success else last.outcome != Outcome.IGNORED
         detail = f"{quoted(last.detail)}. " if last.detail else ""
@@ -125,6 +138,8 @@ def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
             statement = f"{name} has not succeeded {since}: {in_a_row} of its last calls {what}"
             level: Level = "warning" if success and success.at < now - LONG_S - 2 * runs.longest else "notice"
             yield Problem(level, Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)
-        elif is_unusual and number >= max(FAILURES, total / 4) and last.at > now - LATE_S:
-            statement = f"{number} of the last {total} calls of {name} {what}, far more than usual"
+        elif (is_unusual or has_error) and number >= max(FAILURES, total / 5) and last.at > now - LATE_S:
+            statement = (
+                f"{number} of the last {total} runs of {name} {what}{' after an error' if has_error else ', far more than usual'}"
+            )
             yield Problem("notice", Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)

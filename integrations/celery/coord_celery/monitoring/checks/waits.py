@@ -27,10 +27,12 @@ from coord_core.text import command_line
 def check_waiting(found: Namespace) -> Iterator[Problem]:
     """Report each lock or limit that is paused, or for which tasks wait."""
     rows = ((limit, *row) for limit in found.limits for row in limit.gates)
+    known = {gate.path: tasks for gate, _, tasks in found.waiting_by_gate()}
     for limit, gate, key, number in sorted(rows, key=lambda row: -row[3]):
         name = gate_text(gate.path, found.path)
         waiting = f": {plural(number, 'task waits', 'tasks wait')}" if number else ""
-        oldest = f"The oldest has waited for {ago(gate.waits_since)}. " if number and gate.waits_since else ""
+        which = f", of {tasks[0].name}," if (tasks := known.get(gate.path)) and tasks[0].name and not resource_at(gate.path) else ""
+        oldest = f"The oldest{which} has waited for {ago(gate.waits_since)}. " if number and gate.waits_since else ""
         level: Level = "warning" if gate.waits_since and gate.waits_since < time.time() - LONG_S else "notice"
         kind, repair = Kind.WAITING, None
         if gate.paused_until is not None or gate.is_stopped:
@@ -39,14 +41,14 @@ def check_waiting(found: Namespace) -> Iterator[Problem]:
         elif not number or not gate.has_dispatcher:
             continue  # without a dispatcher, `problems.py` reports why these tasks are stuck
         else:
-            what, to_do, ends_by_itself = _explain_wait(gate, name)
+            what, to_do, ends_by_itself = _explain_wait(gate, name, found)
             level = "notice" if ends_by_itself else level
             if gate.holder and gate.path.endswith("/lock") and resource_at(gate.path):
                 repair = Repair("free", gate.path, gate.holder)
         yield Problem(level, kind, what + waiting, oldest + to_do, found.path, "lock", gate.path, repair)
 
 
-def _explain_wait(gate: Gate, name: str) -> tuple[str, str, bool]:
+def _explain_wait(gate: Gate, name: str, found: Namespace) -> tuple[str, str, bool]:
     """Return what the cluster says of a wait, the advice, and whether time alone ends the wait."""
     is_full = "full" in gate.reasons or ("" in gate.reasons and gate.taken >= max(1, gate.limit))  # "": parked by release 0.4
     if gate.closed_until is not None:
@@ -64,9 +66,13 @@ def _explain_wait(gate: Gate, name: str) -> tuple[str, str, bool]:
     if gate.taken < gate.limit:
         to_do = f"{gate.taken:,} of {gate.limit:,} are taken. It starts when running tasks have ended"
         return f"The limit of {name} has too little room for the cost of the next task", to_do, False
-    holder = "A task" if resource_at(gate.path) or is_uuid(gate.holder) else gate.holder or "A program"
-    if gate.owner is not None and not is_uuid(gate.holder) and " " not in gate.owner.host:  # a Celery process adds its project
-        holder = f"{gate.holder or 'A program'} (process {gate.owner.pid} on {gate.owner.host}, which is no Celery task)"
+    if resource_at(gate.path) or is_uuid(gate.holder):
+        record = found.record_of(gate.holder)
+        holder = f"A run of {record.name}" if record and record.name else "A task"
+    else:
+        holder = (gate.holder or "A program") + (
+            f" (process {gate.owner.pid} on {gate.owner.host.partition(' ')[0]})" if gate.owner else ""
+        )
     held = f"{holder} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
     if gate.limit <= 1 and not gate.path.endswith("/permits"):
         return f"The lock of {name} is held", f"{held}If its holder hangs, break the lock", False
