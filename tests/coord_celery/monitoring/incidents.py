@@ -75,6 +75,12 @@ def make_app(directory, url):
         app.task(name=how, **options)(end)
         singleton_task(app, name=f"singleton {how}", **options)(end)
 
+    @app.task(name="spin", shared=False)
+    def spin():
+        end = time.monotonic() + 15
+        while time.monotonic() < end:
+            pass
+
     @app.task(name="crash", shared=False, acks_late=True, reject_on_worker_lost=True)
     def crash():
         time.sleep(0.2)

@@ -116,3 +116,10 @@ def test_second_beat_is_reported(site, worker):
     until(lambda: invoke(site.app, "beat", "run", "nightly")[0] == 0, "the beat leads")
     site.app.send_task("billing", headers={"celery_beat_task": True})
     site.wait_for("A second beat, which is not coord's, also publishes")
+
+
+def test_task_that_freezes_a_gevent_worker_is_named(site):
+    site.worker("web@h1", "-P", "gevent")
+    site.wait_for(FINE)
+    site.app.send_task("spin")
+    site.wait_for("after it had started spin")

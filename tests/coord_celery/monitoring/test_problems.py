@@ -540,6 +540,26 @@ def test_tasks_that_fail_with_the_same_error_are_one_problem(stage, console, det
     assert ("shop.sync, shop.mail fail with the same error" in console.headline()[1]) == is_shared
 
 
+def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
+    app.conf.update(coord_beat_election=BEAT)
+    stage, settings, now_ms = Stage(app.coord_link.client()), BeatSettings.read(app), round(time.time() * 1000)
+    stage.worker()
+    stage.candidacy = stage.client.election(BEAT).enter()
+    stage.outcomes("succeeded", entry="nightly", ago=0, due=stage.was_due(1, every=5))
+    entries = {"nightly": BeatEntry(ScheduleEntry("nightly", "report", schedule=86_400, app=app), True, "every 86400 since 0")}
+    Plan(StoredProgress(stage.client, settings), entries, settings, now_ms)
+    assert consoles(app.conf.coord_url).headline()[1].startswith("The schedule of nightly has changed from every 5 s to every 24")
+    assert StoredProgress(stage.client, settings).entries["nightly"].published(now_ms).former == ()
+
+
+def test_slow_task_names_its_overloaded_machine(stage, console):
+    stage.worker("w2", dispatches=False, is_overloaded=True)
+    stage.outcomes(*["succeeded"] * 100, took=0.2)
+    stage.outcomes(*["succeeded"] * 10, took=8, ago=1, worker="w2")
+    stage.report(filled("celery", 60))
+    assert "The machine of celery@w2 is overloaded" in console.get("/").text
+
+
 def test_disabled_entry_is_a_notice(stage, console):
     stage.was_due(600)
     stage.client.value(f"{BEAT}/entries/3").set(b'{"nightly": {"enabled": false}}')

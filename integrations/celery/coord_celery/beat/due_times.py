@@ -101,6 +101,8 @@ class EntryProgress:
     skipped_ms: Moment = 0
     #: The number of the last request to run now that a beat has taken (`run_now.py`).
     request: int = 0
+    #: The schedule and the time zone of the last call, if they have changed since.  Only for display, too.
+    former: tuple[str, ...] = ()
 
     @classmethod
     def from_row(cls, row: Mapping[str, Any]) -> "EntryProgress":
@@ -109,12 +111,12 @@ class EntryProgress:
 
     def row(self) -> dict[str, Any]:
         row = {name: getattr(self, name) for name in ("rule", "until_ms", "runs", "last_ms")}
-        rare = {name: getattr(self, name) for name in ("detail", "removed", "unsent", "skipped_ms", "request")}
+        rare = {name: getattr(self, name) for name in ("detail", "removed", "unsent", "skipped_ms", "request", "former")}
         return row | {"open_ms": [*self.open_ms]} | {name: value for name, value in rare.items() if value}
 
     def published(self, due_ms: int, unsent: str = "") -> "EntryProgress":
         still_open = tuple(other for other in self.open_ms if other != due_ms)
-        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent, skipped_ms=0)
+        return replace(self, open_ms=still_open, runs=self.runs + 1, last_ms=due_ms, unsent=unsent, skipped_ms=0, former=())
 
     def requested(self, request: int, now_ms: int) -> "EntryProgress":
         """Return the progress with an additional due time for a request to run now, unless it was taken already."""

@@ -213,6 +213,8 @@ def _progress_for(progress: EntryProgress | None, entry: BeatEntry, now_ms: int,
     start_ms = entry.since_ms if max(0, now_ms - _PROGRESS_RETENTION_MS) < entry.since_ms < now_ms else now_ms
     if progress is None:
         return EntryProgress(entry.rule, start_ms, detail=entry.detail)
+    if progress.runs and not progress.former and (progress.rule, progress.detail or entry.detail) != (entry.rule, entry.detail):
+        progress = replace(progress, former=(progress.rule, progress.detail))
     if progress.rule != entry.rule:
         # Whether the entry was added or enabled after its progress was stored.  If not, its schedule has changed in the code.
         was_added = not progress.rule.endswith(f" since {entry.since_ms}")

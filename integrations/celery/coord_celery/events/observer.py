@@ -89,7 +89,7 @@ class Observation:
 
     def started(self) -> None:
         self._started = time.time()
-        self._observer.activity.delayed.pop(self._name, None)
+        self._observer.activity.started(self._name)
         if ENTRY_HEADER in self._headers and not self._has_ended:
             self._add_to_entry(Outcome.STARTED, worker=self._observer.worker_id)
 

@@ -162,6 +162,11 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
             statement = f"{plural(len(names), one, many)}: {first_names(names)}"
             to_do = f"If that is not meant, {advice}. The notice ends by itself"
             yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
+    for entry in (state.entry for state in active if state.entry.former):
+        if entry.changed_at > time.time() - REMOVAL_REPORTED_S and (wait_s := (entry.next or 0) - time.time()) > LATE_S:
+            statement = f"The schedule of {entry.name} has changed from {quoted(entry.former)} to {quoted(entry.text)}"
+            to_do = f"That was {ago(entry.changed_at)} ago. It is due in {show_duration(round(wait_s))}, and then this notice ends"
+            yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
     if doubled := [state.entry.name for state in active if _has_second_beat(state, snapshot)]:
         statement = f"A second beat, which is not coord's, also publishes {first_names(doubled)}"
         to_do = "So these tasks can run twice. Stop it, or start it with `-S coord`. It may be a worker with `--beat`"

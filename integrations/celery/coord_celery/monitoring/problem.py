@@ -43,6 +43,7 @@ class Kind(StrEnum):
     UNSENT_CALLS = "unsent_calls"
     LOST_CALLS = "lost_calls"
     RESTARTS = "restarts"
+    FROZEN = "frozen"
     HELD = "held"
     QUEUE_STALLED = "queue_stalled"
     BLOCKED_WORKER = "blocked_worker"

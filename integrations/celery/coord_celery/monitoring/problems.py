@@ -67,7 +67,7 @@ def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
     yield workers.check_held_tasks(found, {each.subject for each in long if each.kind is Kind.BLOCKED_WORKER})
     yield from (workers.check_delayed_tasks(found), workers.check_restarts(found), workers.check_lost_tasks(found))
     yield from (waits.check_waiting(found), waits.check_requeued_tasks(found), waits.check_refused_tasks(found))
-    yield from (_check_handlers(found), _check_coverage(found))
+    yield from (workers.check_freezes(found), _check_handlers(found), _check_coverage(found))
 
 
 def _check_missing_workers(found: Namespace) -> Iterator[Problem]:

@@ -9,7 +9,7 @@ import contextlib
 import re
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -50,6 +50,13 @@ class Entry:
     unsent: str = ""
     request: int = 0
     skipped: float | None = None
+    #: If it has not run since its schedule has changed: the former one as text, and when that was.
+    former: str = ""
+    changed_at: float = 0
+
+    @property
+    def text(self) -> str:
+        return f"{self.rule} {self.zone}".strip()
 
     def due_after(self, when: float) -> float | None:
         """Return the first due time after a moment; None if it cannot be calculated."""
@@ -150,7 +157,10 @@ def _build_entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Ent
     last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
     enabled_at = int(since_ms) / 1000 if since_ms.isdecimal() and len(since_ms) < 15 else 0
     more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request, progress.skipped_ms / 1000 or None
-    return Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, *more)
+    entry = Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, *more)
+    old_rule, old_zone, *_ = (*progress.former, "", "")
+    former = f"{_format_rule(old_rule.rpartition(' since ')[0])} {old_zone}".strip()
+    return replace(entry, former=former, changed_at=progress.until_ms / 1000) if former not in ("", entry.text) else entry
 
 
 def _format_rule(rule: str) -> str:

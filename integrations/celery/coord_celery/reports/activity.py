@@ -3,6 +3,7 @@
 Each change is a write.  So a state is reported only when it has lasted for a while, and short tasks cause no write.
 """
 
+import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -13,12 +14,14 @@ from msgspec.structs import replace
 from coord_celery.adapter.request import count_prefetched, running_here
 from coord_celery.adapter.steps import TASKS_STEP
 from coord_celery.reports.outcomes import text_of
-from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, DelayedTasks, LongTask
+from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, DelayedTasks, Freeze, LongTask
 
 #: After this many seconds, a worker is reported as busy or idle, and a task as long.
 LASTING_S = 20.0
 #: A task counts as delayed if its ETA is this many seconds after its arrival.
 DELAYED_S = 300.0
+#: A worker has frozen if its reporter wakes this many seconds late.
+FROZEN_S = 10.0
 
 
 class Activity:
@@ -32,6 +35,21 @@ class Activity:
         self._state, self._since = DISCONNECTED, time.time()
         #: By the name of the task.  The start of a task removes its name.
         self.delayed = dict[str, DelayedTasks]()
+        #: The last start of a task, and the name of the last task after whose start there was none for `FROZEN_S`.
+        self._started_at, self._started, self._before_pause = 0.0, "", ""
+        self._freeze: Freeze | None = None
+
+    def started(self, name: str) -> None:
+        self.delayed.pop(name, None)
+        if (now := time.time()) > self._started_at + FROZEN_S:
+            self._before_pause = self._started
+        self._started_at, self._started = now, name
+
+    def woke(self, late_s: float) -> None:
+        """The reporter has slept for this many seconds too long."""
+        if late_s >= FROZEN_S:
+            task = self._started if self._started_at < (now := time.time()) - FROZEN_S else self._before_pause
+            self._freeze = Freeze(round(now), round(late_s), text_of(task))
 
     def received(self, name: str, eta: float) -> None:
         """A message has arrived.  `eta`: 0 unless its caller has given it one."""
@@ -60,6 +78,8 @@ class Activity:
             "activity_since": round(self._since) if is_reported else 0,
             "long_task": task if started < now - LASTING_S else None,
             "delayed": self._most_delayed(now),
+            "freeze": self._freeze,
+            "is_overloaded": _is_overloaded(),
         }
         # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
         return fields if consumer is None else fields | {"queues": sorted(q.name for q in consumer.queues if not q.auto_delete)}
@@ -69,6 +89,13 @@ class Activity:
         lasting = (each for each in list(self.delayed.values()) if each.since < now - LASTING_S and each.eta > now)
         found = max(lasting, key=lambda each: each.number, default=None)
         return found and replace(found, number=found.number - found.number % 10 ** (len(str(found.number)) - 1))
+
+
+def _is_overloaded() -> bool:
+    try:
+        return os.getloadavg()[0] >= 2 * (os.cpu_count() or 1)
+    except OSError:
+        return False
 
 
 class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]

@@ -39,11 +39,13 @@ class Reporter:
             self._thread.join(STOP_S)
 
     def _run(self) -> None:
-        resume_s = 0.0
+        resume_s, asleep_s = 0.0, time.monotonic()
         while not self._stopping.wait(TICK_S):
+            self._activity.woke(time.monotonic() - asleep_s - TICK_S)
             self._membership.update(**self._activity.sample())
             if self._batch and time.monotonic() >= resume_s:
                 resume_s = time.monotonic() + self._store()
+            asleep_s = time.monotonic()
         deadline_s = time.monotonic() + STOP_S
         while self._batch and time.monotonic() < deadline_s:  # other workers may be writing the same shards
             self._store()

@@ -56,6 +56,15 @@ class DelayedTasks(msgspec.Struct, frozen=True, array_like=True):
     eta: Seconds
 
 
+class Freeze(msgspec.Struct, frozen=True, array_like=True):
+    """A time in which the worker's main process did not run its threads or greenlets."""
+
+    until: Seconds
+    seconds: Seconds
+    #: The last task that it had started before.
+    task: str
+
+
 class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """The metadata of a member, as JSON."""
 
@@ -78,6 +87,9 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     long_task: LongTask | None = None
     #: The kind of which most tasks wait for their ETA, if they have done so for a while.
     delayed: DelayedTasks | None = None
+    freeze: Freeze | None = None
+    #: Whether its machine has had at least twice as many runnable processes as cores, in the last minute.
+    is_overloaded: bool = False
 
     @classmethod
     def of(cls, worker: Any) -> "WorkerInfo":

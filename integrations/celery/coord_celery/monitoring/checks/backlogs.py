@@ -131,11 +131,14 @@ def _check_priorities(found: Namespace, queues: Sequence[Queue], level: Level) -
 
 
 def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
+    overloaded = {each.info.id: each.info.name for each in found.snapshot.workers if each.info and each.info.is_overloaded}
     for name, runs in found.snapshot.runs_by_kind.items():
         if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, CHANGE * runs.usual):
             statement = f"{name} has become slow, and tasks wait: its last run took {show_duration(runs.success.took)}"
             usual = f"It usually takes {show_duration(max(0.1, runs.usual))}{' or less' if runs.usual < 0.1 else ''}"
             to_do = f"{usual}. Check what it calls, and what has changed, before you add workers or raise a limit"
+            if worker := overloaded.get(runs.success.worker):
+                to_do += f". The machine of {worker} is overloaded: its load is at least twice its cores"
             yield Problem(level, Kind.SLOW_TASK, statement, to_do, found.path, "kind", name)
 
 

@@ -26,7 +26,7 @@ STARTS_MAX = 3
 ROUTES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
 #: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
-STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
+STEADY_CALLS, STEADY_S, PAUSES, SPANS = 6, 20.0, 10, 3
 
 
 def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
@@ -197,10 +197,11 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
             is_steady = cadence.number >= STEADY_CALLS and span >= STEADY_S
             if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
                 origin = f" by {sent.origin}" if sent else ""
-                usual = show_duration(max(0.1, span / cadence.number))
+                usual = show_duration(max(0.1, span / (cadence.number - 1)))
                 statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
                 to_do = (
                     "If that is not meant, check its caller: it may be down, fail to publish, or run tasks itself with "
-                    "`task_always_eager`. The body of a chord is called only if each task of its header stores a result"
+                    "`task_always_eager`. The body of a chord is called only if the backend keeps all results of its header: "
+                    "check `ignore_result` and `result_expires`"
                 )
                 yield Problem("notice", Kind.NO_CALLS, statement, to_do, found.path, "kind", name)

@@ -111,6 +111,17 @@ def check_held_tasks(found: Namespace, blocking: Collection[str]) -> Iterator[Pr
         yield Problem(level, Kind.HELD, statement, to_do, found.path, "task", task.id)
 
 
+def check_freezes(found: Namespace) -> Iterator[Problem]:
+    for worker in (each.info for each in found.snapshot.workers if each.info is not None):
+        if (freeze := worker.freeze) is not None and freeze.until > time.time() - LONG_S:
+            statement = f"The worker {worker.name} was frozen for {show_duration(freeze.seconds)}, until {ago(freeze.until)} ago"
+            to_do = "Check whether its machine was paused, swaps, or is short of CPU"
+            if worker.pool != "prefork" and freeze.task:
+                statement += f", after it had started {freeze.task}"
+                to_do = f"In the pool `{worker.pool}`, one task that does not yield can stop all others. Give it a prefork worker"
+            yield Problem("warning", Kind.FROZEN, statement, to_do, found.path, "workers")
+
+
 def check_restarts(found: Namespace) -> Iterator[Problem]:
     ended = (each for each in found.former_workers if each.id and each.last > time.time() - LONG_S)
     for name, lives in grouped(ended, attrgetter("name")).items():
