@@ -10,7 +10,9 @@ from coord_celery.beat.entries import BeatEntry
 from coord_celery.beat.plan import Plan
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
+from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.snapshot import Worker
+from coord_celery.reports.outcomes import Batch, Runs, kind_key
 from coord_celery.reports.queues import QueueReport, ServerReport, report_path
 from coord_celery.worker.membership import DelayedTasks, LongTask
 
@@ -371,6 +373,8 @@ LOST = "Calls of shop.sync were sent to the queue celery, and never reached a wo
 
 @pytest.fixture
 def _old_workers(monkeypatch):
+    """The workers have run for an hour, and the cluster got each event of a publisher at once."""
+    monkeypatch.setattr("coord_celery.monitoring.history.Sent", lambda at, _, *fields: Sent(at, at, *fields))
     monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *fields: Worker(*fields[:3], time.time() - 3_600))
 
 
@@ -417,7 +421,7 @@ def test_calls_that_are_lost_between_others_have_another_consumer(stage, console
         lambda stage: (stage.publish(sent("a")), stage.worker("w2", dispatches=False, events_topic="")),
         lambda stage: (
             stage.publish(sent("a")),
-            stage.worker("w2", dispatches=False, pool="solo", long_task=LongTask("t", "t", 1)),
+            stage.worker("w2", dispatches=False, pool="solo"),
         ),
         lambda stage: stage.publish(sent("a"), [{"type": "coord-gap", "hostname": "celery@w1"}]),
         lambda stage: (stage.publish(sent("t0")), stage.outcomes("failed", ago=50, detail="ContentDisallowed")),
@@ -471,8 +475,14 @@ def test_message_is_reported_only_if_it_runs_more_often_than_it_should(stage, co
 
 @pytest.mark.parametrize(
     ("agos", "is_reported"),
-    [(range(400, 100, -5), True), (range(400, 0, -5), False), ([200] * 60, False), ([3_000, *range(400, 100, -5)], False)],
-    ids=["stopped", "goes on", "one batch", "has paused before"],
+    [
+        (range(400, 100, -5), True),
+        (range(400, 0, -5), False),
+        ([200] * 60, False),
+        (range(200, 120, -8), False),
+        ([3_000, *range(400, 100, -5)], False),
+    ],
+    ids=["stopped", "goes on", "one batch", "a few", "has paused before"],
 )
 def test_steady_calls_that_stop_are_a_notice(stage, console, agos, is_reported):
     stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=ago) for number, ago in enumerate(agos)))
@@ -504,11 +514,14 @@ def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, ea
     assert console.headline()[1].startswith(statement)
 
 
-@pytest.mark.parametrize(("earlier", "is_reported"), [(1, True), (2, False)])
-def test_calls_that_have_begun_to_come_in_pairs_are_a_notice(stage, console, earlier, is_reported):
+@pytest.mark.parametrize(
+    ("earlier", "args", "is_reported"), [(1, "({},)", True), (2, "({},)", False), (1, "({}, [...])", False), (1, "hidden", False)]
+)
+def test_calls_that_have_begun_to_come_in_pairs_are_a_notice(stage, console, earlier, args, is_reported):
     for number in range(40):
         copies = (
-            delivery(f"t{number} {copy}", ago=40 - number, args=f"({number},)") for copy in range(earlier if number < 25 else 2)
+            delivery(f"t{number} {copy}", ago=40 - number, args=args.format(number))
+            for copy in range(earlier if number < 25 else 2)
         )
         stage.publish(*([*events, events[0] | {"type": "task-succeeded"}] for events in copies))
     assert console.headline()[1].startswith("shop.sync is now called twice with the same arguments" if is_reported else FINE[1])
@@ -558,6 +571,17 @@ def test_slow_task_names_its_overloaded_machine(stage, console):
     stage.outcomes(*["succeeded"] * 10, took=8, ago=1, worker="w2")
     stage.report(filled("celery", 60))
     assert "The machine of celery@w2 is overloaded" in console.get("/").text
+
+
+@pytest.mark.parametrize(
+    ("runs", "other_ago", "is_reported"), [(1, 86_400, False), (1, 60, True), (50, 43_200, True), (50, 200_000, False)]
+)
+def test_former_beat_is_no_second_beat(stage, console, runs, other_ago, is_reported):
+    stage.outcomes("succeeded", entry="nightly", ago=50, due=stage.was_due(62, runs=runs))
+    batch = Batch()
+    batch.add(kind_key("shop.sync"), Runs(other_beat=time.time() - other_ago))
+    batch.store(stage.client)
+    assert console.headline()[1].startswith("A second beat" if is_reported else FINE[1])
 
 
 def test_disabled_entry_is_a_notice(stage, console):

@@ -108,3 +108,15 @@ def test_publisher_of_plain_tasks_needs_no_cluster():
     with init_app(Celery("shop", broker="memory://", set_as_current=False)) as app:
         app.conf.update(coord_events_topic="/events", task_default_queue="of no cluster")
         assert app.send_task("any").id
+
+
+def test_app_class_that_stores_its_calls_gets_no_router():
+    class Outbox(Celery):
+        def send_task(self, name, args=None, kwargs=None, **options):
+            stored.append(json.dumps([name, options]))
+
+    stored = []
+    with init_app(Outbox("shop", set_as_current=False)) as app:
+        app.conf.update(coord_events_topic="/events")
+        app.send_task("any")
+    assert len(stored) == 1

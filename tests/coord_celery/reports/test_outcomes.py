@@ -12,6 +12,7 @@ from coord_celery.events.observer import Observer
 from coord_celery.reports import outcomes
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import Batch, Run, Runs, Shard, entry_key, kind_key, shard_path
+from coord_celery.worker.membership import Freeze
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -187,3 +188,15 @@ def test_only_the_eta_of_a_caller_counts_as_a_delay_until_a_task_of_that_kind_st
     assert [each.number for each in activity.delayed.values()] == ([] if headers else [1])
     observer.observe("sync", {"id": "b"}).started()
     assert not activity.delayed
+
+
+@pytest.mark.parametrize(("started_at", "has_started_since", "task"), [(984, False, "spin"), (984, True, "spin"), (100, False, "")])
+def test_freeze_names_only_a_task_that_has_started_just_before(monkeypatch, started_at, has_started_since, task):
+    now, activity = [started_at], Activity(lambda: 1)
+    monkeypatch.setattr("coord_celery.reports.activity.time", SimpleNamespace(time=lambda: now[0]))
+    activity.started("spin")
+    now[0] = 1_000
+    if has_started_since:
+        activity.started("next")
+    activity.woke(15)
+    assert activity.sample()["freeze"] == Freeze(1_000, 15, task)

@@ -13,7 +13,9 @@ RECENT, TWIN_S = 20, 1.0
 class Sent(msgspec.Struct, frozen=True, gc=False):
     """Calls that one process has sent within a second.  `events.calls.Route` explains the fields."""
 
+    #: When the first was sent, by the publisher's clock; and when the cluster has got the event, which is after the last.
     at: float
+    recorded: float
     is_declared: bool
     name: str
     queue: str
@@ -35,16 +37,18 @@ class Cadence(msgspec.Struct, gc=False):
     last: float
     number: int = 0
     longest_pause: float = 0
+    #: When the last call that a worker has received was made.  `last` also counts duplicates.
+    last_received: float = 0
     #: The arguments and the time of each of the last calls.
     recent: list[tuple[str, float]] = []
-    #: How many of the first `RECENT` calls were twins: they came within `TWIN_S` after another one with the same arguments.
+    #: The `twins` of the first `RECENT` calls.
     first_twins: int = 0
 
     @property
     def twins(self) -> int:
-        """The same for the last calls."""
+        """The number of different arguments with which two of the last calls came within `TWIN_S`."""
         pairs = pairwise(sorted(self.recent))
-        return sum(bool(arguments) and arguments == other and later - at < TWIN_S for (arguments, at), (other, later) in pairs)
+        return len({text for (text, at), (other, later) in pairs if text and text == other and later - at < TWIN_S})
 
 
 class Arrivals:
@@ -59,7 +63,7 @@ class Arrivals:
         (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
         self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
 
-    def count(self, name: str, when: float, arguments: str = "") -> None:
+    def count(self, name: str, when: float, arguments: str = "") -> Cadence:
         if (cadence := self.cadences.get(name)) is None:
             cadence = self.cadences[name] = Cadence(when, when)
         cadence.number += 1
@@ -69,6 +73,7 @@ class Arrivals:
             cadence.first_twins = cadence.twins
         if when > cadence.last:
             cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
+        return cadence
 
     def drop_oldest(self) -> None:
         for rows in (self.unreceived, self.cadences, self.last_sent, self.last_unsent):

@@ -261,7 +261,7 @@ class History:
         elif kind in ("worker-online", "worker-offline"):
             self._update_worker(event, published).status = kind
         elif kind == SENT:
-            self._add_sent(event, when)
+            self._add_sent(event, when, published)
         elif not 0 < len(event.uuid) <= _TEXT_MAX:
             return
         elif kind == DUPLICATE:
@@ -274,12 +274,13 @@ class History:
             self.arrivals.unreceived.pop(record.id, None)
             if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
                 called = event.coord.sent if 0 < event.coord.sent < when else when
-                self.arrivals.count(record.name, called, "" if event.coord.locks else record.arguments)
+                is_comparable = not (event.coord.locks or "..." in record.arguments or len(record.arguments) == _TEXT_MAX)
+                self.arrivals.count(record.name, called, record.arguments if is_comparable else "").last_received = called
 
-    def _add_sent(self, event: Event, when: float) -> None:
+    def _add_sent(self, event: Event, when: float, published: float) -> None:
         """The event of a publisher usually comes after that of the worker."""
         texts = event.name, event.queue, event.project, event.caller, event.hostname, event.priority, event.error
-        sent = Sent(when, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
+        sent = Sent(when, published, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
         unreceived = [id[:_TEXT_MAX] for id in event.uuids if not (id in self.tasks and self.tasks[id].deliveries)]
         self.arrivals.add(sent, unreceived if when > self.since else ())  # a worker's events from before that may be missing
 

@@ -165,7 +165,7 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
     for entry in (state.entry for state in active if state.entry.former):
         if entry.changed_at > time.time() - REMOVAL_REPORTED_S and (wait_s := (entry.next or 0) - time.time()) > LATE_S:
             statement = f"The schedule of {entry.name} has changed from {quoted(entry.former)} to {quoted(entry.text)}"
-            to_do = f"That was {ago(entry.changed_at)} ago. It is due in {show_duration(round(wait_s))}, and then this notice ends"
+            to_do = f"That was {ago(entry.changed_at)} ago. It is due in {show_duration(round(wait_s))}. The notice ends by itself"
             yield Problem("notice", Kind.LEFT_SCHEDULE, statement, to_do, namespace, "schedule", schedule.path)
     if doubled := [state.entry.name for state in active if _has_second_beat(state, snapshot)]:
         statement = f"A second beat, which is not coord's, also publishes {first_names(doubled)}"
@@ -183,10 +183,11 @@ def _has_just_left(entry: Entry) -> bool:
 
 
 def _has_second_beat(state: EntryState, snapshot: Snapshot) -> bool:
-    """Whether another beat has published the entry's task since its last due time but one, and since this beat has had it."""
+    """Whether another beat has published the entry's task since this one's last run but one, or since its only run."""
     entry, runs = state.entry, snapshot.outcomes.get(kind_key(state.runs.task))
-    former_due = 2 * entry.last - entry.next - LATE_S if entry.last and entry.next else 0
-    return runs is not None and runs.other_beat > max(former_due, entry.enabled_at)
+    if runs is None or entry.last is None or entry.next is None:
+        return False
+    return runs.other_beat > entry.last - (entry.next - entry.last if entry.runs > 1 else 0) - LATE_S
 
 
 def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Problem:

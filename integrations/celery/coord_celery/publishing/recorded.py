@@ -36,7 +36,7 @@ class _Router:
 def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *more: Any, **options: Any) -> Any:
     """Record only a call that a worker should report at once.  Some brokers keep one until its ETA, or drop it if it expires."""
     options["headers"] = {**(options.get("headers") or {}), SENT_HEADER: f"{time.time():.3f}"}
-    if more:  # these may have the router
+    if more or type(app).send_task is not Celery.send_task:  # `more` may have the router, and a subclass may store the options
         return send(name, args, kwargs, *more, **options)
     router = options["router"] = _Router(options.get("router") or app.amqp.router)
     try:
@@ -46,8 +46,9 @@ def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /,
     except Exception as error:
         _record(app, name, "", error=type(error).__name__)
         raise
-    if router.queue and sends_events(app, name) and not any(map(options.get, ("eta", "countdown", "expires"))):
-        _record(app, name, str(result.id), router.queue, priority=str(router.routed.get("priority") or 0))
+    task_id = getattr(result, "id", None)  # a spy may return nothing
+    if task_id and router.queue and sends_events(app, name) and not any(map(options.get, ("eta", "countdown", "expires"))):
+        _record(app, name, str(task_id), router.queue, priority=str(router.routed.get("priority") or 0))
     return result
 
 

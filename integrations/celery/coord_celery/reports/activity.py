@@ -35,21 +35,22 @@ class Activity:
         self._state, self._since = DISCONNECTED, time.time()
         #: By the name of the task.  The start of a task removes its name.
         self.delayed = dict[str, DelayedTasks]()
-        #: The last start of a task, and the name of the last task after whose start there was none for `FROZEN_S`.
-        self._started_at, self._started, self._before_pause = 0.0, "", ""
+        #: The time and the name of the last start of a task, and of the last one after which there was none for `FROZEN_S`.
+        self._last_start = self._before_pause = 0.0, ""
         self._freeze: Freeze | None = None
 
     def started(self, name: str) -> None:
         self.delayed.pop(name, None)
-        if (now := time.time()) > self._started_at + FROZEN_S:
-            self._before_pause = self._started
-        self._started_at, self._started = now, name
+        if (now := time.time()) > self._last_start[0] + FROZEN_S:
+            self._before_pause = self._last_start
+        self._last_start = now, name
 
     def woke(self, late_s: float) -> None:
         """The reporter has slept for this many seconds too long."""
         if late_s >= FROZEN_S:
-            task = self._started if self._started_at < (now := time.time()) - FROZEN_S else self._before_pause
-            self._freeze = Freeze(round(now), round(late_s), text_of(task))
+            now = time.time()
+            at, task = self._last_start if self._last_start[0] < now - FROZEN_S else self._before_pause
+            self._freeze = Freeze(round(now), round(late_s), text_of(task) if at > now - late_s - FROZEN_S else "")
 
     def received(self, name: str, eta: float) -> None:
         """A message has arrived.  `eta`: 0 unless its caller has given it one."""

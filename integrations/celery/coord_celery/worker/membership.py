@@ -61,7 +61,7 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True):
 
     until: Seconds
     seconds: Seconds
-    #: The last task that it had started before.
+    #: The task that it had started just before, if any.
     task: str
 
 

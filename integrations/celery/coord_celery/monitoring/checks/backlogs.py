@@ -3,6 +3,7 @@
 None of these is a problem while nothing waits.  Then each is as bad as the wait, and ranks above it.
 """
 
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -114,13 +115,13 @@ def _check_broker(found: Namespace, level: Level) -> Iterator[Problem]:
 
 def _check_priorities(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:
     """Report the oldest call in a queue, if later calls with another priority have overtaken it."""
-    now, filled = time.time(), {queue.name: queue.report.filled_at for queue in queues if queue.report}
+    filled = {queue.name: queue.report.filled_at for queue in queues if queue.report}
     for arrivals in (history.arrivals for history in found.histories.values()):
-        waiting = (sent for sent in arrivals.unreceived.values() if sent.at > filled.get(sent.queue, now) - 2 * MEASURE_S)
+        waiting = (sent for sent in arrivals.unreceived.values() if sent.at > filled.get(sent.queue, math.inf) - 2 * MEASURE_S)
+        kinds = grouped((sent for sent in arrivals.last_sent.values() if sent.name in arrivals.cadences), attrgetter("queue"))
         for queue, (oldest, *later) in grouped(waiting, attrgetter("queue")).items():
-            others = (sent for sent in arrivals.last_sent.values() if sent.queue == queue and sent.priority != oldest.priority)
-            received = (sent for sent in others if sent.name in arrivals.cadences)
-            if other := next((sent for sent in received if arrivals.cadences[sent.name].last > oldest.at + LATE_S), None):
+            others = (sent for sent in kinds.get(queue, ()) if sent.priority != oldest.priority)
+            if other := next((sent for sent in others if arrivals.cadences[sent.name].last_received > oldest.at + LATE_S), None):
                 statement = (
                     f"{oldest.name} has waited in the queue {queue} for {ago(oldest.at)} with the priority {oldest.priority}, "
                     f"while later calls of {other.name} with the priority {other.priority} overtake it"

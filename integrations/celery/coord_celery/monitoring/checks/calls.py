@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import attrgetter
 
-from coord_celery.events.calls import PAUSE_S
 from coord_celery.monitoring.apps import App, Queue
 from coord_celery.monitoring.arrivals import RECENT, Sent
 from coord_celery.monitoring.history import Delivery, TaskRecord
@@ -15,9 +14,9 @@ from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Pr
 from coord_celery.monitoring.states import RECENT_S, Liveness
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.project import Project
-from coord_celery.reports.outcomes import kind_key
+from coord_celery.reports.outcomes import Runs, kind_key
 from coord_celery.reports.queues import MEASURE_S, ServerReport
-from coord_celery.worker.membership import MORE_QUEUES
+from coord_celery.worker.membership import IDLE, MORE_QUEUES
 from coord_core.text import command_line, show_duration
 
 #: A message is meant to come again if its run was cut off.  That is reported when it has been started this many times.
@@ -26,7 +25,11 @@ STARTS_MAX = 3
 ROUTES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
 #: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
-STEADY_CALLS, STEADY_S, PAUSES, SPANS = 6, 20.0, 10, 3
+STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
+#: A third of these calls is enough if they have come for this many seconds.
+RARE_S = 1800.0
+
+_NO_RUNS = Runs()
 
 
 def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
@@ -60,7 +63,7 @@ def _check_route(found: Namespace, topic: str, batches: Sequence[Sent], numbers:
     apps = sorted((app for app in found.apps if app.workers), key=lambda app: project.differs_from(_project_of(app)))
     apps = [app for app in apps if not Project(database=project.database).differs_from(_project_of(app))]
     app, queue = next(((app, each) for app in apps for each in app.queues if each.name == name), (None, None))
-    lost = batches if app is None or queue is None else [each for each in batches if _is_lost(each, app, queue, found, topic)]
+    lost = batches if app is None or queue is None else list(_lost_of(batches, app, queue, found, topic))
     if not lost:
         return
     names, last = first_names(sorted({each.name for each in lost})), max(lost, key=attrgetter("at"))
@@ -81,20 +84,23 @@ def _check_route(found: Namespace, topic: str, batches: Sequence[Sent], numbers:
         yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers")
 
 
-def _is_lost(sent: Sent, app: App, queue: Queue, found: Namespace, topic: str) -> bool:
-    """Whether the queue has been empty since, and the worker that got the message would have recorded that."""
+def _lost_of(batches: Sequence[Sent], app: App, queue: Queue, found: Namespace, topic: str) -> Iterator[Sent]:
+    """Yield the calls after which the queue has been empty, if the worker that got them would have recorded that."""
     history, ids = found.histories[topic], {worker.id for worker in queue.workers}
-    if app.report is None or queue.report is None or app.report.last_empty(queue.report) < sent.at + PAUSE_S + 1:
-        return False
     # A solo worker reports no message while it runs a task.
-    if any(found.path + each.events_topic != topic or (each.pool == "solo" and each.long_task) for each in queue.workers):
-        return False
-    runs = found.snapshot.outcomes.get(kind_key(sent.name))
-    if runs and runs.failure and runs.failure.at > sent.at and runs.failure.task_id in history.arrivals.unreceived:
-        return False  # a worker has discarded it; Celery sends no event for a message that it cannot read
+    is_silent = any(
+        found.path + each.events_topic != topic or (each.pool == "solo" and each.activity != IDLE) for each in queue.workers
+    )
+    if app.report is None or queue.report is None or is_silent:
+        return
     # Earlier workers may have recorded no events.
     oldest = min((each.since or 0 for each in found.snapshot.workers if each.info and each.info.id in ids), default=0)
-    return sent.at > max(history.gap, oldest)
+    empty_at = app.report.last_empty(queue.report)
+    for sent in (sent for sent in batches if sent.at > max(history.gap, oldest) and sent.recorded < empty_at - 1):
+        failure = found.snapshot.outcomes.get(kind_key(sent.name), _NO_RUNS).failure
+        # Celery sends no event for a message that it discards because it cannot read it.
+        if not (failure and failure.at > sent.at and failure.task_id in history.arrivals.unreceived):
+            yield sent
 
 
 def _are_all_queues_known(found: Namespace) -> bool:
@@ -194,7 +200,7 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
         for name, cadence in arrivals.cadences.items():
             sent, span = arrivals.last_sent.get(name), cadence.last - cadence.first
             pause = now - max(cadence.last, sent.at if sent else 0)
-            is_steady = cadence.number >= STEADY_CALLS and span >= STEADY_S
+            is_steady = cadence.number >= (STEADY_CALLS if span < RARE_S else STEADY_CALLS / 3) and span >= STEADY_S
             if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
                 origin = f" by {sent.origin}" if sent else ""
                 usual = show_duration(max(0.1, span / (cadence.number - 1)))

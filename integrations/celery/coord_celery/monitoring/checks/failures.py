@@ -64,11 +64,12 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
                 what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
             to_do = ". ".join(filter(None, (how, advice)))
             # Without events, only the type of an exception is known.
-            error = failure.detail if "(" in failure.detail.removesuffix("()") and not (workers or cause) else name
+            has_text = "(" in failure.detail.removesuffix("()") and "TimeLimitExceeded" not in failure.detail
+            error = failure.detail if has_text and failure.at > now - LONG_S and not (workers or cause) else name
             by_error[error].append(Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name))
     for error, (first, *more) in by_error.items():
         statement = f"{first_names([each.subject for each in (first, *more)])} fail with the same error: {quoted(error)}"
-        to_do = f"So the cause is something that they share: a service, a setting, or their process. {first.statement}"
+        to_do = f"The cause may be something that they share: a service, a setting, or their process. {first.statement}"
         yield replace(first, statement=statement, to_do=to_do) if more else first
     if internal:
         name, last = next(iter(internal.items()))
