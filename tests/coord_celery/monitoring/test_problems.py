@@ -13,12 +13,13 @@ from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.snapshot import Worker
 from coord_celery.reports.outcomes import Batch, Runs, kind_key
-from coord_celery.reports.queues import QueueReport, ServerReport, report_path
+from coord_celery.reports.queues import LimitReport, QueueReport, ServerReport, report_path
 from coord_celery.worker.membership import DelayedTasks, LongTask
 
 import coord_core
 from coord_core.client.url import parse_url
-from tests.coord_celery.monitoring.stage import BEAT, Stage, delivery, sent
+from coord_core.protocol.jobs import PERMITS, Need
+from tests.coord_celery.monitoring.stage import BEAT, Stage, arrive, delivery, sent
 
 FINE = ("good", "No problem found")
 
@@ -642,3 +643,19 @@ def test_calls_that_others_overtake_with_their_priority_are_named(stage, console
 def test_slow_broker_is_the_cause_of_a_backlog(stage, console, slow_ago, is_reported):
     stage.report(filled("celery", 60), server=ServerReport(delay=0.7, slow_at=time.time() - slow_ago))
     assert console.headline()[1].startswith("The broker of shop is slow" if is_reported else "40 messages wait")
+
+
+def test_limit_that_is_lower_than_in_the_code_is_no_lock(stage, console):
+    stage.report(limits=(LimitReport("crm", "/crm", True, 10),))
+    stage.client.semaphore("/crm", 10).set_limit(1)
+    arrive(stage, Need(PERMITS, "/crm", 1, 10), "first", "a", "b")
+    assert console.headline()[1] == "The limit of /crm is 1, although the code says 10: 2 tasks wait"
+
+
+@pytest.mark.usefixtures("_old_workers")
+@pytest.mark.parametrize(("outcome", "advice"), [("succeeded", "Start more workers"), ("failed", "Solve its problem first")])
+def test_more_workers_are_not_advised_for_a_task_that_has_a_problem(stage, console, outcome, advice):
+    stage.report(filled("celery", 60))
+    stage.publish(delivery("long", "started", ago=29))
+    stage.outcomes(*[outcome] * 3)
+    assert f"shop.sync takes 100% of the workers' time {advice}" in console.get("/").text

@@ -6,7 +6,7 @@ None of these is a problem while nothing waits.  Then each is as bad as the wait
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
@@ -39,15 +39,17 @@ def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem
     consumed = (queue for app in found.apps for queue in app.queues if queue.workers)
     queues = [queue for queue in consumed if queue.report and 0 < queue.report.filled_at < late]
     loads = _loads_of(found) if queues else {}
+    slowdowns = list(_check_slowdowns(found, level))
+    in_trouble = {each.subject for each in (*problems, *slowdowns) if each.about == "kind"}
     for problem in problems:
         # Two apps can have a queue with this name.
         if problem.kind is Kind.BACKLOG and len(own := [each for each in queues if each.name == problem.subject]) == 1:
-            yield _with_load(problem, own[0], found, loads)
+            yield _with_load(problem, own[0], found, loads, in_trouble)
         else:
             yield replace(problem, level=level) if problem.kind is Kind.HELD and problem.level == "notice" else problem
     yield from _check_broker(found, level)
     yield from _check_priorities(found, queues, level)
-    yield from _check_slowdowns(found, level)
+    yield from slowdowns
     yield from _check_slots(found, queues, level)
     starts = [queue.report.filled_at for queue in queues if queue.report]
     starts += (gate.waits_since for gate in found.snapshot.gates.values() if gate.waits_since and gate.waits_since < late)
@@ -78,7 +80,7 @@ def _loads_of(found: Namespace) -> Mapping[str, _Load]:
     return loads
 
 
-def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[str, _Load]) -> Problem:
+def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[str, _Load], in_trouble: Set[str]) -> Problem:
     """Add how the queue's workers have spent the last `LATE_S` seconds, during which it was never empty."""
     late, ids = time.time() - LATE_S, {worker.id for worker in queue.workers}
     is_new = any(each.info and each.info.id in ids and (each.since or 0) > late for each in found.snapshot.workers)
@@ -93,7 +95,9 @@ def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[
         return backlog
     if used >= USED * available:
         name = max(seconds, key=seconds.__getitem__)
-        return replace(backlog, statement=f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time")
+        statement = f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time"
+        to_do = "Solve its problem first: more workers may not help" if name in in_trouble else backlog.to_do
+        return replace(backlog, statement=statement, to_do=to_do)
     statement = f"{backlog.statement}. The workers run tasks for only {used / available:.0%} of the time"
     if sum(len(load.processes) for load in own) > max(2 * slots, sum(load.runs for load in own) / CHANGE):
         statement += ", because they keep replacing their processes"

@@ -41,14 +41,14 @@ def check_waiting(found: Namespace) -> Iterator[Problem]:
         elif not number or not gate.has_dispatcher:
             continue  # without a dispatcher, `problems.py` reports why these tasks are stuck
         else:
-            what, to_do, ends_by_itself = _explain_wait(gate, name, found)
+            what, to_do, ends_by_itself = _explain_wait(gate, name, limit.info.limit, found)
             level = "notice" if ends_by_itself else level
             if gate.holder and gate.path.endswith("/lock") and resource_at(gate.path):
                 repair = Repair("free", gate.path, gate.holder)
         yield Problem(level, kind, what + waiting, oldest + to_do, found.path, "lock", gate.path, repair)
 
 
-def _explain_wait(gate: Gate, name: str, found: Namespace) -> tuple[str, str, bool]:
+def _explain_wait(gate: Gate, name: str, declared: int, found: Namespace) -> tuple[str, str, bool]:
     """Return what the cluster says of a wait, the advice, and whether time alone ends the wait."""
     is_full = "full" in gate.reasons or ("" in gate.reasons and gate.taken >= max(1, gate.limit))  # "": parked by release 0.4
     if gate.closed_until is not None:
@@ -58,6 +58,9 @@ def _explain_wait(gate: Gate, name: str, found: Namespace) -> tuple[str, str, bo
         return f"The tasks whose turn has come at {name} are slow to reach a worker", to_do, False
     if gate.is_rate:
         return f"The rate limit of {name} is reached", "They start as fast as the rate allows", True
+    if 0 < gate.limit < declared:
+        to_do = f"A holder has other code, or an operator has set it. To undo that: `{_reset_command(gate)}`"
+        return f"The limit of {name} is {gate.limit:,}, although the code says {declared:,}", to_do, False
     if not is_full:
         return f"The task whose turn it is at {name} has not started yet", "It is on its way to a worker", False
     if gate.is_set:
@@ -116,4 +119,8 @@ def resume_command(limit: LimitState, gate: Gate, key: str) -> str:
     """Return the command that ends a pause; for a task's own limit, the line of Python."""
     if limit.info.is_shared:
         return command_line("celery -A APP coord resume", limit.info.name) + (command_line(" --key", key) if key else "")
+    return _reset_command(gate)
+
+
+def _reset_command(gate: Gate) -> str:
     return f"client.semaphore({gate.path!r}, 1).set_limit(None)"
