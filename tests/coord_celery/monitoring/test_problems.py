@@ -191,7 +191,7 @@ def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, c
 
 def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, console):
     stage.outcomes(*["failed", "succeeded"] * 6)
-    stage.publish(delivery("stubborn", "started", "retried", retries=14, name="shop.mail"))
+    stage.publish(delivery("stubborn", "started", "retried", retries=14, name="shop.mail", exception="OSError()"))
     text = console.get("/").text
     assert "shop.sync has failed in 6 of its last 12 runs" in text
     assert "1 task of shop.mail is retried again and again Up to retry 15" in text
@@ -505,13 +505,13 @@ def test_duplicates_are_reported_only_if_they_have_become_far_more(stage, consol
         (["succeeded"] * 9, ["revoked"] * 5, "shop.sync has not succeeded for"),
         (["succeeded"] * 200, ["succeeded", "skipped"] * 20, "20 of the last 50 runs of shop.sync were skipped"),
         (["succeeded", "skipped"] * 100, ["succeeded", "skipped"] * 20, FINE[1]),
-        ([*["retried"] * 4, "succeeded"] * 5, ["retried"] * 4, FINE[1]),
+        ([*["skipped"] * 4, "succeeded"] * 5, ["skipped"] * 4, FINE[1]),
         (["ignored"] * 9, ["ignored"] * 9, FINE[1]),
     ],
 )
 def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, earlier, later, statement):
     stage.outcomes(*earlier, ago=100)
-    stage.outcomes(*later, ago=-3_600)
+    stage.outcomes(*later, ago=-3_600, detail="why")
     assert console.headline()[1].startswith(statement)
 
 
@@ -583,6 +583,13 @@ def test_former_beat_is_no_second_beat(stage, console, runs, other_ago, is_repor
     batch.add(kind_key("shop.sync"), Runs(other_beat=time.time() - other_ago))
     batch.store(stage.client)
     assert console.headline()[1].startswith("A second beat" if is_reported else FINE[1])
+
+
+@pytest.mark.parametrize(("retries", "is_reported"), [(20, False), (100, True)])
+def test_task_that_polls_is_reported_only_if_it_does_not_end(stage, console, retries, is_reported):
+    stage.publish(delivery("poll", "started", "retried", retries=retries, exception="None", ago=1))
+    stage.outcomes(*["retried"] * retries, ago=1)
+    assert console.headline()[1] == ("1 task of shop.sync is retried again and again" if is_reported else FINE[1])
 
 
 def test_disabled_entry_is_a_notice(stage, console):

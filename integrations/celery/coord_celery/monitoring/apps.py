@@ -129,7 +129,7 @@ def _without_worker(queue: Queue, app: App, namespace: str) -> Problem:
         level = "error" if queue.stalled_s >= LATE_S else "warning"  # until then, it may be a restart
     elif queue.report is not None:
         level, to_do = "notice", f"It is empty now. {to_do}"
-    return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers")
+    return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers", queue.name)
 
 
 def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *, is_urgent: bool) -> Problem:
@@ -138,7 +138,9 @@ def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *
     is_connecting = any(worker.activity_since > time.time() - CONNECTING_S for worker in queue.workers)
     if is_stalled and activities and activities <= {IDLE, DISCONNECTED} and not is_connecting:
         to_do = "They may have lost the broker, hang, or keep as many tasks with an ETA or a `rate_limit` as they may. Restart them"
-        return Problem("error", Kind.QUEUE_STALLED, f"{waiting}, and its workers take none", to_do, namespace, "workers")
+        return Problem(
+            "error", Kind.QUEUE_STALLED, f"{waiting}, and its workers take none", to_do, namespace, "workers", queue.name
+        )
     to_do = "Start more workers, or give long tasks a queue of their own"
     if long := min((worker.long_task for worker in queue.workers if worker.long_task), key=lambda task: task.since, default=None):
         to_do = f"{long.name} has run for {ago(long.since)}. {to_do}"

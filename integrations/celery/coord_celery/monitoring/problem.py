@@ -95,7 +95,7 @@ class Problem:
     to_do: str
     namespace: str
     #: The kind of console page that has the details of the problem.  A task is identified by its id, a kind of task and a
-    #: queue with a backlog by their names, and a lock, schedule or topic by its path.
+    #: queue by their names, and a lock, schedule or topic by its path.
     about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
     subject: str = ""
     repair: Repair | None = None

@@ -81,7 +81,7 @@ def _check_route(found: Namespace, topic: str, batches: Sequence[Sent], numbers:
     elif _are_all_queues_known(found):
         statement = f"Calls of {names} were sent to the queue {name}, which no worker with the plugin consumes"
         to_do = f"{source}. Check the queue's name, or start a worker: `{command_line('celery -A APP worker -Q', name)}`"
-        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers")
+        yield Problem("warning", Kind.QUEUE_WITHOUT_WORKER, statement, to_do, found.path, "workers", name)
 
 
 def _lost_of(batches: Sequence[Sent], app: App, queue: Queue, found: Namespace, topic: str) -> Iterator[Sent]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from operator import attrgetter
 
+from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import (
     LATE_S,
@@ -30,8 +31,8 @@ from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Run
 FAILURES = 3
 #: A task whose last run has failed is reported for this many seconds, which covers a weekend.
 FAILED_S = 3 * 86_400.0
-#: A task is reported if it has been retried this many times.
-RETRIES = 5
+#: A task is reported if it has been retried this many times: after an error, and without one, as a task that polls.
+RETRIES, POLLS = 5, 100
 
 #: For each outcome that is neither a success nor a failure: what has happened to the calls, and the advice.
 _NOT_RUN: Mapping[str, tuple[str, str]] = {
@@ -107,36 +108,45 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
 
 
 def check_retries(found: Namespace) -> Iterator[Problem]:
-    often = (task for task in found.tasks if task.retries >= RETRIES and task.state in (State.RUNNING, *PENDING))
+    retried = (task for task in found.tasks if task.retries >= RETRIES and task.state in (State.RUNNING, *PENDING))
+    errors = {task.id: (task, _last_error(found.record_of(task.id))) for task in retried}
+    often = (task for task, error in errors.values() if error or task.retries >= POLLS)
     for name, tasks in grouped(sorted(often, key=attrgetter("retries"), reverse=True), attrgetter("name")).items():
         statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} {'is' if len(tasks) == 1 else 'are'} retried again and again"
-        exception = next((f": {quoted(task.exception)}" for task in tasks if task.exception), "")
+        exception = next((f": {quoted(error)}" for task in tasks if (error := errors[task.id][1])), "")
         yield Problem(
             "warning", Kind.RETRIES, statement, f"Up to retry {tasks[0].retries:,}{exception}", found.path, "task", tasks[0].id
         )
 
 
+def _last_error(record: TaskRecord | None) -> str:
+    """Return the exception of a task's last retry.  Celery reports "None" if that had none."""
+    retries = (each for each in reversed(record.deliveries if record else ()) if each.end == "task-retried")
+    return next(("" if each.exception == "None" else each.exception for each in retries), "")
+
+
 def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
     """Report an outcome that has become twice as frequent as ever, or has left a task without a success for long.
 
-    Frequent retries are reported even if they are usual, unless they have no exception, as those of a task that polls.
+    Frequent retries are reported even if they are usual.  Those without an exception never are: that task polls.
     """
     now = time.time()
     for name, runs in found.snapshot.runs_by_kind.items():
         last, success = runs.other, runs.success
         if last is None or last.outcome not in _NOT_RUN or last.at < now - LONG_S or name == WORKFLOW_TASK:
             continue
+        if (has_error := last.outcome == Outcome.RETRIED) and not last.detail:
+            continue
         letter, (what, advice) = LETTERS[last.outcome], _NOT_RUN[last.outcome]
         *earlier, in_a_row = (spell.count(letter) for spell in runs.ends.split("s"))
         number, total = runs.ends.count(letter), len(runs.ends)
         is_unusual = number * sum(runs.counts.values()) >= 2 * runs.counts.get(last.outcome, 0) * total
-        has_error = last.outcome == Outcome.RETRIED and bool(last.detail)
         # Some tasks always end with `Ignore`.
         is_overdue = last.at > success.at + LATE_S + 2 * runs.longest if success else last.outcome != Outcome.IGNORED
         detail = f"{quoted(last.detail)}. " if last.detail else ""
         if is_overdue and in_a_row >= max(FAILURES, 2 * max(earlier, default=0)):
             since = f"for {ago(success.at)}" if success else "yet"
-            statement = f"{name} has not succeeded {since}: {in_a_row} of its last calls {what}"
+            statement = f"{name} has not succeeded {since}: {in_a_row} of its last runs {what}"
             level: Level = "warning" if success and success.at < now - LONG_S - 2 * runs.longest else "notice"
             yield Problem(level, Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)
         elif (is_unusual or has_error) and number >= max(FAILURES, total / 5) and last.at > now - LATE_S:

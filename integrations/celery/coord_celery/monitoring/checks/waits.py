@@ -57,7 +57,11 @@ def _explain_wait(gate: Gate, name: str, declared: int, found: Namespace) -> tup
         to_do = "Their queue in the broker has a backlog, or no worker consumes it. Start more workers for that queue"
         return f"The tasks whose turn has come at {name} are slow to reach a worker", to_do, False
     if gate.is_rate:
-        return f"The rate limit of {name} is reached", "They start as fast as the rate allows", True
+        return (
+            f"The rate limit of {name} is reached",
+            "They start as fast as the rate allows, evenly spaced unless it has a `burst`",
+            True,
+        )
     if 0 < gate.limit < declared:
         to_do = f"A holder has other code, or an operator has set it. To undo that: `{_reset_command(gate)}`"
         return f"The limit of {name} is {gate.limit:,}, although the code says {declared:,}", to_do, False
@@ -67,8 +71,8 @@ def _explain_wait(gate: Gate, name: str, declared: int, found: Namespace) -> tup
         to_do = "That is too low for the cost of the next task. Raise it, or remove it with `set_limit(None)`"
         return f"An operator has set the limit of {name} to {gate.limit:,}", to_do, False
     if gate.taken < gate.limit:
-        to_do = f"{gate.taken:,} of {gate.limit:,} are taken. It starts when running tasks have ended"
-        return f"The limit of {name} has too little room for the cost of the next task", to_do, False
+        to_do = f"{gate.taken:,} of {gate.limit:,} are taken. Unless its cost is too high for the rest, it is about to start"
+        return f"The limit of {name} has had too little room for the next task", to_do, False
     if resource_at(gate.path) or is_uuid(gate.holder):
         record = found.record_of(gate.holder)
         holder = f"A run of {record.name}" if record and record.name else "A task"
