@@ -3,9 +3,11 @@
 import json
 import time
 import uuid
+from itertools import groupby
 
 import msgspec
 from coord_celery import revoked
+from coord_celery.events.details import SENT
 from coord_celery.events.records import encode, in_batches
 from coord_celery.paths import app_path, lock_path, reservation_path
 from coord_celery.project import Project
@@ -73,8 +75,9 @@ class Stage:
         revoked.record(self.client, [task_id], terminate=False)
 
     def publish(self, *deliveries):
-        for batch in in_batches(encode(event) for events in deliveries for event in events):
-            self.client.topic("/celery/events").publish_all(batch)
+        for is_sent, own in groupby((event for events in deliveries for event in events), lambda event: event["type"] == SENT):
+            for batch in in_batches(map(encode, own)):
+                self.client.topic("/celery/events/sent" if is_sent else "/celery/events").publish_all(batch)
 
 
 def delivery(task_id, *kinds, worker="w1", ago=60, retries=0, name="shop.sync", **last):
@@ -90,7 +93,7 @@ def delivery(task_id, *kinds, worker="w1", ago=60, retries=0, name="shop.sync", 
 
 def sent(*ids, ago=60, **fields):
     """Return the event of a publisher."""
-    own = {"type": "coord-sent", "uuids": ids, "name": "shop.sync", "queue": "celery", "is_declared": True, "hostname": "web"}
+    own = {"type": SENT, "uuids": ids, "name": "shop.sync", "queue": "celery", "is_declared": True, "hostname": "web"}
     return [own | {"timestamp": time.time() - ago} | fields]
 
 

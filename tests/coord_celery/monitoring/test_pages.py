@@ -318,7 +318,7 @@ def test_history_is_bounded_and_keeps_tasks_that_have_not_ended(stage, console, 
 @in_one_namespace
 def test_task_history_is_not_shown_until_it_is_fully_loaded(stage, console, monkeypatch):
     """Otherwise tasks whose end is not read yet would be shown as lost."""
-    monkeypatch.setattr(history, "_BATCH", 2)
+    monkeypatch.setattr("coord_celery.monitoring.topic_index._BATCH", 2)
     monkeypatch.setattr("coord_celery.console.pages._HISTORY_TIMEOUT_S", 0)
     stage.publish(*(delivery(f"t{number}", "started", "succeeded") for number in range(50)))
     assert "The console has read" in (first := console.get("/work/tasks")).text

@@ -666,3 +666,13 @@ def test_more_workers_are_not_advised_for_a_task_that_has_a_problem(stage, conso
     stage.publish(delivery("long", "started", ago=29))
     stage.outcomes(*[outcome] * 3)
     assert f"shop.sync takes 100% of the workers' time {advice}" in console.get("/").text
+
+
+@pytest.mark.usefixtures("_old_workers")
+def test_malformed_events_of_publishers_break_no_page(stage, console):
+    odd = [None, -1, 1e308, "", "x" * 5_000, "<script>\u202e", "@/", [], [1], {"a": 1}, float("nan")]
+    fields = ("uuids", "name", "queue", "project", "caller", "priority", "error", "is_declared", "timestamp")
+    stage.publish(*(sent(f"{field} {number}", **{field: value}) for field in fields for number, value in enumerate(odd)))
+    assert "were sent to the queue" in console.get("/").text
+    stage.report(filled("celery", 100))
+    assert "40 messages wait" in console.get("/").text

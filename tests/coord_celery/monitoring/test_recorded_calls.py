@@ -38,7 +38,8 @@ def task():
 
 topic, files = app.coord_link.client().topic("/events"), []
 calls.PAUSE_S = 0
-for number in range(21):
+task.delay()
+for number in range(20):
     task.delay()
     while not (status := topic.info()) or status.end <= number:
         time.sleep(0.005)
@@ -57,7 +58,9 @@ def test_publisher_leaks_no_files_and_records_the_last_duplicates_at_its_exit(cl
     output = subprocess.check_output([sys.executable, "-c", PATCHES[library] + PUBLISHER], env=with_our_path(URL=url), timeout=120)
     assert int(output) < 10
     with coord_core.connect(url) as client:
-        sent, *duplicates = (json.loads(each.payload) for each in client.topic("/events").read("earliest", 100))
+        topics = client.topic("/events/sent"), client.topic("/events")
+        (sent,), duplicates = ([json.loads(each.payload) for each in topic.read("earliest", 100)] for topic in topics)
+        assert topics[0].info().retention != topics[1].info().retention
     assert (sent["uuids"], sent["queue"], sum(each["count"] for each in duplicates)) == ([duplicates[0]["uuid"]], "celery", 22)
 
 

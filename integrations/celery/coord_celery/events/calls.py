@@ -15,13 +15,14 @@ import time
 from collections import Counter, defaultdict
 from queue import Empty
 from typing import NamedTuple
+from weakref import WeakSet
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from coord_celery.events.details import DUPLICATE, SENT, Details
+from coord_celery.events.details import DUPLICATE, SENT, SENT_TOPIC, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
-from coord_celery.link import AppLink, Role
+from coord_celery.link import AppLink, ProcessConnection, Role
 from coord_core import errors
 from coord_core.system import forks
 from coord_core.system.greenlets import RLock, SimpleQueue, Thread, start_thread
@@ -33,6 +34,8 @@ PAUSE_S = 1.0
 EXIT_S = 1.0
 #: Between two writes: the maximum numbers of tasks whose duplicates are counted, of routes, and of sent calls on each route.
 TASKS_MAX, ROUTES_MAX, SENT_MAX = 1_000, 100, 100
+#: What the topic of sent calls keeps.
+SENT_BYTES, SENT_AGE_S = 64 * 2**20, 86_400.0
 
 
 class Route(Struct, frozen=True):
@@ -69,6 +72,7 @@ class Calls:
     def _reset(self) -> None:
         self._duplicates = Counter[tuple[AppLink, _OriginalTask]]()
         self._sent = dict[tuple[AppLink, Route], Event]()
+        self._has_topic = WeakSet[ProcessConnection]()
         # The lock is reentrant, because a signal handler may publish a task.
         self._counting = RLock()
         #: An item in `_work` wakes the thread.  An item in `_stopping` cuts its pause short and makes it exit.
@@ -120,18 +124,23 @@ class Calls:
     def _publish(self, *, is_last: bool) -> None:
         with self._counting:
             duplicates, sent, self._duplicates, self._sent = self._duplicates, self._sent, Counter(), {}
-        events = defaultdict[AppLink, list[Event]](list)
-        for (link, _), event in sent.items():
-            events[link].append(event)
+        events = defaultdict[tuple[AppLink, str], list[Event]](list)
         for (link, task), count in duplicates.items():
             details = Details(key=task.key, entry=task.entry).field()
-            events[link].append(_event(DUPLICATE, uuid=task.task_id, name=task.name, count=count, **details))
-        for link, own in events.items():
+            events[link, ""].append(_event(DUPLICATE, uuid=task.task_id, name=task.name, count=count, **details))
+        for (link, _), event in sent.items():
+            events[link, SENT_TOPIC].append(event)
+        for (link, suffix), own in events.items():
+            # Not `link.client()`: that would open a new session if the program has closed its own meanwhile.
+            if (connection := link.open_connection) is None or (is_last and link.role is Role.POOL_PROCESS):
+                continue
             try:
-                # Not `link.client()`: that would open a new session if the program has closed its own meanwhile.
-                if (connection := link.open_connection) is not None and not (is_last and link.role is Role.POOL_PROCESS):
-                    for batch in in_batches(map(encode, own)):
-                        connection.client().topic(connection.settings.events_topic).publish_all(batch)
+                topic = connection.client().topic(connection.settings.events_topic + suffix)
+                if suffix and connection not in self._has_topic:
+                    topic.create(max_bytes=SENT_BYTES, max_age=SENT_AGE_S)
+                    self._has_topic.add(connection)
+                for batch in in_batches(map(encode, own)):
+                    topic.publish_all(batch)
             except (errors.CoordError, OSError, RuntimeError) as error:  # the last: a program that exits cannot start threads
                 logger.debug("%d events about calls are not recorded: %s", len(own), error)
 

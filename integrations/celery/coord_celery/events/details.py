@@ -20,7 +20,8 @@ PARKED, IGNORED = "coord-parked", "coord-ignored"
 #: Event type for calls that a publisher has dropped as duplicates of a task.  The field `count` has their number.
 DUPLICATE = "coord-duplicate"
 #: Event type for calls that a publisher has sent, or has failed to send.  It has their `uuids`, and the fields of `calls.Route`.
-SENT = "coord-sent"
+#: These events have a topic of their own below the events topic, because programs that read that expect the events of workers.
+SENT, SENT_TOPIC = "coord-sent", "/sent"
 
 
 class LimitInfo(msgspec.Struct, frozen=True, omit_defaults=True):

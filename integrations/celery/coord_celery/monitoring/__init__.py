@@ -6,6 +6,7 @@
     schedules.py    periodic tasks, and the beats that publish them
     periodic.py     whether each periodic task has succeeded since it was due
     limits.py       limits, and how full they are
+    topic_index.py  follows the newest records of a topic
     history.py      an index of the events topic
     arrivals.py     its part about calls: how often they come, and which no worker has received
     states.py       the state of each task, from a snapshot and the history

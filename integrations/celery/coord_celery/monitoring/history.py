@@ -17,25 +17,21 @@ from typing import Any
 
 import msgspec
 
-from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, SENT, Details
+from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
 from coord_celery.events.records import GAP
 from coord_celery.monitoring.arrivals import Arrivals, Sent
 from coord_celery.monitoring.task_info import TaskInfo
+from coord_celery.monitoring.topic_index import TopicIndex
 from coord_celery.paths import WORKFLOW_TASK
 from coord_core import AsyncDistributedTopic
 from coord_core.client.for_plugins import fetch_records
-from coord_core.protocol.topics import LATEST
 
 #: How many events a new index reads, and how many tasks it keeps.  The tasks that ended first are dropped first.
 EVENTS_MAX, TASKS_MAX = 300_000, 100_000
 #: Limits for each task: its deliveries and events (the first and the latest are kept), and the ids of its latest duplicates.
 _DELIVERIES_MAX, TIMELINE_MAX, _DUPLICATES_MAX = 20, 100, 20
-_WORKERS_MAX = 10_000
+_WORKERS_MAX, _SENT_EVENTS_MAX = 10_000, 50_000
 _TEXT_MAX = 300
-
-#: Number of events in one fetch.  Indexing that many takes only a few milliseconds, so an update that has at most this many to read
-#: waits for them without a timeout.
-_BATCH = 2_000
 
 RECEIVED, STARTED = "task-received", "task-started"
 #: The types of events that end a delivery.
@@ -69,14 +65,6 @@ class Event(msgspec.Struct, gc=False):
     expired: bool | None = None
     count: int = 0
     coord: Details = _NO_DETAILS
-    # The fields of `SENT`.
-    uuids: tuple[str, ...] = ()
-    queue: str | None = None
-    caller: str = ""
-    project: str = ""
-    is_declared: bool = False
-    priority: str = ""
-    error: str = ""
 
     def __post_init__(self) -> None:
         # After a time limit, or the death of a pool process, Celery reports billiard's wrapper in place of the exception.
@@ -90,6 +78,18 @@ class FullEvent(Event, gc=False):
     result: Any = None
     parent_id: str | None = None
     root_id: str | None = None
+
+
+class _SentEvent(Event, gc=False):
+    """An event of the type `SENT`."""
+
+    uuids: tuple[str, ...] = ()
+    queue: str = ""
+    caller: str = ""
+    project: str = ""
+    is_declared: bool = False
+    priority: str = ""
+    error: str = ""
 
 
 class SeenWorker(msgspec.Struct, gc=False):
@@ -163,6 +163,7 @@ class TaskRecord(msgspec.Struct, gc=False):
 
 
 _decode = msgspec.json.Decoder(Event).decode
+_decode_sent = msgspec.json.Decoder(_SentEvent).decode
 _decode_full = msgspec.json.Decoder(FullEvent).decode
 
 
@@ -178,48 +179,24 @@ def _parse_event(payload: bytes, decode: Any) -> Any:
         return None
 
 
-class History:
-    """The index of one topic.  Several clients can share it: each update checks that its client may read the topic."""
+class History(TopicIndex):
+    """The index of one topic."""
 
     def __init__(self) -> None:
-        self._reading: asyncio.Task[None] | None = None
-        self._reset(0, 0)
+        super().__init__(EVENTS_MAX)
 
     def _reset(self, number: int, start: int) -> None:
+        super()._reset(number, start)
         #: The tasks by id, ordered by their newest event, oldest first.
         self.tasks: dict[str, TaskRecord] = {}
         self.workers: dict[tuple[str, str, int], SeenWorker] = {}
         self.arrivals = Arrivals()
+        #: Update it after this index.
+        self.sent_calls = _SentCalls(self)
         #: When any worker last dropped events.
         self.gap = 0.0
         #: The history is complete from this time on; tasks that ended earlier may be missing.  0: there is no event.
         self.since = 0.0
-        self._number, self._next = number, start
-
-    async def update(self, topic: AsyncDistributedTopic, timeout: float | None) -> float:
-        """Read the new events.  If there are many, continue in the background after `timeout` seconds.
-
-        Returns the fraction of the events that is read: 1 if the index is up to date.  Raises the errors of the topic.
-        """
-        state = await fetch_records(topic, LATEST, 1)
-        start = max(state.earliest, state.end - EVENTS_MAX)
-        # Rebuild the index after a gap in the events, or tasks whose last event was missed would seem to be running.
-        if state.topic != self._number or self._next < start:
-            if self._reading is not None:
-                self._reading.cancel()
-            self._reading = None
-            self._reset(state.topic, start)
-        while self._next < state.end and self._number == state.topic:
-            if self._reading is None or self._reading.done():
-                self._reading = asyncio.create_task(self._fetch_events(topic))
-                self._reading.add_done_callback(lambda task: task.cancelled() or task.exception())
-            reading = self._reading
-            await asyncio.wait([reading], timeout=timeout if state.end - self._next > _BATCH else None)
-            if not reading.done():
-                return min(0.99, (self._next - start) / (state.end - start))
-            if not reading.cancelled():
-                reading.result()
-        return 1.0
 
     async def events_of(self, topic: AsyncDistributedTopic, task_id: str) -> Sequence[FullEvent]:
         """Return the events of a task that the topic still has, in the order of their times."""
@@ -235,20 +212,9 @@ class History:
         # Remove duplicates: a batch that was retried after a lost response is on the topic twice.
         return sorted({(each.type, each.record_id): each for each in events}.values(), key=lambda each: each.timestamp)
 
-    async def _fetch_events(self, topic: AsyncDistributedTopic) -> None:
-        while True:
-            fetched = await fetch_records(topic, self._next, _BATCH)
-            if fetched.topic != self._number:
-                self._reset(fetched.topic, fetched.earliest)
-                return
-            zero = time() - fetched.time_ms / 1000
-            for record in fetched.records:
-                if (event := _parse_event(record.payload, _decode)) is not None:
-                    self.add(event, record.offset, zero + record.time_ms / 1000)
-            self._next = fetched.next
-            self._drop_oldest()
-            if fetched.next >= fetched.end:
-                return
+    def _add_record(self, payload: bytes, offset: int, published: float) -> None:
+        if (event := _parse_event(payload, _decode)) is not None:
+            self.add(event, offset, published)
 
     def add(self, event: Event, offset: int, published: float) -> None:
         kind, when = event.type, _time_of(event, published)
@@ -260,8 +226,6 @@ class History:
                     worker.gap = when
         elif kind in ("worker-online", "worker-offline"):
             self._update_worker(event, published).status = kind
-        elif kind == SENT:
-            self._add_sent(event, when, published)
         elif not 0 < len(event.uuid) <= _TEXT_MAX:
             return
         elif kind == DUPLICATE:
@@ -276,13 +240,6 @@ class History:
                 called = event.coord.sent if 0 < event.coord.sent < when else when
                 is_comparable = not (event.coord.locks or "..." in record.arguments or len(record.arguments) == _TEXT_MAX)
                 self.arrivals.count(record.name, called, record.arguments if is_comparable else "").last_received = called
-
-    def _add_sent(self, event: Event, when: float, published: float) -> None:
-        """The event of a publisher usually comes after that of the worker."""
-        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.priority, event.error
-        sent = Sent(when, published, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
-        unreceived = [id[:_TEXT_MAX] for id in event.uuids if not (id in self.tasks and self.tasks[id].deliveries)]
-        self.arrivals.add(sent, unreceived if when > self.since else ())  # a worker's events from before that may be missing
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
@@ -372,6 +329,26 @@ class History:
             self.since = max([self.since, *(each.last for each in record.deliveries)])
         for task_id in list(islice(self.tasks, len(self.tasks) - TASKS_MAX)):
             del self.tasks[task_id]
+
+
+class _SentCalls(TopicIndex):
+    """Reads the topic on which publishers record their calls, into the `arrivals` of a history."""
+
+    def __init__(self, history: History) -> None:
+        super().__init__(_SENT_EVENTS_MAX)
+        self._history, self._arrivals = history, history.arrivals
+
+    def _add_record(self, payload: bytes, offset: int, published: float) -> None:
+        if (event := _parse_event(payload, _decode_sent)) is None:
+            return
+        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.priority, event.error
+        sent = Sent(_time_of(event, published), published, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
+        ids = event.uuids if sent.at > self._history.since else ()  # a worker's events from before that may be missing
+        tasks = self._history.tasks
+        self._arrivals.add(sent, (id[:_TEXT_MAX] for id in ids if not (id in tasks and tasks[id].deliveries)))
+
+    def _drop_oldest(self) -> None:
+        self._arrivals.drop_oldest()
 
 
 _YEAR_S = 366 * 86_400.0

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from operator import attrgetter
 
+from coord_celery.events.details import SENT_TOPIC
 from coord_celery.monitoring.apps import App, Queue, apps_of
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.limits import LimitState, read_limits
@@ -166,7 +167,7 @@ class Monitor:
         topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path} & projects.all_topics
         for topic in sorted(topics):
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
-                await self._read_topic(client, topic, found, timeout)
+                await self._read_topic(client, topic, found, projects, timeout)
         found.add_tasks()
         found.add_workflows(await read_holders(client, path, found.locks_of_workflows))
         found.limits = await read_limits(client, snapshot, [(gate, number) for gate, number, _ in found.waiting_by_gate()])
@@ -174,7 +175,9 @@ class Monitor:
             await asyncio.to_thread(found.add_entries)  # as in `read_schedules`
         return found
 
-    async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:
+    async def _read_topic(
+        self, client: AsyncClient, path: str, found: Namespace, projects: Projects, timeout: float | None
+    ) -> None:
         topic, place = client.topic(path), (client.namespace + found.path, client.namespace + path)
         if (status := await topic.info()) is None:
             self._histories.pop(place, None)
@@ -186,7 +189,10 @@ class Monitor:
         for group in status.groups:
             oldest = await topic.read(status.end - group.lag, 1) if group.lag else ()
             found.handlers.append(Handlers(path, group, oldest[0].published_at.timestamp() if oldest else None))
-        if (part := await history.update(topic, timeout)) < 1:
+        part = await history.update(topic, timeout)
+        if part == 1 and path + SENT_TOPIC in projects.all_topics:
+            part = await history.sent_calls.update(client.topic(path + SENT_TOPIC), timeout)
+        if part < 1:
             found.loading[path] = part
         else:
             found.histories[path] = history
