@@ -83,7 +83,7 @@ def make_app(directory, url):
 
     @app.task(name="crash", shared=False, acks_late=True, reject_on_worker_lost=True)
     def crash():
-        time.sleep(0.2)
+        time.sleep(0.2)  # the work before the crash
         os.kill(os.getpid(), signal.SIGKILL)
 
     @singleton_task(app, name="index", shared=False, debounce=2)

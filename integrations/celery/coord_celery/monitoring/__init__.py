@@ -16,7 +16,7 @@
     namespace.py    all of that for one namespace
     statistics.py   numbers of tasks, their durations and waiting times
     problem.py      the record for a reason why tasks do not run
-    checks/         the checks of tasks: their calls, failures, keys, waits and workers, and the causes of backlogs
+    checks/         the checks of tasks: their calls, failures, keys, repeats, waits and workers, and the causes of backlogs
     problems.py     finds all such reasons
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 

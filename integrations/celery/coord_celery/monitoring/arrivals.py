@@ -7,7 +7,7 @@ import msgspec
 
 #: Maximum numbers of kinds, and of calls that no worker has received.  The oldest are dropped.
 KINDS_MAX, UNRECEIVED_MAX = 10_000, 100_000
-RECENT, TWIN_S = 20, 1.0
+RECENT, PAIR_S = 20, 1.0
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
@@ -41,14 +41,14 @@ class Cadence(msgspec.Struct, gc=False):
     last_received: float = 0
     #: The arguments and the time of each of the last calls.
     recent: list[tuple[str, float]] = []
-    #: The `twins` of the first `RECENT` calls.
-    first_twins: int = 0
+    #: The `pairs` of the first `RECENT` calls.
+    first_pairs: int = 0
 
     @property
-    def twins(self) -> int:
-        """The number of different arguments with which two of the last calls came within `TWIN_S`."""
-        pairs = pairwise(sorted(self.recent))
-        return len({text for (text, at), (other, later) in pairs if text and text == other and later - at < TWIN_S})
+    def pairs(self) -> int:
+        """The number of different arguments with which two of the last calls came within `PAIR_S`."""
+        neighbors = pairwise(sorted(self.recent))
+        return len({text for (text, at), (other, later) in neighbors if text and text == other and later - at < PAIR_S})
 
 
 class Arrivals:
@@ -70,7 +70,7 @@ class Arrivals:
         cadence.recent.append((arguments, when))
         del cadence.recent[:-RECENT]
         if cadence.number == RECENT:
-            cadence.first_twins = cadence.twins
+            cadence.first_pairs = cadence.pairs
         if when > cadence.last:
             cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
         return cadence

@@ -62,6 +62,11 @@ class Namespace:
         found = self.snapshot
         return not (self.tasks or self.schedules or self.histories or self.loading or self.apps or found.lots)
 
+    def describe_caller(self, name: str) -> str:
+        """Return " by …" for what has last called a kind of task; "" if that is not known."""
+        known = (history.arrivals.last_sent.get(name) for history in self.histories.values())
+        return next((f" by {sent.origin}" for sent in known if sent is not None), "")
+
     def record_of(self, task_id: str) -> TaskRecord | None:
         return next((history.tasks[task_id] for history in self.histories.values() if task_id in history.tasks), None)
 

@@ -5,26 +5,31 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 from coord_celery.monitoring import apps
-from coord_celery.monitoring.checks import backlogs, calls, failures, keys, waits, workers
+from coord_celery.monitoring.checks import backlogs, calls, failures, keys, repeats, waits, workers
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.periodic import check_schedule
-from coord_celery.monitoring.problem import (
-    LATE_S,
-    LEVELS,
-    START_A_WORKER,
-    Kind,
-    Problem,
-    ago,
-    first_names,
-    plural,
-)
+from coord_celery.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names, plural
 from coord_celery.monitoring.task_info import PENDING
 from coord_core.text import command_line
 
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
-_HIDE_CALLS = (Kind.BROKER, Kind.NO_WORKER, Kind.QUEUE_WITHOUT_WORKER, Kind.UNSENT_CALLS, Kind.QUEUE_STALLED, Kind.BACKLOG)
+_KINDS_THAT_STOP_CALLS = (
+    Kind.BROKER,
+    Kind.NO_WORKER,
+    Kind.QUEUE_WITHOUT_WORKER,
+    Kind.UNSENT_CALLS,
+    Kind.QUEUE_STALLED,
+    Kind.BACKLOG,
+)
+_CHECKS = (
+    *(calls.check_unsent_calls, calls.check_lost_calls, repeats.check_repeats, repeats.check_pairs),
+    *(failures.check_failures, failures.check_retries, failures.check_other_outcomes),
+    *(keys.check_blocked_keys, keys.check_duplicates, keys.check_debounces),
+    *(workers.check_delayed_tasks, workers.check_freezes, workers.check_restarts, workers.check_lost_tasks),
+    *(waits.check_waiting, waits.check_requeued_tasks, waits.check_refused_tasks),
+)
 
 
 def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
@@ -33,9 +38,9 @@ def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
     found = list[Problem]()
     for namespace in namespaces:
         own = [problem for problems in _check(namespace) for problem in problems]
-        found += backlogs.explained(namespace, own)
+        found += backlogs.with_causes(namespace, own)
         # Calls also seem to stop if they cannot be sent, or are not received.
-        found += () if any(each.kind in _HIDE_CALLS for each in own) else calls.check_silence(namespace)
+        found += () if any(each.kind in _KINDS_THAT_STOP_CALLS for each in own) else calls.check_silence(namespace)
     found.sort(key=lambda each: (LEVELS.index(each.level), each.kind is not Kind.UNKNOWN, order.index(each.kind)))
     kept = []
     for problem in found:
@@ -55,19 +60,9 @@ def _check(found: Namespace) -> Iterator[Iterable[Problem]]:
         yield () if without_worker else apps.check_presence(app, found.path)
     for schedule in found.schedules:
         yield check_schedule(schedule, found.entries[schedule.path], found.snapshot)
-    yield from (
-        calls.check_unsent_calls(found),
-        calls.check_lost_calls(found),
-        calls.check_repeats(found),
-        calls.check_twins(found),
-    )
-    yield from (failures.check_failures(found), failures.check_retries(found), failures.check_other_outcomes(found))
-    yield from (keys.check_blocked_keys(found), keys.check_duplicates(found), keys.check_debounces(found))
     yield (long := list(workers.check_long_tasks(found)))
     yield workers.check_held_tasks(found, {each.subject for each in long if each.kind is Kind.BLOCKED_WORKER})
-    yield from (workers.check_delayed_tasks(found), workers.check_restarts(found), workers.check_lost_tasks(found))
-    yield from (waits.check_waiting(found), waits.check_requeued_tasks(found), waits.check_refused_tasks(found))
-    yield from (workers.check_freezes(found), _check_handlers(found), _check_coverage(found))
+    yield from (check(found) for check in (*_CHECKS, _check_handlers, _check_coverage))
 
 
 def _check_missing_workers(found: Namespace) -> Iterator[Problem]:

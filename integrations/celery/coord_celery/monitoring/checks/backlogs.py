@@ -21,14 +21,14 @@ from coord_core.text import show_duration
 
 #: A kind is reported if its last runs have taken this many times longer than usual, and at least a second.  Or if it has been
 #: called this many times more often than before, and at least `CALLS_MIN` times.
-CHANGE, CALLS_MIN = 4, 20
+CHANGE_FACTOR, CALLS_MIN = 4, 20
 #: A queue is reported if it has less than this part of its slots left.
-SLOTS_LEFT = 0.75
+SLOTS_SHARE_MIN = 0.75
 #: Workers with a backlog lose time between tasks if their slots are used for less than this part of the time.
-USED = 0.4
+USED_SHARE_MIN = 0.4
 
 
-def explained(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem]:
+def with_causes(found: Namespace, problems: Sequence[Problem]) -> Iterator[Problem]:
     """Yield the problems, and the causes of those that are waits."""
     levels = {each.level for each in problems if each.kind in (Kind.BACKLOG, Kind.WAITING, Kind.HELD)}
     if not levels:
@@ -91,15 +91,15 @@ def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[
         seconds[name] += spent
     slots, used = sum(worker.concurrency for worker in queue.workers), sum(seconds.values())
     available = LATE_S * slots
-    if not own or not slots or (used < USED * available and any(worker.activity == BUSY for worker in queue.workers)):
+    if not own or not slots or (used < USED_SHARE_MIN * available and any(worker.activity == BUSY for worker in queue.workers)):
         return backlog
-    if used >= USED * available:
+    if used >= USED_SHARE_MIN * available:
         name = max(seconds, key=seconds.__getitem__)
         statement = f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time"
         to_do = "Solve its problem first: more workers may not help" if name in in_trouble else backlog.to_do
         return replace(backlog, statement=statement, to_do=to_do)
     statement = f"{backlog.statement}. The workers run tasks for only {used / available:.0%} of the time"
-    if sum(len(load.processes) for load in own) > max(2 * slots, sum(load.runs for load in own) / CHANGE):
+    if sum(len(load.processes) for load in own) > max(2 * slots, sum(load.runs for load in own) / CHANGE_FACTOR):
         statement += ", because they keep replacing their processes"
         to_do = "Raise `worker_max_tasks_per_child` or `worker_max_memory_per_child`, or let processes start faster"
     else:
@@ -138,7 +138,7 @@ def _check_priorities(found: Namespace, queues: Sequence[Queue], level: Level) -
 def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
     overloaded = {each.info.id: each.info.name for each in found.snapshot.workers if each.info and each.info.is_overloaded}
     for name, runs in found.snapshot.runs_by_kind.items():
-        if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, CHANGE * runs.usual):
+        if runs.success and runs.success.at > time.time() - LONG_S and runs.lately >= max(1, CHANGE_FACTOR * runs.usual):
             statement = f"{name} has become slow, and tasks wait: its last run took {show_duration(runs.success.took)}"
             usual = f"It usually takes {show_duration(max(0.1, runs.usual))}{' or less' if runs.usual < 0.1 else ''}"
             to_do = f"{usual}. Check what it calls, and what has changed, before you add workers or raise a limit"
@@ -149,7 +149,7 @@ def _check_slowdowns(found: Namespace, level: Level) -> Iterator[Problem]:
 
 def _check_slots(found: Namespace, queues: Sequence[Queue], level: Level) -> Iterator[Problem]:
     for queue in queues:
-        if (report := queue.report) is not None and report.slots < SLOTS_LEFT * report.usual_slots:
+        if (report := queue.report) is not None and report.slots < SLOTS_SHARE_MIN * report.usual_slots:
             slots = f"{plural(report.slots, 'slot', 'slots')} instead of {report.usual_slots:,}"
             waiting = plural(report.messages, "message waits", "messages wait")
             statement = f"The workers of the queue {queue.name} have {slots}, and {waiting}"
@@ -169,9 +169,8 @@ def _check_calls(found: Namespace, start: float, level: Level) -> Iterator[Probl
         since.update(sent.name for sent in history.arrivals.unreceived.values() if sent.at > start)
     for name, number in since.most_common(1) if start - earliest >= MEASURE_S else ():
         usual = before[name] * (now - start) / (start - earliest)
-        if number >= max(CALLS_MIN, CHANGE * usual):
-            sent = next(filter(None, (history.arrivals.last_sent.get(name) for history in found.histories.values())), None)
-            statement = f"{name} is called far more often than before{f', by {sent.origin}' if sent else ''}, and tasks wait"
+        if number >= max(CALLS_MIN, CHANGE_FACTOR * usual):
+            statement = f"{name} is called far more often than before{found.describe_caller(name)}, and tasks wait"
             to_do = (
                 f"There were at least {number:,} calls in the last {ago(start)}, instead of about {usual:,.0f}. If that is meant, "
                 "add workers, or give it a queue of its own"

@@ -1,4 +1,4 @@
-"""Calls come, and each of them reaches a worker, once.  These checks compare the events of publishers with those of workers."""
+"""Calls that do not reach a worker: they have stopped, cannot be published, or are lost on their way."""
 
 import time
 from collections import Counter
@@ -7,11 +7,10 @@ from itertools import islice
 from operator import attrgetter
 
 from coord_celery.monitoring.apps import App, Queue
-from coord_celery.monitoring.arrivals import RECENT, Sent
-from coord_celery.monitoring.history import Delivery, TaskRecord
+from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, plural, quoted
-from coord_celery.monitoring.states import RECENT_S, Liveness
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, quoted
+from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.project import Project
 from coord_celery.reports.outcomes import Runs, kind_key
@@ -19,10 +18,8 @@ from coord_celery.reports.queues import MEASURE_S, ServerReport
 from coord_celery.worker.membership import IDLE, MORE_QUEUES
 from coord_core.text import command_line, show_duration
 
-#: A message is meant to come again if its run was cut off.  That is reported when it has been started this many times.
-STARTS_MAX = 3
 #: Maximum number of queues whose unreceived calls are checked, the newest first.
-ROUTES_MAX = 20
+CHECKED_QUEUES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
 #: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
 STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
@@ -52,7 +49,7 @@ def check_lost_calls(found: Namespace) -> Iterator[Problem]:
         unreceived = (sent for id, sent in history.arrivals.unreceived.items() if id not in snapshot.reserved)
         late = Counter(sent for sent in unreceived if now - REPORTED_S < sent.at < now - LATE_S)
         own = (sent for sent in reversed(late) if sent.queue and (sent.is_declared or sent.name in kinds))
-        for batches in islice(grouped(own, attrgetter("queue", "project")).values(), ROUTES_MAX):
+        for batches in islice(grouped(own, attrgetter("queue", "project")).values(), CHECKED_QUEUES_MAX):
             yield from _check_route(found, topic, batches, late)
 
 
@@ -130,69 +127,6 @@ def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str
     return "the queue was purged, or something else has taken them", f"Repeat the calls, unless they have run elsewhere: {others}"
 
 
-def check_repeats(found: Namespace) -> Iterator[Problem]:
-    """Report messages whose task has run more than once.  A retry is another message."""
-    liveness = Liveness(found.snapshot)
-    several = (record for record in found.records_since(time.time() - REPORTED_S) if len(record.deliveries) > 1)
-    repeated = ((record, runs) for record in several if len(runs := _runs_of_one_message(record)) > 1)
-    for name, tasks in grouped(repeated, lambda each: each[0].name).items():
-        if twice := [(record, runs) for record, runs in tasks if _was_kept(runs[0], runs[1], liveness)]:
-            record, runs = twice[-1]
-            reason = "for its ETA" if runs[0].due > runs[1].first else "while it ran" if runs[0].acks_late else "before it started"
-            statement = (
-                f"{plural(len(twice), 'call', 'calls')} of {name} ran more than once: the broker delivered the message again after "
-                f"{show_duration(max(1, round(runs[1].first - runs[0].first)))}, although a worker kept it {reason}"
-            )
-            to_do = (
-                "Make the broker's `visibility_timeout` longer than every countdown and run, in all workers; with RabbitMQ, its "
-                "`consumer_timeout`. A lost connection has the same effect. A `@singleton_task` drops such copies"
-            )
-            yield Problem("warning", Kind.REPEATED, statement, to_do, found.path, "task", record.id)
-        record, runs = max(tasks, key=lambda each: len(each[1]))
-        if len(runs) >= STARTS_MAX and not twice:
-            ends = {run.end for run in runs[:-1]}
-            cause = "its worker dies" if ends == {""} else "its process is killed, or it rejects its message"
-            statement = f"One call of {name} has been started again and again: each time {cause}, and it goes back to the queue"
-            to_do = (
-                f"The last start was {ago(runs[-1].started)} ago. Check its arguments and its use of memory. To end the loop: "
-                f"`{command_line('celery -A APP control revoke', record.id)}`"
-            )
-            yield Problem("warning", Kind.REPEATED, statement, to_do, found.path, "task", record.id)
-
-
-def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
-    """Return the deliveries that have called the task's body, for the message that has the most.
-
-    Until a task with a lock has ended, it is not known whether it runs or is dropped as a copy.
-    """
-    messages = grouped(record.deliveries, attrgetter("retries", "sent"))
-    ran = (
-        [each for each in deliveries if each.started and not each.details.not_run and (each.end or not each.locks)]
-        for (_, sent), deliveries in messages.items()
-        if sent or any(each.redelivered for each in deliveries)
-    )
-    most: list[Delivery] = max(ran, key=len, default=[])
-    return sorted(most, key=attrgetter("first"))
-
-
-def _was_kept(first: Delivery, second: Delivery, liveness: Liveness) -> bool:
-    """Whether a worker still had the message when the broker delivered it again."""
-    return first.last > second.first if first.end else liveness.is_alive(first.worker) and first.last > first.worker.gap
-
-
-def check_twins(found: Namespace) -> Iterator[Problem]:
-    """Report kinds whose calls have begun to come in pairs."""
-    for arrivals in (history.arrivals for history in found.histories.values()):
-        for name, cadence in arrivals.cadences.items():
-            is_new = cadence.number >= 2 * RECENT and not cadence.first_twins and cadence.last > time.time() - LONG_S
-            if is_new and (twins := cadence.twins) >= RECENT / 3:
-                origin = f" by {sent.origin}" if (sent := arrivals.last_sent.get(name)) else ""
-                statement = f"{name} is now called twice with the same arguments{origin}, and runs twice"
-                advice = "Find the second call, or make it a `@singleton_task`"
-                to_do = f"{twins} of its last {RECENT} calls repeat another one within a second. {advice}"
-                yield Problem("notice", Kind.REPEATED, statement, to_do, found.path, "kind", name)
-
-
 def check_silence(found: Namespace) -> Iterator[Problem]:
     """Report kinds that were called steadily, and are not called any more."""
     now = time.time()
@@ -202,7 +136,7 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
             pause = now - max(cadence.last, sent.at if sent else 0)
             is_steady = cadence.number >= (STEADY_CALLS if span < RARE_S else STEADY_CALLS / 3) and span >= STEADY_S
             if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
-                origin = f" by {sent.origin}" if sent else ""
+                origin = found.describe_caller(name)
                 usual = show_duration(max(0.1, span / (cadence.number - 1)))
                 statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
                 to_do = (

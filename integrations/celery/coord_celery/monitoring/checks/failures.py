@@ -8,18 +8,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import (
-    LATE_S,
-    LONG_S,
-    Kind,
-    Level,
-    Problem,
-    ago,
-    explain_error,
-    first_names,
-    plural,
-    quoted,
-)
+from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, first_names, plural, quoted
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State

@@ -7,16 +7,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import (
-    LATE_S,
-    LONG_S,
-    Kind,
-    Level,
-    Problem,
-    Repair,
-    ago,
-    plural,
-)
+from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, plural
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.publishing.sent_again import PAUSE_S
@@ -26,7 +17,7 @@ from coord_core.text import command_line
 #: The duplicates of this many last tasks of a kind are reported if they are `MORE_DUPLICATES` times as many as those of its first.
 COMPARED, MORE_DUPLICATES = 10, 10
 #: A debounced task is reported if it has been put off for this many times its `debounce`.
-POSTPONED = 5
+DEBOUNCES_MAX = 5
 
 
 def check_blocked_keys(found: Namespace) -> Iterator[Problem]:
@@ -88,7 +79,7 @@ def check_debounces(found: Namespace) -> Iterator[Problem]:
     for task_id, reserved in found.snapshot.reserved.items():
         since, record = reserved.queued.since, found.record_of(task_id) if reserved.queued.due > now else None
         pause = record.deliveries[-1].endless_debounce if record and record.deliveries else 0
-        if pause > 0 and since < now - max(LATE_S, POSTPONED * pause):
+        if pause > 0 and since < now - max(LATE_S, DEBOUNCES_MAX * pause):
             call = gate_text(reserved.path, found.path)
             statement = f"{call} has not run for {ago(since)}: each call puts it off by its `debounce`, and calls do not stop"
             level: Level = "warning" if since < now - LONG_S else "notice"

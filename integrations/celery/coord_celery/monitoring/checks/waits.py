@@ -7,16 +7,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import (
-    LONG_S,
-    Kind,
-    Level,
-    Problem,
-    Repair,
-    ago,
-    plural,
-    quoted,
-)
+from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State

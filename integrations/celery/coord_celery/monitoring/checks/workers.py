@@ -7,16 +7,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import (
-    LATE_S,
-    LONG_S,
-    REPORTED_S,
-    Kind,
-    Level,
-    Problem,
-    ago,
-    plural,
-)
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, plural
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
