@@ -257,7 +257,7 @@ def test_tasks_that_wait_for_their_eta_are_a_notice_while_none_runs(stage, conso
 @pytest.mark.parametrize(("filled_ago", "is_reported"), [(200, False), (50, True)])
 def test_message_is_not_taken_for_lost_while_it_may_be_in_a_backlog(stage, console, filled_ago, is_reported):
     stage.reserve("queued", ago=100)
-    stage.report(filled("celery", filled_ago))
+    stage.report(filled("celery", filled_ago, empty_at=time.time() - filled_ago - 5))
     assert ("sends nothing" in console.get("/").text) == is_reported
 
 
@@ -676,3 +676,9 @@ def test_malformed_events_of_publishers_break_no_page(stage, console):
     assert "were sent to the queue" in console.get("/").text
     stage.report(filled("celery", 100))
     assert "40 messages wait" in console.get("/").text
+
+
+def test_key_is_not_offered_to_be_freed_if_its_queue_has_filled_while_it_was_not_measured(stage, console):
+    stage.reserve("queued", ago=100)
+    stage.report(filled("celery", 50, empty_at=time.time() - 200))
+    assert "sends nothing" not in console.get("/").text

@@ -24,7 +24,7 @@ def check_blocked_keys(found: Namespace) -> Iterator[Problem]:
     late, stuck = time.time() - LATE_S, list[TaskInfo]()
     # A message is not taken for lost if a queue has not been empty since it was sent.
     reports = (queue.report for app in found.apps for queue in app.queues)
-    filled_at = min((each.filled_at for each in reports if each is not None and each.messages), default=math.inf)
+    empty_at = min((each.empty_at for each in reports if each is not None and each.messages), default=math.inf)
     for task in found.tasks:
         is_at_broker = task.has_key and task.state is not State.WAITING and not task.is_in_worker
         reserved = found.snapshot.reserved.get(task.id)
@@ -34,7 +34,7 @@ def check_blocked_keys(found: Namespace) -> Iterator[Problem]:
                 to_do = "Give its caller the `broker_url` of the workers, and call it again. Or start a worker for that broker"
                 yield Problem("warning", Kind.BROKER, statement, to_do, found.path, "task", task.id)
             continue
-        if is_at_broker and filled_at < task.since + 2 * MEASURE_S:
+        if is_at_broker and empty_at < task.since + MEASURE_S:
             continue
         if is_at_broker and (max(task.due, task.since) < late or (task.duplicates and task.due < time.time())):
             stuck.append(task)
