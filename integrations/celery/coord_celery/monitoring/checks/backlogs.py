@@ -170,7 +170,8 @@ def _check_calls(found: Namespace, start: float, level: Level) -> Iterator[Probl
     for name, number in since.most_common(1) if start - earliest >= MEASURE_S else ():
         usual = before[name] * (now - start) / (start - earliest)
         if number >= max(CALLS_MIN, CHANGE_FACTOR * usual):
-            statement = f"{name} is called far more often than before{found.describe_caller(name)}, and tasks wait"
+            caller = found.describe_caller(name)
+            statement = f"{name} is called far more often than before{',' if caller else ''}{caller}, and tasks wait"
             to_do = (
                 f"There were at least {number:,} calls in the last {ago(start)}, instead of about {usual:,.0f}. If that is meant, "
                 "add workers, or give it a queue of its own"
