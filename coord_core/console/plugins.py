@@ -75,6 +75,10 @@ class WorkProblem:
     #: The URL of the page with the details.
     link: str
     repair: Button | None = None
+    #: What has changed lately and may be the cause, as sentences of the same form.
+    changes: Sequence[str] = ()
+    #: Whether healthy work has it for a moment, too.  Then it is listed, but is not the headline.
+    is_brief: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +180,7 @@ class Plugins:
     async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
         """Return the problems of all plugins, the most severe first."""
         found = await asyncio.gather(*(plugin.problems(visit) for plugin in self.all))
-        return sorted((each for own in found for each in own), key=lambda each: LEVELS.index(each.level))
+        return sorted((each for own in found for each in own), key=lambda each: (LEVELS.index(each.level), each.is_brief))
 
     async def work(self, visit: "Visit") -> Sequence[Section]:
         return [each for own in await asyncio.gather(*(plugin.work(visit) for plugin in self.all)) for each in own]

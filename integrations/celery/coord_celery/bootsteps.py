@@ -27,6 +27,7 @@ from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
 from coord_celery.reports.activity import Activity
+from coord_celery.reports.configuration import ConfigurationReport
 from coord_celery.reports.outcomes import Batch
 from coord_celery.reports.reporter import Reporter
 from coord_celery.running.unstarted import on_revoke_received
@@ -86,7 +87,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
         ArrivalOrder.of_worker = None if worker.optimization == "fast" else ArrivalOrder(directory)
         session = self._session = self._new_session(worker, settings)
         self.membership = Membership(worker.app.main, self.info)
-        self._reporter = Reporter(session, self.membership, self.activity, batch)
+        self._reporter = Reporter(session, self.membership, self.activity, batch, ConfigurationReport(worker, self.info))
         session.on_open = self.membership.join_later
         if self._shared_state is not None:
             self._child_monitor = ChildMonitor(self._shared_state, session)

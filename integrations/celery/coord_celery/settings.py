@@ -57,6 +57,7 @@ SETTINGS = (
     "coord_events_buffer",
     "coord_events_durability",
     "coord_events_in_worker",
+    "coord_events_logs",
     "coord_events_topic",
     "coord_hash_keys",
     "coord_key_prefix",

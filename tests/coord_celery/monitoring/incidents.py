@@ -1,5 +1,6 @@
 """An app for real workers and a real beat, whose broker a test can stop.  The environment has its directory and its cluster."""
 
+import logging
 import os
 import signal
 import time
@@ -8,7 +9,7 @@ from pathlib import Path
 from celery import Celery
 from celery.exceptions import Ignore, Reject
 from coord_celery import Limit, init_app, limited_task, singleton_task, singleton_workflow
-from coord_celery.reports import activity, queues, reporter
+from coord_celery.reports import activity, configuration, queues, reporter
 
 #: The ways in which a task can end without a success, and the outcomes that these count as.
 ENDS = {
@@ -60,6 +61,15 @@ def make_app(directory, url):
         work("ping")
         time.sleep(seconds)
 
+    @app.task(name="careful", shared=False)
+    def careful(user):
+        try:
+            work("careful")
+        except OSError:
+            logging.getLogger("shop").exception("no mail for %s", user)
+            return False
+        return True
+
     def end(self, how):
         errors = {"ignore": Ignore(), "reject": Reject(), "fail": ValueError(), "autoretry": OSError()}
         if self.request.retries:
@@ -100,5 +110,5 @@ def make_app(directory, url):
 
 if "INCIDENTS_URL" in os.environ:
     activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, reporter.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
-    queues.REFRESH_S, queues.SLOW_S = 2.0, 60.0
+    queues.REFRESH_S, queues.SLOW_S, configuration.READ_S = 2.0, 60.0, 0.5
     app = make_app(os.environ["INCIDENTS_DIRECTORY"], os.environ["INCIDENTS_URL"])

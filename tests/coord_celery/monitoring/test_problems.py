@@ -133,7 +133,8 @@ def filled(name, ago, *, moved_ago=None, **more):
         ("working", lambda: filled("mail", 60), ("error", "The queue mail has no worker: 40 messages wait")),
         ("idle", lambda: filled("celery", 60), ("error", "40 messages wait in the queue celery, and its workers take none")),
         ("busy", lambda: filled("celery", 60), ("warning", "40 messages wait in the queue celery, and its workers are busy")),
-        ("working", lambda: QueueReport("mail", left_at=time.time()), ("notice", "The queue mail has no worker")),
+        ("working", lambda: QueueReport("mail", left_at=time.time() - 60), ("notice", "The queue mail has no worker")),
+        ("working", lambda: QueueReport("mail", left_at=time.time() + 60), FINE),
         ("disconnected", lambda: filled("celery", 60), ("error", "No worker of shop is connected to the broker")),
         ("working", lambda: filled("celery", 7_200, moved_ago=1), ("warning", "40 messages wait in the queue celery, which was")),
         ("working", lambda: filled("mail", 60, consumers=1), ("notice", "40 messages wait in the queue mail, which was")),
@@ -515,19 +516,6 @@ def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, ea
     assert console.headline()[1].startswith(statement)
 
 
-@pytest.mark.parametrize(
-    ("earlier", "args", "is_reported"), [(1, "({},)", True), (2, "({},)", False), (1, "({}, [...])", False), (1, "hidden", False)]
-)
-def test_calls_that_have_begun_to_come_in_pairs_are_a_notice(stage, console, earlier, args, is_reported):
-    for number in range(40):
-        copies = (
-            delivery(f"t{number} {copy}", ago=40 - number, args=args.format(number))
-            for copy in range(earlier if number < 25 else 2)
-        )
-        stage.publish(*([*events, events[0] | {"type": "task-succeeded"}] for events in copies))
-    assert console.headline()[1].startswith("shop.sync is now called twice with the same arguments" if is_reported else FINE[1])
-
-
 def test_absurd_count_of_duplicates_breaks_nothing(stage, console):
     stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=30 - number) for number in range(30)))
     stage.publish([{"type": "coord-duplicate", "uuid": "t0", "hostname": "web", "count": 10**400}])
@@ -652,7 +640,8 @@ def test_slow_broker_is_the_cause_of_a_backlog(stage, console, slow_ago, is_repo
     assert console.headline()[1].startswith("The broker of shop is slow" if is_reported else "40 messages wait")
 
 
-def test_limit_that_is_lower_than_in_the_code_is_no_lock(stage, console):
+def test_limit_that_is_lower_than_in_the_code_is_no_lock(stage, console, monkeypatch):
+    monkeypatch.setattr("coord_celery.monitoring.checks.waits.BRIEF_S", -60)
     stage.report(limits=(LimitReport("crm", "/crm", True, 10),))
     stage.client.semaphore("/crm", 10).set_limit(1)
     arrive(stage, Need(PERMITS, "/crm", 1, 10), "first", "a", "b")

@@ -87,6 +87,16 @@ def test_reason_of_a_wait_is_shown(app, stage, consoles, wait, problem, detail, 
     assert (page.status, "2 pieces of work are parked" in page.text) == (200, True)
 
 
+@pytest.mark.parametrize("wait", [wait_for_rate, wait_for_cooldown, wait_for_room, wait_for_pause, wait_for_limit_of_0])
+def test_brief_wait_is_listed_but_only_a_pause_is_the_headline(app, stage, consoles, monkeypatch, wait):
+    for name in ("BRIEF_S", "LONG_S"):
+        monkeypatch.setattr(f"coord_celery.monitoring.checks.waits.{name}", 600)
+    wait(stage)
+    console = consoles(app.conf.coord_url)
+    assert (console.headline()[0] != "good") == (wait in (wait_for_pause, wait_for_limit_of_0))
+    assert "2 tasks wait" in console.get("/").text
+
+
 def test_pause_is_shown_at_its_lock(app, stage, consoles):
     wait_for_pause(stage)
     assert "are paused until" in invoke(app, "locks", "why", "/crm")[1]
@@ -132,5 +142,5 @@ def test_why_prints_json_and_fails_on_request(app, stage):
     stage.outcomes("failed", detail="OSError()")
     assert [invoke(app, "why", "--fail-on", level)[0] for level in ("error", "warning", "notice")] == [0, 1, 1]
     found = json.loads(invoke(app, "why", "--json")[1])
-    assert found.keys() == {"level", "kind", "statement", "advice", "about", "subject"}
+    assert found.keys() == {"level", "kind", "statement", "advice", "about", "subject", "changes"}
     assert (found["level"], found["kind"], found["subject"]) == ("warning", "failures", "shop.sync")

@@ -8,6 +8,7 @@ from typing import Any
 
 from celery import Celery
 from celery.app import utils
+from celery.app.defaults import DEFAULTS
 from celery.schedules import crontab
 
 
@@ -25,6 +26,12 @@ def is_default_broker(app: Celery, url: str | None) -> bool:
 def has_task(app: Celery, name: str) -> bool:
     """Return whether the task is registered.  Unlike `app.tasks`, this does not finalize the app."""
     return name in app._tasks
+
+
+def settings_of(app: Celery) -> dict[str, object]:
+    """Return the value of each setting that Celery knows.  The two URLs may come from the environment."""
+    urls = {"broker_url": app.conf.broker_url, "result_backend": app.conf.result_backend}
+    return {name: app.conf.get(name) for name in DEFAULTS} | urls
 
 
 def sends_events(app: Celery, name: str) -> bool:

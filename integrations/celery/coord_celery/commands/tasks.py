@@ -110,9 +110,10 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
     app_option = f"-A {shlex.quote(module) if isinstance(module, str) else 'APP'}"
     for problem in overview.problems:
         to_do = problem.to_do.replace("-A APP", app_option)
-        fields = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
-        fields |= {"about": problem.about, "subject": problem.subject}
-        click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {problem.statement}. {to_do}."))
+        fields: dict[str, object] = {"level": problem.level, "kind": problem.kind, "statement": problem.statement, "advice": to_do}
+        fields |= {"about": problem.about, "subject": problem.subject, "changes": problem.changes}
+        text = ". ".join([problem.statement, to_do, *problem.changes])
+        click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {text}."))
     if not (overview.problems or as_json):
         click.echo(f"no problem found in {overview.checked}")
     ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in overview.problems) else 0)

@@ -6,6 +6,7 @@ from celery import bootsteps
 
 from coord_celery.adapter.steps import EVENTS_STEP, FORKING_STEPS, POOL_STEP, enable_events, insert_before_pool
 from coord_celery.events.consumers import EventConsumers
+from coord_celery.events.logs import LogRecorder
 from coord_celery.events.recorder import Recorder
 from coord_celery.events.settings import EventsSettings
 
@@ -24,6 +25,7 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(worker, **options)
         self._settings = EventsSettings.read(worker.app)
         self._recorder: Recorder | None = None
+        self._logs = LogRecorder(worker.app)
 
     def include(self, worker: Any) -> bool:
         """Insert this step right before the pool: it stops when all tasks have ended and messages can still be acknowledged."""
@@ -37,6 +39,8 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
         app = worker.app
         self._recorder = Recorder(app.coord_link.settings.url, self._settings, worker.hostname, worker.coord.info.id)
         app.coord_recorder = self._recorder
+        if self._settings.logs:
+            self._logs.start()
 
     def stop(self, worker: Any) -> None:
         self._stop(worker, _WARM_STOP_S)
@@ -45,6 +49,7 @@ class EventsStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._stop(worker, _COLD_STOP_S)
 
     def _stop(self, worker: Any, timeout: float) -> None:
+        self._logs.stop()
         worker.app.coord_recorder = None
         if self._recorder is not None:
             self._recorder.stop(timeout)

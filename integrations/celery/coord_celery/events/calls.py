@@ -1,4 +1,5 @@
 """Records a publisher's calls: those that it has sent, and those that it has not sent because another task had their key.
+The same thread records the log messages of a worker's processes (`logs.py`).
 
 A call must not wait for a write.  So a thread publishes them, at most once a second, and the last ones when the program exits.
 A pool process leaves out its last ones, or one that is replaced after each task would attach to its session only for that.
@@ -20,7 +21,7 @@ from weakref import WeakSet
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from coord_celery.events.details import DUPLICATE, SENT, SENT_TOPIC, Details
+from coord_celery.events.details import DUPLICATE, LOGGED, LOGS_TOPIC, SENT, SENT_TOPIC, Details
 from coord_celery.events.records import Event, encode, identify, in_batches
 from coord_celery.link import AppLink, ProcessConnection, Role
 from coord_core import errors
@@ -34,7 +35,9 @@ PAUSE_S = 1.0
 EXIT_S = 1.0
 #: Between two writes: the maximum numbers of tasks whose duplicates are counted, of routes, and of sent calls on each route.
 TASKS_MAX, ROUTES_MAX, SENT_MAX = 1_000, 100, 100
-#: What the topic of sent calls keeps.
+#: The same for the sources of log messages.
+SOURCES_MAX = 20
+#: What the topics of sent calls and of log messages keep.
 SENT_BYTES, SENT_AGE_S = 64 * 2**20, 86_400.0
 
 
@@ -50,6 +53,16 @@ class Route(Struct, frozen=True):
     priority: str = ""
     #: The type of the exception, if the calls could not be sent.  Its text may have the broker's password.
     error: str = ""
+
+
+class LogSource(Struct, frozen=True):
+    """What log messages have in common."""
+
+    #: The task that was running, if any.
+    name: str
+    logger: str
+    function: str
+    is_error: bool
 
 
 class _OriginalTask(NamedTuple):
@@ -72,7 +85,8 @@ class Calls:
     def _reset(self) -> None:
         self._duplicates = Counter[tuple[AppLink, _OriginalTask]]()
         self._sent = dict[tuple[AppLink, Route], Event]()
-        self._has_topic = WeakSet[ProcessConnection]()
+        self._logged = dict[tuple[AppLink, LogSource], Event]()
+        self._has_topic = defaultdict[str, WeakSet[ProcessConnection]](WeakSet)
         # The lock is reentrant, because a signal handler may publish a task.
         self._counting = RLock()
         #: An item in `_work` wakes the thread.  An item in `_stopping` cuts its pause short and makes it exit.
@@ -98,6 +112,14 @@ class Calls:
             if (event := self._sent.get((link, route))) is not None and len(event["uuids"]) < SENT_MAX:
                 event["uuids"].append(task_id)
 
+    def add_logged(self, link: AppLink, source: LogSource, text: str) -> None:
+        with contextlib.suppress(RuntimeError), self._counting:
+            self._wake()
+            if (link, source) not in self._logged and len(self._logged) < SOURCES_MAX:
+                self._logged[link, source] = _event(LOGGED, **asdict(source), text=text, count=0)
+            if (event := self._logged.get((link, source))) is not None:
+                event["count"] += 1
+
     def stop(self) -> None:
         """Record what is left, for at most `EXIT_S`.  Nobody would close an attachment that a pool process is just opening."""
         forks.generation()  # This call resets the object in a child process that was forked without running the at-fork hooks.
@@ -109,7 +131,7 @@ class Calls:
     def _wake(self) -> None:
         if self._thread is None:
             self._thread = start_thread(self._run, "coord-calls")
-        if not (self._duplicates or self._sent):
+        if not (self._duplicates or self._sent or self._logged):
             self._work.put(None)
 
     def _run(self) -> None:
@@ -124,21 +146,24 @@ class Calls:
     def _publish(self, *, is_last: bool) -> None:
         with self._counting:
             duplicates, sent, self._duplicates, self._sent = self._duplicates, self._sent, Counter(), {}
+            logged, self._logged = self._logged, {}
         events = defaultdict[tuple[AppLink, str], list[Event]](list)
         for (link, task), count in duplicates.items():
             details = Details(key=task.key, entry=task.entry).field()
             events[link, ""].append(_event(DUPLICATE, uuid=task.task_id, name=task.name, count=count, **details))
         for (link, _), event in sent.items():
             events[link, SENT_TOPIC].append(event)
+        for (link, _source), event in logged.items():
+            events[link, LOGS_TOPIC].append(event)
         for (link, suffix), own in events.items():
             # Not `link.client()`: that would open a new session if the program has closed its own meanwhile.
             if (connection := link.open_connection) is None or (is_last and link.role is Role.POOL_PROCESS):
                 continue
             try:
                 topic = connection.client().topic(connection.settings.events_topic + suffix)
-                if suffix and connection not in self._has_topic:
+                if suffix and connection not in self._has_topic[suffix]:
                     topic.create(max_bytes=SENT_BYTES, max_age=SENT_AGE_S)
-                    self._has_topic.add(connection)
+                    self._has_topic[suffix].add(connection)
                 for batch in in_batches(map(encode, own)):
                     topic.publish_all(batch)
             except (errors.CoordError, OSError, RuntimeError) as error:  # the last: a program that exits cannot start threads

@@ -1,4 +1,4 @@
-"""What the plugin adds to Celery's events: the field `coord`, and four types of events.
+"""What the plugin adds to Celery's events: the field `coord`, and five types of events.
 
 Celery's events do not show that a task was parked or skipped, nor for which key.  Only the pool process knows that.  It attaches
 `Details` to the outcome that it returns to the main process anyway, so they cost no call of the cluster, and are in the last event
@@ -22,6 +22,8 @@ DUPLICATE = "coord-duplicate"
 #: Event type for calls that a publisher has sent, or has failed to send.  It has their `uuids`, and the fields of `calls.Route`.
 #: These events have a topic of their own below the events topic, because programs that read that expect the events of workers.
 SENT, SENT_TOPIC = "coord-sent", "/sent"
+#: Event type and topic for log messages.  It has the fields of `calls.LogSource`, their `count`, and the `text` of the first.
+LOGGED, LOGS_TOPIC = "coord-logged", "/logs"
 
 
 class LimitInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -53,6 +55,9 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     rate_limit: str = ""
     #: The task's `debounce`, if it has no `max_wait`.
     endless_debounce: float = 0
+    #: The routing key, which as a rule is the name of the queue; and the bytes of the message's body.
+    queue: str = ""
+    size: int = 0
     #: For consoles of release 0.4.  Later ones read the app's report.
     limits: tuple[LimitInfo, ...] = ()
 

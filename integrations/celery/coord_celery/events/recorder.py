@@ -243,6 +243,8 @@ def _details_at_arrival(request: Any) -> Details:
         redelivered=is_redelivered(request),
         rate_limit="" if task.app.conf.worker_disable_rate_limits else str(task.rate_limit or ""),
         endless_debounce=0 if getattr(options, "max_wait", None) else getattr(options, "debounce", None) or 0,
+        queue=str((request.delivery_info or {}).get("routing_key") or ""),
+        size=len(request.body) if isinstance(request.body, str | bytes | memoryview) else 0,
         limits=() if options is None else _limits_of(options),
         key=_lock_of_workflow(kwargs) if task.name == WORKFLOW_TASK else "" if resource is None else resource.key,
         workflow=str(call["id"]) if (call := call_in(headers)) else "",

@@ -9,6 +9,7 @@
     topic_index.py  follows the newest records of a topic
     history.py      an index of the events topic
     arrivals.py     its part about calls: how often they come, and which no worker has received
+    logs.py         an index of the warnings and errors that workers have logged
     states.py       the state of each task, from a snapshot and the history
     workflows.py    the state of a workflow's call, from its steps and its lock
     task_info.py    the records for that state
@@ -17,6 +18,8 @@
     statistics.py   numbers of tasks, their durations and waiting times
     problem.py      the record for a reason why tasks do not run
     checks/         the checks of tasks: their calls, failures, keys, repeats, waits and workers, and the causes of backlogs
+    behavior.py     compares the latest runs of a kind with its earlier ones
+    changes.py      what has changed: configuration, log messages and behavior
     problems.py     finds all such reasons
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 

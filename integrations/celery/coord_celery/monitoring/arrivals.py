@@ -1,13 +1,12 @@
 """`Arrivals`: the part of a `History` that knows how each kind of task is called, and which calls no worker has received."""
 
 from collections.abc import Iterable
-from itertools import islice, pairwise
+from itertools import islice
 
 import msgspec
 
 #: Maximum numbers of kinds, and of calls that no worker has received.  The oldest are dropped.
 KINDS_MAX, UNRECEIVED_MAX = 10_000, 100_000
-RECENT, PAIR_S = 20, 1.0
 
 
 class Sent(msgspec.Struct, frozen=True, gc=False):
@@ -39,16 +38,6 @@ class Cadence(msgspec.Struct, gc=False):
     longest_pause: float = 0
     #: When the last call that a worker has received was made.  `last` also counts duplicates.
     last_received: float = 0
-    #: The arguments and the time of each of the last calls.
-    recent: list[tuple[str, float]] = []
-    #: The `pairs` of the first `RECENT` calls.
-    first_pairs: int = 0
-
-    @property
-    def pairs(self) -> int:
-        """The number of different arguments with which two of the last calls came within `PAIR_S`."""
-        neighbors = pairwise(sorted(self.recent))
-        return len({text for (text, at), (other, later) in neighbors if text and text == other and later - at < PAIR_S})
 
 
 class Arrivals:
@@ -63,14 +52,10 @@ class Arrivals:
         (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
         self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
 
-    def count(self, name: str, when: float, arguments: str = "") -> Cadence:
+    def count(self, name: str, when: float) -> Cadence:
         if (cadence := self.cadences.get(name)) is None:
             cadence = self.cadences[name] = Cadence(when, when)
         cadence.number += 1
-        cadence.recent.append((arguments, when))
-        del cadence.recent[:-RECENT]
-        if cadence.number == RECENT:
-            cadence.first_pairs = cadence.pairs
         if when > cadence.last:
             cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
         return cadence

@@ -20,6 +20,7 @@ import msgspec
 from coord_celery.events.details import DUPLICATE, IGNORED, PARKED, Details
 from coord_celery.events.records import GAP
 from coord_celery.monitoring.arrivals import Arrivals, Sent
+from coord_celery.monitoring.logs import Logs
 from coord_celery.monitoring.task_info import TaskInfo
 from coord_celery.monitoring.topic_index import TopicIndex
 from coord_celery.paths import WORKFLOW_TASK
@@ -31,7 +32,7 @@ EVENTS_MAX, TASKS_MAX = 300_000, 100_000
 #: Limits for each task: its deliveries and events (the first and the latest are kept), and the ids of its latest duplicates.
 _DELIVERIES_MAX, TIMELINE_MAX, _DUPLICATES_MAX = 20, 100, 20
 _WORKERS_MAX, _SENT_EVENTS_MAX = 10_000, 50_000
-_TEXT_MAX = 300
+_TEXT_MAX, _RESULT_MAX = 300, 120
 
 RECEIVED, STARTED = "task-received", "task-started"
 #: The types of events that end a delivery.
@@ -64,6 +65,7 @@ class Event(msgspec.Struct, gc=False):
     requeue: bool | None = None
     expired: bool | None = None
     count: int = 0
+    result: Any = None
     coord: Details = _NO_DETAILS
 
     def __post_init__(self) -> None:
@@ -75,7 +77,6 @@ class Event(msgspec.Struct, gc=False):
 class FullEvent(Event, gc=False):
     """An event with the additional fields that only the page of a task shows."""
 
-    result: Any = None
     parent_id: str | None = None
     root_id: str | None = None
 
@@ -135,6 +136,10 @@ class Delivery(msgspec.Struct, gc=False):
     rate_limit: str = ""
     endless_debounce: float = 0
     process: int = 0
+    queue: str = ""
+    size: int = 0
+    #: The start of what a successful run has returned.
+    result: str | None = None
     #: The details of the event that has ended the delivery.
     details: Details = _NO_DETAILS
 
@@ -160,6 +165,11 @@ class TaskRecord(msgspec.Struct, gc=False):
     duplicate_ids: tuple[str, ...] = ()
     #: The cached state of the task, once it has ended (`states.py`).  The next event resets it.
     ended: TaskInfo | None = None
+
+    @property
+    def has_all_arguments(self) -> bool:
+        """Whether `arguments` is neither shortened nor a text that the caller has chosen."""
+        return self.arguments[:1] in "([{" and "..." not in self.arguments and len(self.arguments) < _TEXT_MAX
 
 
 _decode = msgspec.json.Decoder(Event).decode
@@ -193,6 +203,7 @@ class History(TopicIndex):
         self.arrivals = Arrivals()
         #: Update it after this index.
         self.sent_calls = _SentCalls(self)
+        self.logs = Logs()
         #: When any worker last dropped events.
         self.gap = 0.0
         #: The history is complete from this time on; tasks that ended earlier may be missing.  0: there is no event.
@@ -238,8 +249,7 @@ class History(TopicIndex):
             self.arrivals.unreceived.pop(record.id, None)
             if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
                 called = event.coord.sent if 0 < event.coord.sent < when else when
-                is_comparable = not (event.coord.locks or "..." in record.arguments or len(record.arguments) == _TEXT_MAX)
-                self.arrivals.count(record.name, called, record.arguments if is_comparable else "").last_received = called
+                self.arrivals.count(record.name, called).last_received = called
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
@@ -293,6 +303,7 @@ class History(TopicIndex):
             delivery.acks_late, delivery.locks = details.acks_late, details.locks
             delivery.redelivered, delivery.rate_limit = details.redelivered, details.rate_limit[:_TEXT_MAX]
             delivery.sent, delivery.endless_debounce = details.sent, details.endless_debounce
+            delivery.queue, delivery.size = sys.intern(details.queue[:_TEXT_MAX]), min(max(0, details.size), 2**40)
             delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
         elif event.type == STARTED:
             delivery.started, delivery.process = when, details.process
@@ -300,6 +311,7 @@ class History(TopicIndex):
             delivery.end, delivery.details = sys.intern(event.type), _truncate_details(details)
             delivery.exception, delivery.flag = (event.exception or "")[:_TEXT_MAX], bool(event.requeue or event.expired)
             delivery.runtime = event.runtime if event.runtime is not None and 0 <= event.runtime < _YEAR_S else None
+            delivery.result = str(event.result)[:_RESULT_MAX] if event.type == "task-succeeded" else None
             self._count_duplicate(record, delivery)
 
     def _count_duplicate(self, record: TaskRecord, delivery: Delivery) -> None:

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from operator import attrgetter
 
-from coord_celery.events.details import SENT_TOPIC
+from coord_celery.events.details import LOGS_TOPIC, SENT_TOPIC
 from coord_celery.monitoring.apps import App, Queue, apps_of
+from coord_celery.monitoring.changes import Change, changes_of
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.limits import LimitState, read_limits
 from coord_celery.monitoring.namespace import Handlers, Namespace
@@ -114,8 +115,12 @@ class Overview:
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
 
     @cached_property
+    def changes(self) -> Sequence[Change]:
+        return [change for each in self.namespaces for change in changes_of(each)]
+
+    @cached_property
     def problems(self) -> Sequence[Problem]:
-        return problems_of(self.namespaces)
+        return problems_of(self.namespaces, self.changes)
 
 
 def matching(tasks: Sequence[TaskInfo], text: str, mask: Callable[[str], str] = str) -> Sequence[TaskInfo]:
@@ -190,8 +195,9 @@ class Monitor:
             oldest = await topic.read(status.end - group.lag, 1) if group.lag else ()
             found.handlers.append(Handlers(path, group, oldest[0].published_at.timestamp() if oldest else None))
         part = await history.update(topic, timeout)
-        if part == 1 and path + SENT_TOPIC in projects.all_topics:
-            part = await history.sent_calls.update(client.topic(path + SENT_TOPIC), timeout)
+        for index, suffix in ((history.sent_calls, SENT_TOPIC), (history.logs, LOGS_TOPIC)):
+            if part == 1 and path + suffix in projects.all_topics:
+                part = await index.update(client.topic(path + suffix), timeout)
         if part < 1:
             found.loading[path] = part
         else:

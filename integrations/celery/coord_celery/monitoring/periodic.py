@@ -217,4 +217,5 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
         "schedule",
         schedule.path,
         None if repair.action == "run" and is_pointless and state.cause != _LOST else repair,
+        task=state.runs.task,
     )

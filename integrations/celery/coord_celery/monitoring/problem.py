@@ -11,6 +11,8 @@ from coord_core.text import show_duration
 Level = Literal["error", "warning", "notice"]
 LEVELS = ("error", "warning", "notice")
 
+#: A wait of less than this many seconds is brief.
+BRIEF_S = 10.0
 #: Seconds after which a queued task, a handler, or a task that blocks other calls counts as late.
 LATE_S = 30.0
 #: A wait of this many seconds is a warning.
@@ -67,6 +69,8 @@ class Kind(StrEnum):
     WORKER_GONE = "worker_gone"
     LIMIT_PAUSED = "limit_paused"
     WAITING = "waiting"
+    LOGGED = "logged"
+    BEHAVIOR = "behavior"
     DELAYED = "delayed"
     REFUSED = "refused"
     HANDLERS = "handlers"
@@ -99,14 +103,20 @@ class Problem:
     about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
     subject: str = ""
     repair: Repair | None = None
+    #: Whether it is too young to be a headline: healthy apps have such notices for a moment.
+    is_brief: bool = False
+    #: The name of its task, if `subject` does not tell it.
+    task: str = ""
+    #: What has changed lately, and may be its cause.
+    changes: Sequence[str] = ()
 
 
 def plural(number: int, one: str, many: str) -> str:
     return f"{number:,} {one if number == 1 else many}"
 
 
-def first_names(names: Sequence[str]) -> str:
-    return ", ".join([*names[:3], "…"] if len(names) > 3 else names)
+def first_names(names: Sequence[str], most: int = 3) -> str:
+    return ", ".join([*names[:most], "…"] if len(names) > most else names)
 
 
 def ago(when: float) -> str:

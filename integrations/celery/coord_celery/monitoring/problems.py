@@ -1,20 +1,23 @@
 """Finds the reasons why tasks do not run.  The checks are in `apps.py`, `periodic.py` and `checks/`."""
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 
 from coord_celery.monitoring import apps
+from coord_celery.monitoring.changes import Change, with_changes
 from coord_celery.monitoring.checks import backlogs, calls, failures, keys, repeats, waits, workers
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.periodic import check_schedule
 from coord_celery.monitoring.problem import LATE_S, LEVELS, START_A_WORKER, Kind, Problem, ago, first_names, plural
+from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING
 from coord_core.text import command_line
 
 #: Maximum number of problems of each kind that are reported for a namespace.
 REPORTED_MAX = 5
 
+_ORDER = (Kind.UNKNOWN, *Kind)
 _KINDS_THAT_STOP_CALLS = (
     Kind.BROKER,
     Kind.NO_WORKER,
@@ -24,7 +27,7 @@ _KINDS_THAT_STOP_CALLS = (
     Kind.BACKLOG,
 )
 _CHECKS = (
-    *(calls.check_unsent_calls, calls.check_lost_calls, repeats.check_repeats, repeats.check_pairs),
+    *(calls.check_unsent_calls, calls.check_lost_calls, repeats.check_repeats),
     *(failures.check_failures, failures.check_retries, failures.check_other_outcomes),
     *(keys.check_blocked_keys, keys.check_duplicates, keys.check_debounces),
     *(workers.check_delayed_tasks, workers.check_freezes, workers.check_restarts, workers.check_lost_tasks),
@@ -32,22 +35,25 @@ _CHECKS = (
 )
 
 
-def problems_of(namespaces: Sequence[Namespace]) -> list[Problem]:
+def problems_of(namespaces: Sequence[Namespace], changes: Sequence[Change]) -> list[Problem]:
     """Return the problems, the worst first.  Of equally bad ones, causes come before their effects."""
-    order, shown = list(Kind), Counter[tuple[str, Kind]]()
     found = list[Problem]()
     for namespace in namespaces:
         own = [problem for problems in _check(namespace) for problem in problems]
-        found += backlogs.with_causes(namespace, own)
         # Calls also seem to stop if they cannot be sent, or are not received.
-        found += () if any(each.kind in _KINDS_THAT_STOP_CALLS for each in own) else calls.check_silence(namespace)
-    found.sort(key=lambda each: (LEVELS.index(each.level), each.kind is not Kind.UNKNOWN, order.index(each.kind)))
-    kept = []
-    for problem in found:
-        shown[problem.namespace, problem.kind] += 1
-        if shown[problem.namespace, problem.kind] <= REPORTED_MAX:
-            kept.append(problem)
-    return kept
+        own += () if any(each.kind in _KINDS_THAT_STOP_CALLS for each in own) else calls.check_silence(namespace)
+        own = _worst(backlogs.with_causes(namespace, own))
+        found += with_changes(namespace, own, [each for each in changes if each.namespace == namespace.path])
+    return _worst(found)
+
+
+def _worst(problems: Iterable[Problem]) -> list[Problem]:
+    kinds = grouped(sorted(problems, key=_rank), attrgetter("namespace", "kind")).values()
+    return sorted((problem for own in kinds for problem in own[:REPORTED_MAX]), key=_rank)
+
+
+def _rank(problem: Problem) -> tuple[int, bool, int]:
+    return LEVELS.index(problem.level), problem.is_brief, _ORDER.index(problem.kind)
 
 
 def _check(found: Namespace) -> Iterator[Iterable[Problem]]:

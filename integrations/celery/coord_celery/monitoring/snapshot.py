@@ -8,13 +8,16 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
+
+import msgspec
 
 from coord_celery import paths, revoked
 from coord_celery.paths import TaskResource
 from coord_celery.project import Project
-from coord_celery.reports import outcomes
+from coord_celery.reports import configuration, outcomes
 from coord_celery.reports.outcomes import Runs, Shard, kind_key
 from coord_celery.reports.queues import AppReport, report_path
 from coord_celery.reservations import windows
@@ -32,6 +35,8 @@ from coord_core.text import show_duration
 READ_MAX = 5_000
 #: Maximum number of parked tasks whose ids are read, those of the longest queues first.  Further ones are only counted.
 PARKED_MAX = 50_000
+#: Maximum number of sets of queues whose configuration is read.
+CONFIGURATIONS_MAX = 50
 #: Maximum number of concurrent requests to the cluster.
 _CONCURRENT_MAX = 500
 
@@ -173,6 +178,7 @@ class Snapshot:
     #: The rows of all shards of outcomes, and the `since` of each shard by its path.
     outcomes: dict[str, Runs] = field(default_factory=dict)
     outcomes_since: dict[str, float] = field(default_factory=dict)
+    changed_options: list[configuration.ChangedOption] = field(default_factory=list)
 
     @property
     def recorded_since(self) -> float:
@@ -215,9 +221,9 @@ async def take_snapshot(client: AsyncClient, namespace: str) -> Snapshot:
     await _read_locks_and_limits(client, found)
     await _read_workers(client, [path for path, row in of_apps.items() if row.kind == "group"], found)
     # Read the outcomes after the workers: a worker stores its last ones before it leaves.
-    await _read_reports(
-        client, [path for path, row in of_apps.items() if row.kind == "value" and _is_report(path, namespace)], found
-    )
+    stored = [path for path, row in of_apps.items() if row.kind == "value"]
+    await _read_reports(client, [path for path in stored if _is_report(path, namespace)], found)
+    await _read_configurations(client, [path for path in stored if path.rpartition("/")[2].startswith(configuration.LEAF)], found)
     if found.parked or found.reserved or found.workers:
         values = await values_at(client, list(await listed(client, f"{namespace}{revoked.ROOT}/", ("value",), found)))
         found.revocations = {path.removeprefix(namespace): value for path, value in values.items()}
@@ -372,6 +378,12 @@ async def _read_reports(client: AsyncClient, reports: Sequence[str], found: Snap
         shard = Shard.decode(value.value)
         found.outcomes |= shard.rows
         found.outcomes_since[path.removeprefix(found.namespace)] = shard.since
+
+
+async def _read_configurations(client: AsyncClient, places: Sequence[str], found: Snapshot) -> None:
+    for value in (await values_at(client, places[:CONFIGURATIONS_MAX])).values():
+        with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
+            found.changed_options += msgspec.json.decode(value.value, type=configuration.ChangedOptions).changes
 
 
 def _is_report(path: str, namespace: str) -> bool:

@@ -1,10 +1,11 @@
-"""`Reporter`: the thread of a worker's main process that stores its activity and its outcomes."""
+"""`Reporter`: the thread of a worker's main process that stores its activity, its outcomes and its configuration."""
 
 import logging
 import threading
 import time
 
 from coord_celery.reports.activity import Activity
+from coord_celery.reports.configuration import ConfigurationReport
 from coord_celery.reports.outcomes import Batch
 from coord_celery.worker.membership import Membership
 from coord_celery.worker.session import WorkerSession
@@ -21,7 +22,10 @@ STOP_S = 3.0
 
 
 class Reporter:
-    def __init__(self, session: WorkerSession, membership: Membership, activity: Activity, batch: Batch) -> None:
+    def __init__(
+        self, session: WorkerSession, membership: Membership, activity: Activity, batch: Batch, configuration: ConfigurationReport
+    ) -> None:
+        self._configuration = configuration
         self._session, self._membership, self._activity, self._batch = session, membership, activity, batch
         self._stopping = threading.Event()
         self._is_failing = False
@@ -45,6 +49,7 @@ class Reporter:
             self._membership.update(**self._activity.sample())
             if self._batch and time.monotonic() >= resume_s:
                 resume_s = time.monotonic() + self._store()
+            self._configuration.store_if_due(self._session.client)
             asleep_s = time.monotonic()
         deadline_s = time.monotonic() + STOP_S
         while self._batch and time.monotonic() < deadline_s:  # other workers may be writing the same shards

@@ -97,7 +97,7 @@ def _with_load(backlog: Problem, queue: Queue, found: Namespace, loads: Mapping[
         name = max(seconds, key=seconds.__getitem__)
         statement = f"{backlog.statement}. {name} takes {seconds[name] / used:.0%} of the workers' time"
         to_do = "Solve its problem first: more workers may not help" if name in in_trouble else backlog.to_do
-        return replace(backlog, statement=statement, to_do=to_do)
+        return replace(backlog, statement=statement, to_do=to_do, task=name)
     statement = f"{backlog.statement}. The workers run tasks for only {used / available:.0%} of the time"
     if sum(len(load.processes) for load in own) > max(2 * slots, sum(load.runs for load in own) / CHANGE_FACTOR):
         statement += ", because they keep replacing their processes"

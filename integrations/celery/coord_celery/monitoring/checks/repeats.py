@@ -1,13 +1,12 @@
-"""Tasks that run more than once: because the broker delivers a message again, or a caller sends two."""
+"""Tasks that run more than once, because the broker delivers a message again."""
 
 import time
 from collections.abc import Iterator
 from operator import attrgetter
 
-from coord_celery.monitoring.arrivals import RECENT
 from coord_celery.monitoring.history import Delivery, TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LONG_S, REPORTED_S, Kind, Problem, ago, plural
+from coord_celery.monitoring.problem import REPORTED_S, Kind, Problem, ago, plural
 from coord_celery.monitoring.states import Liveness
 from coord_celery.monitoring.statistics import grouped
 from coord_core.text import command_line, show_duration
@@ -64,15 +63,3 @@ def _runs_of_one_message(record: TaskRecord) -> list[Delivery]:
 def _was_kept(first: Delivery, second: Delivery, liveness: Liveness) -> bool:
     """Whether a worker still had the message when the broker delivered it again."""
     return first.last > second.first if first.end else liveness.is_alive(first.worker) and first.last > first.worker.gap
-
-
-def check_pairs(found: Namespace) -> Iterator[Problem]:
-    """Report kinds whose calls have begun to come in pairs."""
-    for arrivals in (history.arrivals for history in found.histories.values()):
-        for name, cadence in arrivals.cadences.items():
-            is_new = cadence.number >= 2 * RECENT and not cadence.first_pairs and cadence.last > time.time() - LONG_S
-            if is_new and (pairs := cadence.pairs) >= RECENT / 3:
-                statement = f"{name} is now called twice with the same arguments{found.describe_caller(name)}, and runs twice"
-                advice = "Find the second call, or make it a `@singleton_task`"
-                to_do = f"{pairs} of its last {RECENT} calls repeat another one within a second. {advice}"
-                yield Problem("notice", Kind.REPEATED, statement, to_do, found.path, "kind", name)

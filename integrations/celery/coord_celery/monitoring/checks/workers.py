@@ -7,13 +7,13 @@ from operator import attrgetter
 
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, plural
+from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import Runs
-from coord_celery.worker.membership import IDLE
+from coord_celery.worker.membership import IDLE, WorkerInfo
 from coord_core.text import command_line, show_duration
 
 #: A task is reported if it runs this many times longer than usual.
@@ -49,10 +49,20 @@ def check_long_tasks(found: Namespace) -> Iterator[Problem]:
         if blocked:
             statement += f", which has no slot left: {plural(blocked, 'task waits', 'tasks wait')}"
             to_do += f", and give it a `time_limit`. If not, {_PREFETCH_LESS if task.prefetched else 'start more workers'}"
+            to_do += _describe_waiting(found, worker, task.name)
             statement += f", {task.prefetched:,} of them prefetched by it" if task.prefetched else ""
             yield Problem("warning", Kind.BLOCKED_WORKER, statement, to_do, found.path, "kind", task.name, repair)
         else:
             yield Problem(level, Kind.LONG_TASK, statement, to_do, found.path, "kind", task.name, repair)
+
+
+def _describe_waiting(found: Namespace, worker: WorkerInfo, blocking: str) -> str:
+    """Return a sentence with the other kinds that wait for a worker, and their callers."""
+    names = Counter(task.name for task in found.tasks if task.state in PENDING and task.is_in_worker and task.worker == worker.name)
+    for history in found.histories.values():
+        names.update(sent.name for sent in history.arrivals.unreceived.values() if sent.queue in worker.queues)
+    kinds = [name + found.describe_caller(name) for name, _ in names.most_common() if name != blocking]
+    return f". Behind it are calls of {first_names(kinds)}" if kinds else ""
 
 
 def check_delayed_tasks(found: Namespace) -> Iterator[Problem]:

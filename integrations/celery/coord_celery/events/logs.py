@@ -1,0 +1,79 @@
+"""`LogRecorder`: records the warnings and errors that a worker and its tasks log.
+
+A task that catches its exception succeeds, and Celery has no event for a message that it cannot read.  Both are only in the log.
+
+Rule: the arguments of a log message may be secrets, so only exceptions, functions and small numbers are recorded.  Outside a
+task, an exception may have the broker's password, so only its type is.
+"""
+
+import logging
+import re
+from types import FunctionType, MethodType
+
+from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
+
+from coord_celery.events.calls import LogSource, calls
+from coord_celery.link import Role
+
+TEXT_MAX = 200
+#: Celery's logger for tasks does not pass its records on to the root.
+_LOGGERS = ("", "celery", "celery.task")
+#: The plugin's own messages, failures of tasks, the output of `print`, and Python's warnings.
+_IGNORED_LOGGERS = re.compile(r"(coord|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")
+_PLACEHOLDER = re.compile(r"%%|%(\(\w*\))?[-+#.\d]*[a-zA-Z]")
+_CREDENTIALS = re.compile(r"(?<=://)\S*@|(?<=\?)\w+=[^\s'\"]*")
+
+
+class LogRecorder(logging.Handler):
+    """Pool processes inherit it from the worker's main process."""
+
+    def __init__(self, app: Celery) -> None:
+        super().__init__(logging.WARNING)
+        self._app = app
+
+    def start(self) -> None:
+        """A logger without a handler gets none: Python would stop printing its messages, and `basicConfig` would do nothing."""
+        for logger in map(logging.getLogger, _LOGGERS):
+            if logger.handlers and not (logger.propagate and logger.parent):
+                logger.addHandler(self)
+
+    def stop(self) -> None:
+        for logger in map(logging.getLogger, _LOGGERS):
+            logger.removeHandler(self)
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Unlike the base class, it takes no lock, which under gevent belongs to one thread."""
+        link, task = self._app.coord_link, self._app.current_worker_task
+        if link.role is Role.PRODUCER or _IGNORED_LOGGERS.match(str(record.name)) or not getattr(task, "send_events", True):
+            return False
+        try:
+            if link.role is Role.POOL_PROCESS:
+                link.connection()
+            if link.open_connection is not None:
+                source = LogSource(getattr(task, "name", ""), record.name, str(record.funcName), record.levelno >= logging.ERROR)
+                calls.add_logged(link, source, describe(record, is_in_task=task is not None))
+        except SoftTimeLimitExceeded:  # a signal's handler has raised it
+            raise
+        except Exception:  # noqa: BLE001 - a `repr` can raise anything
+            self.handleError(record)
+        return True
+
+
+def describe(record: logging.LogRecord, *, is_in_task: bool) -> str:
+    """Return the first line of the message, and its exception."""
+
+    def shown(value: object) -> str:
+        if isinstance(value, BaseException):
+            return f"{type(value).__name__}({value})" if is_in_task else type(value).__name__
+        if isinstance(value, FunctionType | MethodType):
+            return value.__qualname__
+        return str(value) if isinstance(value, int) and abs(value) < 1000 else "…"
+
+    text = record.msg.strip().partition("\n")[0] if isinstance(record.msg, str) else shown(record.msg)
+    if record.args:
+        arguments = iter(record.args if isinstance(record.args, tuple) else ())
+        text = _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else shown(next(arguments, None)), text)
+    if record.exc_info and record.exc_info[1] is not None and (error := shown(record.exc_info[1])) not in text:
+        text = f"{text}: {error}"
+    return _CREDENTIALS.sub("…", text[: 10 * TEXT_MAX])[:TEXT_MAX]

@@ -1,0 +1,244 @@
+"""Compares the latest runs of a kind of task with its earlier ones.  It knows no causes, so it also finds those without a check.
+
+One rule serves all properties of a run, such as its duration or its result.  Take what is typical of the latest runs, and look for
+the point before which almost no run was like that.  It is a change if it has lasted, and is unlikely to be chance.
+"""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate
+from random import Random
+from statistics import median
+from typing import Any, NamedTuple
+
+from coord_celery.monitoring.history import Delivery, TaskRecord
+from coord_celery.monitoring.problem import BRIEF_S, LONG_S, quoted
+from coord_core.text import show_duration
+
+#: A change needs this many runs on each side, which must span `LASTING_S` seconds.
+RUNS_MIN, LASTING_S = 5, 20.0
+#: A number has changed if it is this many times larger or smaller.
+FACTOR = 4
+#: The logarithm of how much better a change explains the runs than chance does.
+_EVIDENCE_MIN = 9.0
+#: The new value has at most this share of the earlier runs, and at least that share of the `_LATEST`.
+_EARLIER_SHARE_MAX, _LATEST_SHARE_MIN, _LATEST = 0.05, 0.25, 12
+#: The sample has this many runs from the whole history, and more from its end.
+_SPREAD = 100
+#: Calls that repeat within this many seconds are found even if later repeats are usual.
+_PAIR_S = 2.0
+
+_ENDS = ("task-succeeded", "task-failed", "task-retried")
+_NUMBER = re.compile(r"\b(?!0\b(?!\.))(?=[\w.-]*\d)[\w.-]+")
+_VALUE = re.compile(r"""('[^']*'|"[^"]*")(:?)|\d[\d.]*""")
+_WORD = re.compile(r"'[^']*'|[\w.-]+")
+_REPEATED_ITEM = re.compile(r"(#|'…')(, \1)+")
+
+
+class Difference(NamedTuple):
+    since: float
+    #: It follows the name of the task.
+    text: str
+    #: "" for a difference that does no harm by itself.
+    advice: str
+
+
+class Call(NamedTuple):
+    """A call that has run."""
+
+    arguments: str
+    run: Delivery
+    #: The run before it with the same arguments, and the average time between the last few starts.
+    twin: Delivery | None
+    interval: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Number:
+    value_of: Callable[[Call], float | None]
+    text: str
+    #: The larger of the two values must be at least this: for a rise, and for a fall.
+    least: tuple[float, float]
+    advice: tuple[str, str] = "", ""
+    show: Callable[[float], str] = lambda seconds: show_duration(seconds) if seconds >= 1 else f"{seconds * 1000:.0f} ms"
+
+    def compare(self, calls: Sequence[Call]) -> Iterator[Difference]:
+        calls, values = _known(calls, self.value_of)
+        latest = sorted(values[-_LATEST:])
+        for has_fallen in (False, True) if latest else ():
+            typical = latest[len(latest) // 4 if has_fallen else len(latest) * 3 // 4]
+            is_new = [value < 2 * typical + 0.005 if has_fallen else value > typical / 2 for value in values]
+            if point := change_point(calls, is_new):
+                old, new = median(values[:point]), median(value for value, each in zip(values, is_new, strict=True) if each)
+                if max(old, new) >= max(self.least[has_fallen], FACTOR * min(old, new)):
+                    text = _qualified(self.text.format(self.show(new), self.show(old)), calls[point:], is_new[point:])
+                    yield Difference(calls[point].run.started, text, self.advice[has_fallen])
+
+
+@dataclass(frozen=True, slots=True)
+class _Text:
+    value_of: Callable[[Call], str | None]
+    text: str
+    #: Returns what texts of one sort have in common.
+    shape_of: Callable[[str], str] = str
+    advice: str = ""
+
+    def compare(self, calls: Sequence[Call]) -> Iterator[Difference]:
+        calls, values = _known(calls, self.value_of)
+        shapes = list(map(self.shape_of, values))
+        examples = dict(zip(shapes, values, strict=True))
+        for shape, _ in Counter(shapes[-_LATEST:]).most_common(2):
+            if point := change_point(calls, is_new := [each == shape for each in shapes]):
+                usual, number = Counter(shapes[:point]).most_common(1)[0]
+                if number >= point / 3 or shape in ("None", "False", "0", "''", "[]", "{}"):  # otherwise it varies anyway
+                    text = self.text.format(quoted(examples[shape]), quoted(examples[usual]))
+                    yield Difference(calls[point].run.started, _qualified(text, calls[point:], is_new[point:]), self.advice)
+                    return
+
+
+@lru_cache(maxsize=20_000)
+def _without_numbers(text: str) -> str:
+    """Ids and dates count as numbers, but 0 does not."""
+    return _REPEATED_ITEM.sub(r"\1", _NUMBER.sub("#", text))
+
+
+@lru_cache(maxsize=20_000)
+def _without_values(text: str) -> str:
+    return _REPEATED_ITEM.sub(r"\1", _VALUE.sub(lambda found: found[0] if found[2] else "'…'" if found[1] else "#", text))
+
+
+_SKIPS_WORK = "It counts as a success, but may skip its work or hide an error. Check its input, its settings and its code"
+_PROPERTIES = (
+    _Text(lambda call: call.run.result, "returns {} instead of {}", _without_numbers, _SKIPS_WORK),
+    _Number(
+        lambda call: call.run.runtime,
+        "takes {} instead of {}",
+        (1, 0.05),
+        ("Check what it calls or waits for, and how much data it gets", _SKIPS_WORK),
+    ),
+    _Number(
+        lambda call: max(0.0, call.run.due - call.run.sent) if call.run.sent and call.run.due > call.run.first else 0,
+        "gets a `countdown` or `eta` of {} instead of {}",
+        (BRIEF_S, math.inf),
+        ("Check its caller, and the caller's clock", ""),
+    ),
+    _Number(
+        lambda call: max(0.0, call.run.started - call.run.due) if call.run.due else None,
+        "waits {} for its start instead of {}",
+        (BRIEF_S, math.inf),
+        ("Check what else its workers run, and their clocks", ""),
+    ),
+    _Text(lambda call: call.run.queue or None, "goes to the queue {} instead of {}"),
+    _Text(lambda call: call.arguments or "()", "gets arguments like {} instead of {}", _without_values),
+    _Number(
+        lambda call: call.run.size or None, "has messages of {} instead of {}", (20_000, math.inf), show="{:,.0f} bytes".format
+    ),
+    _Number(lambda call: call.interval, "starts every {} instead of every {}", (0.1, 0.1)),
+)
+
+
+def differences_of(records: Sequence[TaskRecord]) -> Iterator[Difference]:
+    """`records`: tasks of one kind.  Their retries are not compared."""
+    runs = [(record, run) for record in records for run in record.deliveries if run.started and not run.retries]
+    runs = [(record, run) for record, run in runs if not run.details.not_run and (run.end or not run.locks)]
+    if len(runs) >= 2 * RUNS_MIN:
+        calls = _sample(sorted(runs, key=lambda each: each[1].started))
+        yield from _compare_failures(calls)
+        yield from _compare_twins(calls)
+        for each in _PROPERTIES:
+            yield from each.compare(calls)
+
+
+def _compare_failures(calls: Sequence[Call]) -> Iterator[Difference]:
+    """Failures have checks of their own.  This adds what they have in common."""
+    calls, errors = _known(calls, lambda call: call.run.exception not in ("", "None") if call.run.end in _ENDS else None)
+    point = change_point(calls, errors) or (errors.index(True) if any(errors[-_LATEST:]) else len(calls))
+    if common := _in_common(calls[point:], errors[point:]):
+        yield Difference(calls[point].run.started, f"has errors only {common}", "")
+
+
+def _compare_twins(calls: Sequence[Call]) -> Iterator[Difference]:
+    """Look for calls that repeat an earlier one, and for runs that overlap with it."""
+    start = calls[0].run.started
+    advice = "If that is not meant, make it a `@singleton_task`"
+    for within_s in (_PAIR_S, min(LONG_S, (calls[-1].run.started - start) / 5)):
+        later = [call for call in calls if call.arguments and call.run.started > start + within_s]  # the first can repeat nothing
+        pauses = [call.run.started - call.twin.started if call.twin else math.inf for call in later]
+        if point := change_point(later, [pause < within_s for pause in pauses]):
+            call, pause = next(each for each in reversed(list(zip(later, pauses, strict=True))) if each[1] < within_s)
+            text = f"is now called again with the same arguments, such as {quoted(call.arguments)} after {pause:.1f} s"
+            yield Difference(later[point].run.started, text, "These are no retries. Find out why its caller repeats them")
+            return
+    overlaps = [call.twin is not None and (not call.twin.end or call.twin.last > call.run.started) for call in calls]
+    if point := change_point(calls, overlaps):
+        yield Difference(calls[point].run.started, "now starts while its previous run with the same arguments goes on", advice)
+
+
+def change_point(calls: Sequence[Call], is_new: Sequence[bool]) -> int:
+    """Return the index of the first call after the change; 0 if there is none."""
+    if sum(is_new[:RUNS_MIN]) > 1 or sum(is_new[-_LATEST:]) < _LATEST_SHARE_MIN * _LATEST:
+        return 0
+    before, total = [0, *accumulate(is_new)], len(is_new)
+    points = (point for point in range(RUNS_MIN, total) if is_new[point])
+    fits = ((_fit(before[point], point) + _fit(before[-1] - before[point], total - point), point) for point in points)
+    fit, point = max(fits, default=(-math.inf, 0))
+    if fit - _fit(before[-1], total) < _EVIDENCE_MIN or before[point] > _EARLIER_SHARE_MAX * point:
+        return 0
+    new = [call for call, each in zip(calls[point:], is_new[point:], strict=True) if each]
+    return point if _has_lasted(calls[:point]) and _has_lasted(new) else 0
+
+
+def _fit(number: int, total: int) -> float:
+    """Return the log-likelihood of `number` hits in `total` trials with one probability."""
+    return sum(each * math.log(each / total) for each in (number, total - number) if each)
+
+
+def _has_lasted(calls: Sequence[Call]) -> bool:
+    seconds = {round(call.run.started) for call in calls}
+    return len(seconds) >= RUNS_MIN and max(seconds) - min(seconds) >= LASTING_S
+
+
+def _qualified(text: str, calls: Sequence[Call], is_new: Sequence[bool]) -> str:
+    """Add for which of the calls the text is true."""
+    if common := _in_common(calls, is_new):
+        return f"now {text}, only {common}"
+    return f"now {text}" if sum(is_new) >= 0.8 * len(is_new) else f"now often {text}"
+
+
+def _in_common(calls: Sequence[Call], is_affected: Sequence[bool]) -> str:
+    """Return the worker, process or argument that all affected calls have, and few others; "" if there is none."""
+    number, total = sum(is_affected), len(calls)
+    if -_fit(number, total) < _EVIDENCE_MIN:
+        return ""
+    affected, others = Counter[str](), Counter[str]()
+    for call, each in zip(calls, is_affected, strict=True):
+        places = f"on {call.run.worker.name}", f"in process {call.run.process} of {call.run.worker.name}"
+        words = (f"with {quoted(word)} in its arguments" for word in dict.fromkeys(_WORD.findall(call.arguments)))
+        (affected if each else others).update([*places, *words])
+    best = min((each for each in affected if affected[each] == number), key=others.__getitem__, default="")
+    return best if _fit(number, number + others[best]) - _fit(number, total) >= _EVIDENCE_MIN else ""
+
+
+def _known(calls: Sequence[Call], value_of: Callable[[Call], Any]) -> tuple[list[Call], list[Any]]:
+    pairs = [(call, value) for call in calls if (value := value_of(call)) is not None]
+    return [call for call, _ in pairs], [value for _, value in pairs]
+
+
+def _sample(runs: Sequence[tuple[TaskRecord, Delivery]]) -> list[Call]:
+    """The steps are random, because equal ones could always hit the same place of a cycle."""
+    chosen, distance, random = set[int](), 1, Random(0)
+    while distance <= len(runs):
+        chosen.add(len(runs) - distance)
+        distance += 1 + int(random.random() * min(distance / 4, 2 * len(runs) / _SPREAD))
+    calls, previous = list[Call](), dict[str, Delivery]()
+    for index, (record, run) in enumerate(runs):
+        if index in chosen:
+            interval = (run.started - runs[index - RUNS_MIN][1].started) / RUNS_MIN if index >= RUNS_MIN else None
+            twin = previous.get(record.arguments) if record.has_all_arguments and not run.redelivered else None
+            calls.append(Call(record.arguments, run, twin, interval))
+        previous[record.arguments] = run
+    return calls

@@ -1,0 +1,58 @@
+"""What is recorded of a log message, and when the console takes it for new."""
+
+import json
+import logging
+import time
+
+import pytest
+from coord_celery.events.logs import LogRecorder, describe
+from coord_celery.monitoring.changes import changes_of
+from coord_celery.monitoring.history import History
+from coord_celery.monitoring.namespace import Namespace
+from coord_celery.monitoring.snapshot import Snapshot
+
+
+@pytest.mark.parametrize(
+    ("message", "args", "is_in_task", "text"),
+    [
+        ("%s got %d, card %d, 5%%", ("anna", 503, 4111), True, "… got 503, card …, 5%"),
+        ("%(user)s", {"user": "anna"}, True, "…"),
+        ("%r raised %r\nbody: %s", (describe, OSError("full"), "x"), True, "describe raised OSError(full)"),
+        ("lost: %s", (OSError("password"),), False, "lost: OSError"),
+        ("no https://me:pw@host/a?key=1 today", (), True, "no https://…host/a?… today"),
+        ({"user": "anna"}, (), True, "…"),
+        ("%s %s", ("too few",), True, "… …"),
+    ],
+)
+def test_arguments_that_may_be_secrets_are_left_out(message, args, is_in_task, text):
+    assert describe(logging.makeLogRecord({"msg": message, "args": args}), is_in_task=is_in_task) == text
+
+
+def test_logger_without_a_handler_keeps_its_last_resort(app, monkeypatch):
+    monkeypatch.setattr(logging.root, "handlers", [])
+    (recorder := LogRecorder(app)).start()
+    handlers = list(logging.root.handlers)
+    recorder.stop()
+    assert handlers == []
+
+
+@pytest.mark.parametrize(
+    ("agos", "harmful"),
+    [
+        (range(100, 0, -10), [True]),
+        ([3_000, *range(100, 0, -10)], [True]),
+        (range(500, 400, -10), [False]),
+        ([10, 5], []),
+        (range(7_200, 0, -10), []),
+        ([*range(3_100, 3_000, -10), *range(100, 0, -10)], []),
+    ],
+    ids=["new", "was rare", "is over", "too few", "always", "each hour"],
+)
+def test_message_is_a_change_if_it_is_new_and_a_problem_while_it_goes_on(agos, harmful):
+    history, now = History(), time.time()
+    history.since = now - 7_200
+    event = {"name": "sync", "logger": "shop", "function": "sync", "is_error": True, "text": "no mail", "count": 1}
+    for offset, ago in enumerate(agos):
+        for payload in (json.dumps(event).encode(), b"\xff", b'{"count": -1}'):
+            history.logs._add_record(payload, offset, now - ago)
+    assert [bool(each.advice) for each in changes_of(Namespace(Snapshot("", now), (), {"/events": history}))] == harmful

@@ -1,0 +1,84 @@
+"""A lasting change in how a task runs is found, and the chance of a steady workload is not taken for one."""
+
+import random
+
+import pytest
+from coord_celery.monitoring.behavior import differences_of
+from coord_celery.monitoring.history import Delivery, SeenWorker, TaskRecord
+
+START = 1e9
+
+
+def run(at, arguments, *, took=0.2, waited=0.01, countdown=0, worker="w1", **fields):
+    started = START + at
+    sent = started - waited - countdown
+    fields = {"end": "task-succeeded", "result": "{'sent': 1}", "queue": "celery", "size": 90} | fields
+    times = {"sent": sent, "due": sent + countdown, "started": started, "runtime": took}
+    delivery = Delivery("", 0, SeenWorker(worker, worker, 1), sent, started + took, 0, 0, **times, **fields)
+    return TaskRecord("", "sync", arguments, deliveries=[delivery])
+
+
+def runs(change, earlier=60, later=60, every=1):
+    fields = ({"arguments": f"({n},)"} | (change(n) if n >= earlier else {}) for n in range(earlier + later))
+    return [run(n * every, **own) for n, own in enumerate(fields)]
+
+
+CHANGES = {
+    "now returns `None` instead of `{'sent': 1}`": lambda n: {"result": "None"},
+    "now returns `{'sent': 0}` instead": lambda n: {"result": "{'sent': 0}"},
+    "now takes 3 s instead of 200 ms": lambda n: {"took": 3},
+    "now takes 1 ms instead of 200 ms": lambda n: {"took": 0.001},
+    "now waits 20 s for its start": lambda n: {"waited": 20},
+    "now gets a `countdown` or `eta` of 50 s": lambda n: {"countdown": 50},
+    "now goes to the queue `bulk` instead of `celery`": lambda n: {"queue": "bulk"},
+    "now gets arguments like `('": lambda n: {"arguments": f"('{n}',)"},
+    "now has messages of 500,000 bytes": lambda n: {"size": 500_000},
+    "is now called again with the same arguments": lambda n: {"arguments": f"({n - n % 2},)"},
+    "now takes 3 s instead of 200 ms, only on w2": lambda n: {"took": 3, "worker": "w2"} if n % 2 else {},
+    "has errors only in process 7 of w1": lambda n: {"exception": "OSError()", "process": 7} if n % 2 else {},
+}
+
+
+@pytest.mark.parametrize("earlier", [30, 5_000])
+@pytest.mark.parametrize("text", CHANGES)
+def test_lasting_change_is_found_with_its_start(text, earlier):
+    (found,) = differences_of(runs(CHANGES[text], earlier))
+    assert found.text.startswith(text)
+    assert 0 <= found.since - START - earlier <= 30
+
+
+@pytest.mark.parametrize("text", CHANGES)
+def test_what_has_always_been_so_or_is_brief_or_is_over_is_no_problem(text):
+    change = CHANGES[text]
+    for records in (runs(change, 0), runs(change, later=10), runs(lambda n: change(n) if n < 100 else {}, later=70)):
+        assert [each for each in differences_of(records) if each.advice] == []
+
+
+def test_periodic_task_that_begins_to_overlap_is_found():
+    records = [run(10 * n, "", took=6 if n < 10 else 14) for n in range(20)]
+    assert [each.text for each in differences_of(records)] == ["now starts while its previous run with the same arguments goes on"]
+
+
+def test_argument_of_the_calls_that_fail_is_named():
+    records = [run(n, f"('{'abc'[n % 3]}', {n})", exception="KeyError()" if n > 60 and n % 3 == 1 else "") for n in range(200)]
+    assert [each.text for each in differences_of(records)] == ["has errors only with `'b'` in its arguments"]
+
+
+@pytest.mark.parametrize("arguments", ["(1, [...])", "hidden"])
+def test_calls_with_shortened_or_hidden_arguments_are_no_repeats(arguments):
+    assert not any(each.advice for each in differences_of(runs(lambda n: {"arguments": arguments})))
+
+
+def steady_workload(seed):
+    chance, at = random.Random(seed), 0
+    every, took, spread = 10 ** chance.uniform(-1.5, 2), 10 ** chance.uniform(-3, 1), chance.uniform(0, 2)
+    users, empty, batch = chance.choice([3, 50, 10**9]), chance.random() ** 2, chance.choice([1, 1, 20])
+    for n in range(int(10 ** chance.uniform(1, 3))):
+        at += 0.01 if n % batch else chance.expovariate(1 / every / batch)
+        user, result = chance.randrange(users), "None" if chance.random() < empty else str(n)
+        yield run(at, f"({user},)", took=took * chance.lognormvariate(0, spread), result=result, worker=chance.choice("ab"))
+
+
+def test_steady_workloads_rarely_look_changed():
+    alarms = [(seed, each.text) for seed in range(1_000) for each in differences_of(list(steady_workload(seed))) if each.advice]
+    assert len(alarms) <= 2, alarms
