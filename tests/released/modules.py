@@ -18,8 +18,8 @@ INTERNAL = {
     "coord_celery": """
         adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* console console.* copies definition definition.*
         events.bootsteps events.buffer events.calling events.calls events.consumers events.details events.dispatcher
-        events.handlers events.observer events.recorder events.records events.settings link messages monitoring monitoring.*
-        paths pool pool.* project publishing.* redis_restart reports reports.* reservations reservations.* revoked
+        events.handlers events.logs events.observer events.recorder events.records events.settings link messages monitoring
+        monitoring.* paths pool pool.* project publishing.* redis_restart reports reports.* reservations reservations.* revoked
         running.* safe_redis setting_names settings signing stamps tasks.* waiting.* worker.* workflows workflows.*
     """,
     "coord_airflow": """

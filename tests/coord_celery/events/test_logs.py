@@ -10,6 +10,7 @@ from coord_celery.monitoring.changes import changes_of
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.reports.queues import AppReport
 
 
 @pytest.mark.parametrize(
@@ -17,9 +18,9 @@ from coord_celery.monitoring.snapshot import Snapshot
     [
         ("%s got %d, card %d, 5%%", ("anna", 503, 4111), True, "… got 503, card …, 5%"),
         ("%(user)s", {"user": "anna"}, True, "…"),
-        ("%r raised %r\nbody: %s", (describe, OSError("full"), "x"), True, "describe raised OSError(full)"),
+        ("%r raised %r\nbody: %s", (describe, OSError("full\nDETAIL: anna"), "x"), True, "describe raised OSError(full)"),
         ("lost: %s", (OSError("password"),), False, "lost: OSError"),
-        ("no https://me:pw@host/a?key=1 today", (), True, "no https://…host/a?… today"),
+        ("no https://me:pw@host/a?api-key=1 today", (), True, "no https://…host/a?… today"),
         ({"user": "anna"}, (), True, "…"),
         ("%s %s", ("too few",), True, "… …"),
     ],
@@ -48,11 +49,14 @@ def test_logger_without_a_handler_keeps_its_last_resort(app, monkeypatch):
     ],
     ids=["new", "was rare", "is over", "too few", "always", "each hour"],
 )
-def test_message_is_a_change_if_it_is_new_and_a_problem_while_it_goes_on(agos, harmful):
+@pytest.mark.parametrize("has_upgraded", [False, True])
+def test_message_is_a_change_if_it_is_new_and_a_problem_while_it_goes_on(agos, harmful, has_upgraded):
     history, now = History(), time.time()
     history.since = now - 7_200
     event = {"name": "sync", "logger": "shop", "function": "sync", "is_error": True, "text": "no mail", "count": 1}
     for offset, ago in enumerate(agos):
         for payload in (json.dumps(event).encode(), b"\xff", b'{"count": -1}'):
             history.logs._add_record(payload, offset, now - ago)
-    assert [bool(each.advice) for each in changes_of(Namespace(Snapshot("", now), (), {"/events": history}))] == harmful
+    snapshot = Snapshot("", now, reports={"shop": AppReport(now - 110 if has_upgraded else 0)})
+    changes = changes_of(Namespace(snapshot, (), {"/events": history}))
+    assert [bool(each.advice) for each in changes] == ([] if has_upgraded else harmful)

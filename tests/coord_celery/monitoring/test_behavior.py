@@ -59,6 +59,33 @@ def test_periodic_task_that_begins_to_overlap_is_found():
     assert [each.text for each in differences_of(records)] == ["now starts while its previous run with the same arguments goes on"]
 
 
+@pytest.mark.parametrize("entry", ["", "often"])
+def test_single_overlap_counts_only_for_a_periodic_task(entry):
+    records = [run(10 * n, "", took=14 if n == 8 else 6) for n in range(10)]
+    for record in records:
+        record.entry = entry
+    assert len(list(differences_of(records))) == bool(entry)
+
+
+@pytest.mark.parametrize("text", [text for text in CHANGES if "again" not in text and "only" not in text])
+def test_what_comes_each_hour_is_no_problem(text):
+    records = runs(lambda n: CHANGES[text](n) if n % 360 >= 350 else {}, 0, 12 * 360, every=10)
+    assert [each for each in differences_of(records) if each.advice] == []
+
+
+@pytest.mark.parametrize(
+    ("field", "old", "new"),
+    [
+        ("result", "{'sent': 0}", "{'sent': 7}"),
+        ("result", "datetime.datetime(2026, 1, 1, 23, 5)", "datetime.datetime(2026, 1, 2, 0, 5)"),
+        ("result", "'Thu, 31 Dec'", "'Fri, 01 Jan'"),
+        ("took", 3, 0.2),
+    ],
+)
+def test_recovery_and_midnight_are_no_problem(field, old, new):
+    assert not any(each.advice for each in differences_of(runs(lambda n: {field: old if n < 60 else new}, 0, 120)))
+
+
 def test_argument_of_the_calls_that_fail_is_named():
     records = [run(n, f"('{'abc'[n % 3]}', {n})", exception="KeyError()" if n > 60 and n % 3 == 1 else "") for n in range(200)]
     assert [each.text for each in differences_of(records)] == ["has errors only with `'b'` in its arguments"]

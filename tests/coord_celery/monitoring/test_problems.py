@@ -228,14 +228,16 @@ def test_one_worker_that_fails_every_task_is_reported_although_others_succeed(st
     assert console.headline()[1].startswith("shop.sync has failed in 10 of its last 40 runs")
 
 
-@pytest.mark.parametrize(("failing", "is_named"), [(["w1"] * 4, True), (["w1", "w2", "w1", "w1"], False), (["w2"] * 4, False)])
+@pytest.mark.parametrize(
+    ("failing", "is_named"), [(["w1"] * 10, True), (["w1"] * 5, False), (["w1", "w2", *["w1"] * 10], False), (["w2"] * 10, False)]
+)
 def test_worker_is_named_if_a_task_fails_only_there(stage, console, failing, is_named):
     stage.worker("w2", dispatches=False)
     for number, worker in enumerate(failing):
         stage.outcomes("failed", ago=60 - 2 * number, worker=worker)
         stage.outcomes("succeeded", ago=59 - 2 * number, worker="w2")
     where = "fails only on celery@w1, and " if is_named else ""
-    assert console.headline()[1].startswith(f"shop.sync {where}has failed in 4 of its last 8 runs")
+    assert console.headline()[1].startswith(f"shop.sync {where}has failed in {len(failing)} of its last")
 
 
 @pytest.mark.parametrize(("slow_runs", "has_backlog", "is_named"), [(10, True, True), (1, True, False), (10, False, False)])
@@ -514,6 +516,14 @@ def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, ea
     stage.outcomes(*earlier, ago=100)
     stage.outcomes(*later, ago=-3_600, detail="why")
     assert console.headline()[1].startswith(statement)
+
+
+@pytest.mark.parametrize(("earlier", "is_reported"), [(0, True), (2, False)])
+def test_first_failure_of_a_reliable_task_is_a_notice_at_once(stage, console, earlier, is_reported):
+    stage.outcomes(*["failed"] * earlier, *["succeeded"] * 100)
+    stage.outcomes("failed", "succeeded", ago=-3_600, detail="KeyError()")
+    stage.publish(delivery("t0", args="('acme',)", ago=0))
+    assert (console.headline() != FINE, "for the arguments ('acme',)" in console.get("/").text) == (is_reported, is_reported)
 
 
 def test_absurd_count_of_duplicates_breaks_nothing(stage, console):

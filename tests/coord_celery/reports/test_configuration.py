@@ -27,10 +27,11 @@ def worker(limit=2, task=(), **settings):
     ("new", "changes"),
     [
         ({}, []),
+        ({"task": {"max_retries": None}}, [("sync", "max_retries", "", "None")]),
         ({"limit": 9}, [("sync", "limits.crm.limit", "2", "9")]),
         ({"task": {"autoretry_for": (OSError,)}}, [("sync", "autoretry_for", "", "[OSError]")]),
         ({"task_acks_late": True}, [(SETTINGS, "task_acks_late", "False", "True")]),
-        ({"task_routes": {"sync": {"queue": "bulk"}}}, [(SETTINGS, "task_routes.sync.queue", "", "bulk")]),
+        ({"task_routes": {"auth.*": {"queue": "bulk"}}}, [(SETTINGS, "task_routes.auth.*.queue", "", "bulk")]),
         ({"result_backend": "redis://:pw@db:1/2"}, [(SETTINGS, "result_backend", "", "redis://db:1/2")]),
     ],
 )

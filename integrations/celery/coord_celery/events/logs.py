@@ -22,7 +22,7 @@ _LOGGERS = ("", "celery", "celery.task")
 #: The plugin's own messages, failures of tasks, the output of `print`, and Python's warnings.
 _IGNORED_LOGGERS = re.compile(r"(coord|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")
 _PLACEHOLDER = re.compile(r"%%|%(\(\w*\))?[-+#.\d]*[a-zA-Z]")
-_CREDENTIALS = re.compile(r"(?<=://)\S*@|(?<=\?)\w+=[^\s'\"]*")
+_CREDENTIALS = re.compile(r"(?<=://)\S*@|(?<=\?)[^\s'\"=]+=[^\s'\"]*")
 
 
 class LogRecorder(logging.Handler):
@@ -31,6 +31,7 @@ class LogRecorder(logging.Handler):
     def __init__(self, app: Celery) -> None:
         super().__init__(logging.WARNING)
         self._app = app
+        self.setFormatter(logging.Formatter())  # some programs read that of each handler
 
     def start(self) -> None:
         """A logger without a handler gets none: Python would stop printing its messages, and `basicConfig` would do nothing."""
@@ -45,7 +46,7 @@ class LogRecorder(logging.Handler):
     def handle(self, record: logging.LogRecord) -> bool:
         """Unlike the base class, it takes no lock, which under gevent belongs to one thread."""
         link, task = self._app.coord_link, self._app.current_worker_task
-        if link.role is Role.PRODUCER or _IGNORED_LOGGERS.match(str(record.name)) or not getattr(task, "send_events", True):
+        if link.role is Role.PRODUCER or _is_ignored(record) or not getattr(task, "send_events", True):
             return False
         try:
             if link.role is Role.POOL_PROCESS:
@@ -60,17 +61,26 @@ class LogRecorder(logging.Handler):
         return True
 
 
+def _is_ignored(record: logging.LogRecord) -> bool:
+    is_failure_of_task = record.name == "celery.worker.request" and record.levelno >= logging.ERROR
+    return is_failure_of_task or _IGNORED_LOGGERS.match(str(record.name)) is not None
+
+
+def _first_line(text: str) -> str:
+    return text.strip().partition("\n")[0]
+
+
 def describe(record: logging.LogRecord, *, is_in_task: bool) -> str:
     """Return the first line of the message, and its exception."""
 
     def shown(value: object) -> str:
         if isinstance(value, BaseException):
-            return f"{type(value).__name__}({value})" if is_in_task else type(value).__name__
+            return f"{type(value).__name__}({_first_line(str(value))})" if is_in_task else type(value).__name__
         if isinstance(value, FunctionType | MethodType):
             return value.__qualname__
         return str(value) if isinstance(value, int) and abs(value) < 1000 else "…"
 
-    text = record.msg.strip().partition("\n")[0] if isinstance(record.msg, str) else shown(record.msg)
+    text = _first_line(record.msg) if isinstance(record.msg, str) else shown(record.msg)
     if record.args:
         arguments = iter(record.args if isinstance(record.args, tuple) else ())
         text = _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else shown(next(arguments, None)), text)

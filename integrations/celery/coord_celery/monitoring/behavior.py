@@ -9,11 +9,13 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from itertools import accumulate
+from functools import lru_cache, partial
+from itertools import accumulate, compress
 from random import Random
 from statistics import median
 from typing import Any, NamedTuple
+
+import msgspec
 
 from coord_celery.monitoring.history import Delivery, TaskRecord
 from coord_celery.monitoring.problem import BRIEF_S, LONG_S, quoted
@@ -23,6 +25,8 @@ from coord_core.text import show_duration
 RUNS_MIN, LASTING_S = 5, 20.0
 #: A number has changed if it is this many times larger or smaller.
 FACTOR = 4
+#: A fall by less than this factor is taken for an improvement.  Numbers that differ by less than `_NOISE` are alike.
+_HARMFUL_FALL, _NOISE = 20, 0.005
 #: The logarithm of how much better a change explains the runs than chance does.
 _EVIDENCE_MIN = 9.0
 #: The new value has at most this share of the earlier runs, and at least that share of the `_LATEST`.
@@ -33,7 +37,9 @@ _SPREAD = 100
 _PAIR_S = 2.0
 
 _ENDS = ("task-succeeded", "task-failed", "task-retried")
-_NUMBER = re.compile(r"\b(?!0\b(?!\.))(?=[\w.-]*\d)[\w.-]+")
+_DATE = r"datetime\.\w+\([^)]*|\b(Mon|Tue|Wed|Thu|Fri|Sat|Sun|Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]*"
+_NUMBER = re.compile(_DATE + r"|\b(?!0\b(?!\.))(?=[\w.-]*\d)[\w.-]+")
+_EMPTY = re.compile(r"\b(None|False|0)\b|''|\[]|\{}")
 _VALUE = re.compile(r"""('[^']*'|"[^"]*")(:?)|\d[\d.]*""")
 _WORD = re.compile(r"'[^']*'|[\w.-]+")
 _REPEATED_ITEM = re.compile(r"(#|'…')(, \1)+")
@@ -45,9 +51,11 @@ class Difference(NamedTuple):
     text: str
     #: "" for a difference that does no harm by itself.
     advice: str
+    #: Whether a call has the new value.
+    is_like: Callable[["Call"], bool] = bool
 
 
-class Call(NamedTuple):
+class Call(msgspec.Struct, gc=False):
     """A call that has run."""
 
     arguments: str
@@ -55,6 +63,11 @@ class Call(NamedTuple):
     #: The run before it with the same arguments, and the average time between the last few starts.
     twin: Delivery | None
     interval: float | None
+    is_periodic: bool
+
+    @property
+    def after_twin_s(self) -> float:
+        return self.run.started - self.twin.started if self.twin else math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,15 +81,22 @@ class _Number:
 
     def compare(self, calls: Sequence[Call]) -> Iterator[Difference]:
         calls, values = _known(calls, self.value_of)
-        latest = sorted(values[-_LATEST:])
-        for has_fallen in (False, True) if latest else ():
-            typical = latest[len(latest) // 4 if has_fallen else len(latest) * 3 // 4]
-            is_new = [value < 2 * typical + 0.005 if has_fallen else value > typical / 2 for value in values]
-            if point := change_point(calls, is_new):
-                old, new = median(values[:point]), median(value for value, each in zip(values, is_new, strict=True) if each)
-                if max(old, new) >= max(self.least[has_fallen], FACTOR * min(old, new)):
-                    text = _qualified(self.text.format(self.show(new), self.show(old)), calls[point:], is_new[point:])
-                    yield Difference(calls[point].run.started, text, self.advice[has_fallen])
+        if latest := sorted(values[-_LATEST:]):
+            yield from self._compare_with(calls, values, latest[len(latest) * 3 // 4] / 2, has_fallen=False)
+            yield from self._compare_with(calls, values, latest[len(latest) // 4] * 2 + _NOISE, has_fallen=True)
+
+    def _compare_with(
+        self, calls: Sequence[Call], values: Sequence[float], bound: float, *, has_fallen: bool
+    ) -> Iterator[Difference]:
+        def is_like(call: Call) -> bool:
+            return (value := self.value_of(call)) is not None and (value < bound) == has_fallen
+
+        if point := change_point(calls, is_new := [(value < bound) == has_fallen for value in values]):
+            old, new = median(values[:point]), median(compress(values, is_new))
+            if max(old, new) >= max(self.least[has_fallen], FACTOR * min(old, new)):
+                text = _qualified(self.text.format(self.show(new), self.show(old)), calls[point:], is_new[point:])
+                advice = "" if has_fallen and new > old / _HARMFUL_FALL else self.advice[has_fallen]
+                yield Difference(calls[point].run.started, text, advice, is_like)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +114,15 @@ class _Text:
         for shape, _ in Counter(shapes[-_LATEST:]).most_common(2):
             if point := change_point(calls, is_new := [each == shape for each in shapes]):
                 usual, number = Counter(shapes[:point]).most_common(1)[0]
-                if number >= point / 3 or shape in ("None", "False", "0", "''", "[]", "{}"):  # otherwise it varies anyway
-                    text = self.text.format(quoted(examples[shape]), quoted(examples[usual]))
-                    yield Difference(calls[point].run.started, _qualified(text, calls[point:], is_new[point:]), self.advice)
-                    return
+                if number < point / 3 and not _EMPTY.fullmatch(shape):
+                    continue  # it varies anyway
+                text = _qualified(self.text.format(quoted(examples[shape]), quoted(examples[usual])), calls[point:], is_new[point:])
+                has_found_work = _EMPTY.search(usual) and not _EMPTY.search(shape) and usual != "None"
+                yield Difference(calls[point].run.started, text, "" if has_found_work else self.advice, partial(self._has, shape))
+                return
+
+    def _has(self, shape: str, call: Call) -> bool:
+        return self.shape_of(self.value_of(call) or "") == shape
 
 
 @lru_cache(maxsize=20_000)
@@ -143,14 +168,19 @@ _PROPERTIES = (
 
 def differences_of(records: Sequence[TaskRecord]) -> Iterator[Difference]:
     """`records`: tasks of one kind.  Their retries are not compared."""
-    runs = [(record, run) for record in records for run in record.deliveries if run.started and not run.retries]
-    runs = [(record, run) for record, run in runs if not run.details.not_run and (run.end or not run.locks)]
-    if len(runs) >= 2 * RUNS_MIN:
-        calls = _sample(sorted(runs, key=lambda each: each[1].started))
-        yield from _compare_failures(calls)
-        yield from _compare_twins(calls)
-        for each in _PROPERTIES:
-            yield from each.compare(calls)
+    calls = list(_calls_of(records))
+    if len(calls) <= RUNS_MIN:
+        return
+    sample = list(_sample(calls))[::-1]
+    for compare in (_compare_failures, _compare_overlaps, _compare_repeats, *(each.compare for each in _PROPERTIES)):
+        for found in compare(sample):
+            yield Difference(found.since, found.text, "") if found.advice and _has_happened_before(found, calls) else found
+
+
+def _has_happened_before(found: Difference, calls: Sequence[Call]) -> bool:
+    """Whether it has come and gone, as with a daily batch.  The sample can miss that."""
+    marks = "".join("x" if found.is_like(call) else "-" for call in calls if call.run.started < found.since)
+    return "-" * 2 * _LATEST in marks.partition("x" * RUNS_MIN)[2]
 
 
 def _compare_failures(calls: Sequence[Call]) -> Iterator[Difference]:
@@ -161,21 +191,35 @@ def _compare_failures(calls: Sequence[Call]) -> Iterator[Difference]:
         yield Difference(calls[point].run.started, f"has errors only {common}", "")
 
 
-def _compare_twins(calls: Sequence[Call]) -> Iterator[Difference]:
-    """Look for calls that repeat an earlier one, and for runs that overlap with it."""
+def _compare_repeats(calls: Sequence[Call]) -> Iterator[Difference]:
     start = calls[0].run.started
-    advice = "If that is not meant, make it a `@singleton_task`"
     for within_s in (_PAIR_S, min(LONG_S, (calls[-1].run.started - start) / 5)):
+        is_like = partial(_repeats, within_s)
         later = [call for call in calls if call.arguments and call.run.started > start + within_s]  # the first can repeat nothing
-        pauses = [call.run.started - call.twin.started if call.twin else math.inf for call in later]
-        if point := change_point(later, [pause < within_s for pause in pauses]):
-            call, pause = next(each for each in reversed(list(zip(later, pauses, strict=True))) if each[1] < within_s)
-            text = f"is now called again with the same arguments, such as {quoted(call.arguments)} after {pause:.1f} s"
-            yield Difference(later[point].run.started, text, "These are no retries. Find out why its caller repeats them")
+        if point := change_point(later, list(map(is_like, later))):
+            last = next(filter(is_like, reversed(later)))
+            text = f"is now called again with the same arguments, such as {quoted(last.arguments)} after {last.after_twin_s:.1f} s"
+            yield Difference(later[point].run.started, text, "These are no retries. Find out why its caller repeats them", is_like)
             return
-    overlaps = [call.twin is not None and (not call.twin.end or call.twin.last > call.run.started) for call in calls]
-    if point := change_point(calls, overlaps):
-        yield Difference(calls[point].run.started, "now starts while its previous run with the same arguments goes on", advice)
+
+
+def _repeats(within_s: float, call: Call) -> bool:
+    return call.after_twin_s < within_s
+
+
+def _compare_overlaps(calls: Sequence[Call]) -> Iterator[Difference]:
+    """Periodic runs do not overlap by chance, so the first time counts.  Other calls with arguments count as repeats."""
+    calls = [call for call in calls if (call.is_periodic or not call.arguments) and not call.run.locks]
+    overlaps = list(map(_overlaps, calls))
+    point = change_point(calls, overlaps) or (overlaps.index(True) if any(overlaps[-2:]) and calls[-1].is_periodic else 0)
+    if point >= RUNS_MIN:
+        text = "now starts while its previous run with the same arguments goes on"
+        yield Difference(calls[point].run.started, text, "If that is not meant, make it a `@singleton_task`", _overlaps)
+
+
+def _overlaps(call: Call) -> bool:
+    """A run without an end has lasted at least until the last event of its worker."""
+    return call.twin is not None and (call.twin.last if call.twin.end else call.twin.worker.last) > call.run.started
 
 
 def change_point(calls: Sequence[Call], is_new: Sequence[bool]) -> int:
@@ -228,17 +272,22 @@ def _known(calls: Sequence[Call], value_of: Callable[[Call], Any]) -> tuple[list
     return [call for call, _ in pairs], [value for _, value in pairs]
 
 
-def _sample(runs: Sequence[tuple[TaskRecord, Delivery]]) -> list[Call]:
-    """The steps are random, because equal ones could always hit the same place of a cycle."""
-    chosen, distance, random = set[int](), 1, Random(0)
-    while distance <= len(runs):
-        chosen.add(len(runs) - distance)
-        distance += 1 + int(random.random() * min(distance / 4, 2 * len(runs) / _SPREAD))
-    calls, previous = list[Call](), dict[str, Delivery]()
+def _calls_of(records: Sequence[TaskRecord]) -> Iterator[Call]:
+    """Until a task with a lock has ended, it is not known whether it runs."""
+    started = ((record, run) for record in records for run in record.deliveries if run.started and not run.retries)
+    runs = [(record, run) for record, run in started if not run.details.not_run and (run.end or not run.locks)]
+    runs.sort(key=lambda each: each[1].started)
+    previous = dict[str, Delivery]()
     for index, (record, run) in enumerate(runs):
-        if index in chosen:
-            interval = (run.started - runs[index - RUNS_MIN][1].started) / RUNS_MIN if index >= RUNS_MIN else None
-            twin = previous.get(record.arguments) if record.has_all_arguments and not run.redelivered else None
-            calls.append(Call(record.arguments, run, twin, interval))
-        previous[record.arguments] = run
-    return calls
+        interval = (run.started - runs[index - RUNS_MIN][1].started) / RUNS_MIN if index >= RUNS_MIN else None
+        twin, previous[record.arguments] = previous.get(record.arguments), run
+        is_comparable = twin is not None and record.has_all_arguments and not run.redelivered
+        yield Call(record.arguments, run, twin if is_comparable else None, interval, bool(record.entry))
+
+
+def _sample(calls: Sequence[Call]) -> Iterator[Call]:
+    """Yield the latest first.  The steps are random, because equal ones could always hit the same place of a cycle."""
+    distance, random = 1, Random(0)
+    while distance <= len(calls):
+        yield calls[-distance]
+        distance += 1 + int(random.random() * min(distance / 4, 2 * len(calls) / _SPREAD))

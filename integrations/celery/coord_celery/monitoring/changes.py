@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from operator import attrgetter
+from weakref import WeakKeyDictionary
 
 from coord_celery.monitoring.behavior import differences_of
 from coord_celery.monitoring.history import History
@@ -20,6 +21,8 @@ from coord_celery.reports.configuration import PACKAGES, SETTINGS, ChangedOption
 
 #: The behavior of this many kinds is compared, those that have run last.
 KINDS_MAX = 200
+#: The comparison takes at most this share of the time.  In between, its last result is used.
+_TIME_SHARE_MAX = 0.03
 #: A message is a change if it is logged this many times, and twice as often as in any earlier burst.
 MESSAGES_MIN = 3
 #: A problem lists this many changes of its task.  The worst one also lists as many that can affect all tasks.
@@ -39,11 +42,14 @@ class Change:
     kind: Kind = Kind.BEHAVIOR
 
 
+_compared = WeakKeyDictionary[History, tuple[float, list[Change]]]()
+
+
 def changes_of(found: Namespace) -> list[Change]:
     """Return the changes of the last day, causes before their effects."""
     changes = list(_of_configuration(found))
     for history in found.histories.values():
-        changes += (*_of_logs(history, found.path), *_of_behavior(history, found))
+        changes += (*_of_logs(history, found), *_cached_behavior(history, found))
     changes += _of_starts(found)
     return [each for each in changes if each.at > time.time() - RECENT_S]
 
@@ -102,24 +108,34 @@ def _describe(option: ChangedOption) -> str:
     return f"{new} (was {quoted(option.old) if option.old else unset})"
 
 
-def _of_logs(history: History, namespace: str) -> Iterator[Change]:
+def _of_logs(history: History, found: Namespace) -> Iterator[Change]:
+    since = max(history.since, history.logs.since, *(report.since for report in found.snapshot.reports.values()))
     for source, burst in sorted(history.logs.bursts.items(), key=lambda each: (not each[0].is_error, -each[1].last)):
         if burst.number < max(MESSAGES_MIN, 2 * burst.usual):
             continue
         pause_s = LATE_S + 3 * (burst.last - burst.first) / burst.number
-        if burst.first < max(history.since, history.logs.since) + pause_s:
+        if burst.first < since + pause_s:
             continue  # it may always have been logged
-        who, what = source.name or "A worker", "error" if source.is_error else "warning"
-        text = f"{who} has logged a new {what} {burst.number:,} times: {quoted(burst.text)}"
+        who, what = source.name or "A worker", "an error" if source.is_error else "a warning"
+        text = f"{who} has begun to log {what}, {burst.number:,} times so far: {quoted(burst.text)}"
         advice = f"The worker's log has the details, from the logger {quoted(source.logger)}"
-        yield Change(burst.first, namespace, source.name, text, advice if burst.last > time.time() - pause_s else "", Kind.LOGGED)
+        yield Change(burst.first, found.path, source.name, text, advice if burst.last > time.time() - pause_s else "", Kind.LOGGED)
+
+
+def _cached_behavior(history: History, found: Namespace) -> Iterator[Change]:
+    """Visitors share a history, and their paths of its namespace can differ."""
+    valid_until_s, changes = _compared.get(history, (0.0, []))
+    if time.monotonic() >= valid_until_s:
+        started_s, changes = time.thread_time(), list(_of_behavior(history, found))
+        _compared[history] = time.monotonic() + (time.thread_time() - started_s) / _TIME_SHARE_MAX, changes
+    return (replace(each, namespace=found.path) for each in changes)
 
 
 def _of_behavior(history: History, found: Namespace) -> Iterator[Change]:
     started = (each for each in reversed(history.tasks.values()) if each.deliveries and each.name != WORKFLOW_TASK)
     for name, records in islice(grouped(started, attrgetter("name")).items(), KINDS_MAX):
         goes_on = records[0].deliveries[-1].last > time.time() - LONG_S
-        for since, text, advice in differences_of(records) if name else ():
-            caller = found.describe_caller(name)
+        for since, text, advice, _ in differences_of(records) if name else ():
+            caller = "" if records[0].entry else found.describe_caller(name)
             to_do = f"{advice}. It is called{caller}" if caller else advice
             yield Change(since, found.path, name, f"{name} {text}", to_do if advice and goes_on else "")

@@ -24,6 +24,7 @@ from coord_celery.monitoring.logs import Logs
 from coord_celery.monitoring.task_info import TaskInfo
 from coord_celery.monitoring.topic_index import TopicIndex
 from coord_celery.paths import WORKFLOW_TASK
+from coord_celery.worker.membership import SECONDS_MAX
 from coord_core import AsyncDistributedTopic
 from coord_core.client.for_plugins import fetch_records
 
@@ -302,7 +303,10 @@ class History(TopicIndex):
             record.workflow = details.workflow[:_TEXT_MAX] if details.workflow != record.id else ""
             delivery.acks_late, delivery.locks = details.acks_late, details.locks
             delivery.redelivered, delivery.rate_limit = details.redelivered, details.rate_limit[:_TEXT_MAX]
-            delivery.sent, delivery.endless_debounce = details.sent, details.endless_debounce
+            delivery.sent, delivery.endless_debounce = (
+                details.sent if 0 < details.sent < SECONDS_MAX else 0,
+                details.endless_debounce,
+            )
             delivery.queue, delivery.size = sys.intern(details.queue[:_TEXT_MAX]), min(max(0, details.size), 2**40)
             delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
         elif event.type == STARTED:

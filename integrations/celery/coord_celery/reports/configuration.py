@@ -73,7 +73,7 @@ class Configuration(ChangedOptions):
     def followed_by(self, options: Options, worker: str) -> "Configuration":
         """A subject that only one of the two has, such as a new task, is no change."""
         now, changes = round(time.time()), list[ChangedOption]()
-        for subject in sorted(options.keys() & self.options.keys()):
+        for subject in sorted(options.keys() & self.options.keys(), reverse=True):  # settings come last, so they are kept
             for name in sorted(self.options[subject] | options[subject]):
                 # A task without an option has that of the settings.
                 old, new = (
@@ -131,7 +131,7 @@ def options_of(worker: Any, info: WorkerInfo) -> Options:
     settings = settings_of(app) | {"worker_pool": info.pool, "worker_concurrency": info.concurrency}
     settings |= {f"worker_{name}": getattr(worker, name) for name in _WORKER_OPTIONS}
     settings |= {f"task_{name}": getattr(worker, name) for name in ("time_limit", "soft_time_limit")}
-    found = {SETTINGS: dict(_flattened("", settings))}
+    found = {SETTINGS: dict(_flattened("", {name: value for name, value in settings.items() if value is not None}))}
     usual = {name: getattr(app.Task, name, None) for name in _TASK_OPTIONS}
     usual |= {name: app.conf.get(setting) for name, setting in app.Task.from_config}
     for name, task in sorted(app.tasks.items()):
@@ -149,7 +149,7 @@ def _guard_options(options: Any, prefix: str = "") -> Iterator[tuple[str, str]]:
 
 
 def _flattened(name: str, value: object, depth: int = 0) -> Iterator[tuple[str, str]]:
-    if _MAY_BE_SECRET.search(name) or value is None:
+    if _MAY_BE_SECRET.search(name) and not name.startswith("task_routes."):
         return
     if isinstance(value, Mapping) and depth < _DEPTH_MAX:
         for key in (key for key in value if isinstance(key, str)):

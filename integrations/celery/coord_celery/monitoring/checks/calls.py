@@ -27,6 +27,7 @@ STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
 RARE_S = 1800.0
 
 _NO_RUNS = Runs()
+_CHORD_ADVICE = ". The body of a chord needs all results of its header: check `ignore_result` and `result_expires`"
 
 
 def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
@@ -140,8 +141,8 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
                 usual = show_duration(max(0.1, span / (cadence.number - 1)))
                 statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
                 to_do = (
-                    "If that is not meant, check its caller: it may be down, fail to publish, or run tasks itself with "
-                    "`task_always_eager`. The body of a chord is called only if the backend keeps all results of its header: "
-                    "check `ignore_result` and `result_expires`"
+                    "If that is not meant, check its caller: it may be down, have new code, fail to publish, or run tasks itself "
+                    "with `task_always_eager`"
                 )
+                to_do += _CHORD_ADVICE if sent is None or sent.caller else ""
                 yield Problem("notice", Kind.NO_CALLS, statement, to_do, found.path, "kind", name)

@@ -18,6 +18,10 @@ from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Run
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
 #: also reported if it has failed in a tenth of its last runs, and still fails, or has begun to fail at least this many times.
 FAILURES = 3
+#: Fewer failures than this can all be on one worker by chance.
+FAILURES_ON_ONE_WORKER = 10
+#: A single failure is a notice at once if failures were this many times rarer before.
+RARER = 10
 #: A task whose last run has failed is reported for this many seconds, which covers a weekend.
 FAILED_S = 3 * 86_400.0
 #: A task is reported if it has been retried this many times: after an error, and without one, as a task that polls.
@@ -45,14 +49,16 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
         if name == WORKFLOW_TASK and failure.detail.partition(": ")[0] in kinds:
             continue  # the step is reported, with the name of its task
         what = _describe_failures(runs, failure.at)
-        if failure.is_internal and (what or failure.task_id in periodic):
+        if not what and failure.task_id not in periodic and _has_begun_to_fail(runs, failure):
+            statement = f"{name} failed {ago(failure.at)} ago, which it hardly ever does"
+            yield Problem("notice", Kind.FAILURES, statement, _describe_error(failure, found), found.path, "kind", name)
+        elif failure.is_internal and (what or failure.task_id in periodic):
             internal[name] = failure
         elif what and failure.task_id not in periodic:
-            how = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
             cause, advice = explain_error(failure.detail)
             if workers := _only_failing_worker(runs, found):
                 what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
-            to_do = ". ".join(filter(None, (how, advice)))
+            to_do = ". ".join(filter(None, (_describe_error(failure, found), advice)))
             # Without events, only the type of an exception is known.
             has_text = "(" in failure.detail.removesuffix("()") and "TimeLimitExceeded" not in failure.detail
             error = failure.detail if has_text and failure.at > now - LONG_S and not (workers or cause) else name
@@ -72,11 +78,24 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
         yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
 
 
+def _has_begun_to_fail(runs: Runs, failure: Run) -> bool:
+    """Whether it has just failed, and its last runs have `RARER` times the share of failures of its earlier ones."""
+    recent, successes = runs.recent.count("f"), runs.counts.get(Outcome.SUCCEEDED, 0)
+    earlier = runs.counts.get(Outcome.FAILED, 0) + runs.counts.get(Outcome.EXPIRED, 0) - recent
+    return failure.at > time.time() - LATE_S and successes >= RARER and recent * successes > RARER * earlier * len(runs.recent)
+
+
+def _describe_error(failure: Run, found: Namespace) -> str:
+    error = "It expired before a worker could start it" if failure.outcome == Outcome.EXPIRED else quoted(failure.detail)
+    record = found.record_of(failure.task_id)
+    return f"{error}, for the arguments {quoted(record.arguments)}" if record and record.arguments else error
+
+
 def _only_failing_worker(runs: Runs, found: Namespace) -> tuple[str, str] | None:
     """If all recent failures were on one worker, and another one succeeds, return the names of the two."""
     names = {worker.info.id: worker.info.name for worker in found.snapshot.workers if worker.info is not None}
     failing, succeeding = (names.get(run.worker) if run else None for run in (runs.failure, runs.success))
-    is_only = "s" in runs.recent.partition("f")[2] and runs.failed_there >= max(FAILURES, runs.recent.count("f"))
+    is_only = "s" in runs.recent.partition("f")[2] and runs.failed_there >= max(FAILURES_ON_ONE_WORKER, runs.recent.count("f"))
     return (failing, succeeding) if is_only and failing and succeeding and failing != succeeding else None
 
 
