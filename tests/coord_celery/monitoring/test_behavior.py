@@ -50,7 +50,7 @@ def test_lasting_change_is_found_with_its_start(text, earlier):
 @pytest.mark.parametrize("text", CHANGES)
 def test_what_has_always_been_so_or_is_brief_or_is_over_is_no_problem(text):
     change = CHANGES[text]
-    for records in (runs(change, 0), runs(change, later=10), runs(lambda n: change(n) if n < 100 else {}, later=70)):
+    for records in (runs(change, 0), runs(change, later=10), runs(lambda n: change(n) if n < 100 else {}, later=110)):
         assert [each for each in differences_of(records) if each.advice] == []
 
 
@@ -84,6 +84,18 @@ def test_what_comes_each_hour_is_no_problem(text):
 )
 def test_recovery_and_midnight_are_no_problem(field, old, new):
     assert not any(each.advice for each in differences_of(runs(lambda n: {field: old if n < 60 else new}, 0, 120)))
+
+
+@pytest.mark.parametrize(("field", "text"), [("waited", "waits"), ("took", "takes"), ("countdown", "gets a `countdown`")])
+@pytest.mark.parametrize("later", range(8, 60, 7))
+def test_few_runs_are_enough_if_they_are_far_above_all_earlier_ones(field, text, later):
+    """Behind a batch, waits grow and shrink again."""
+    records = runs(lambda n: {field: max(0.1, 18 - 3 * ((n - 25) % 20))}, 25, later, every=3)
+    assert [text in each.text for each in differences_of(records) if each.advice] == [True]
+
+
+def test_few_runs_are_enough_for_another_queue():
+    assert len(list(differences_of(runs(lambda n: {"queue": "bulk"}, 25, 3)))) == 1
 
 
 def test_argument_of_the_calls_that_fail_is_named():

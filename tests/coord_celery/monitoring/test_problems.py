@@ -552,6 +552,16 @@ def test_tasks_that_fail_with_the_same_error_are_one_problem(stage, console, det
     assert ("shop.sync, shop.mail fail with the same error" in console.headline()[1]) == is_shared
 
 
+def test_shared_error_ranks_above_its_periodic_task_and_names_the_task_that_had_it_first(stage, console):
+    error = "OSError(24, 'Too many open files')"
+    for name, ago in (("shop.label", 90), ("shop.sync", 60)):
+        stage.outcomes("failed", name=name, detail=error, task_id=name)
+        stage.publish(delivery(name, "started", "failed", name=name, ago=ago, exception=error))
+    stage.outcomes("failed", entry="nightly", due=stage.was_due(62), detail=error, task_id="shop.sync")
+    assert "fail with the same error" in console.headline()[1]
+    assert "shop.label had it first" in console.get("/").text
+
+
 def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
     app.conf.update(coord_beat_election=BEAT)
     stage, settings, now_ms = Stage(app.coord_link.client()), BeatSettings.read(app), round(time.time() * 1000)

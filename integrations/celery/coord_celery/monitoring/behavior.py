@@ -27,6 +27,9 @@ RUNS_MIN, LASTING_S = 5, 20.0
 FACTOR = 4
 #: A fall by less than this factor is taken for an improvement.  Numbers that differ by less than `_NOISE` are alike.
 _HARMFUL_FALL, _NOISE = 20, 0.005
+#: `_SEVERAL` runs within `_SPELL_S` seconds are a change, too, if they are `_FAR` times above
+#: each of the first `_EARLIER_MIN` or more.
+_SEVERAL, _SPELL_S, _FAR, _EARLIER_MIN = 3, 60.0, 10, 8
 #: The logarithm of how much better a change explains the runs than chance does.
 _EVIDENCE_MIN = 9.0
 #: The new value has at most this share of the earlier runs, and at least that share of the `_LATEST`.
@@ -70,6 +73,9 @@ class Call(msgspec.Struct, gc=False):
         return self.run.started - self.twin.started if self.twin else math.inf
 
 
+_Find = Callable[[Sequence[Call], Sequence[bool]], int]
+
+
 @dataclass(frozen=True, slots=True)
 class _Number:
     value_of: Callable[[Call], float | None]
@@ -81,17 +87,21 @@ class _Number:
 
     def compare(self, calls: Sequence[Call]) -> Iterator[Difference]:
         calls, values = _known(calls, self.value_of)
-        if latest := sorted(values[-_LATEST:]):
-            yield from self._compare_with(calls, values, latest[len(latest) * 3 // 4] / 2, has_fallen=False)
-            yield from self._compare_with(calls, values, latest[len(latest) // 4] * 2 + _NOISE, has_fallen=True)
+        if not (latest := sorted(values[-_LATEST:])):
+            return
+        compare = partial(self._compare_with, calls, values)
+        far_above = max(self.least[0], _FAR * max(values[: max(_EARLIER_MIN, len(values) // 3)]))
+        rises = list(compare(latest[len(latest) * 3 // 4] / 2, change_point))
+        yield from rises or (compare(far_above, _first_of_several) if self.advice[0] else ())
+        yield from compare(latest[len(latest) // 4] * 2 + _NOISE, change_point, has_fallen=True)
 
     def _compare_with(
-        self, calls: Sequence[Call], values: Sequence[float], bound: float, *, has_fallen: bool
+        self, calls: Sequence[Call], values: Sequence[float], bound: float, find: _Find, *, has_fallen: bool = False
     ) -> Iterator[Difference]:
         def is_like(call: Call) -> bool:
             return (value := self.value_of(call)) is not None and (value < bound) == has_fallen
 
-        if point := change_point(calls, is_new := [(value < bound) == has_fallen for value in values]):
+        if point := find(calls, is_new := [(value < bound) == has_fallen for value in values]):
             old, new = median(values[:point]), median(compress(values, is_new))
             if max(old, new) >= max(self.least[has_fallen], FACTOR * min(old, new)):
                 text = _qualified(self.text.format(self.show(new), self.show(old)), calls[point:], is_new[point:])
@@ -112,7 +122,9 @@ class _Text:
         shapes = list(map(self.shape_of, values))
         examples = dict(zip(shapes, values, strict=True))
         for shape, _ in Counter(shapes[-_LATEST:]).most_common(2):
-            if point := change_point(calls, is_new := [each == shape for each in shapes]):
+            is_new = [each == shape for each in shapes]
+            # A difference that is only listed needs less evidence.
+            if point := change_point(calls, is_new) or (0 if self.advice else _first_of_several(calls, is_new, lasting_s=0)):
                 usual, number = Counter(shapes[:point]).most_common(1)[0]
                 if number < point / 3 and not _EMPTY.fullmatch(shape):
                     continue  # it varies anyway
@@ -148,14 +160,14 @@ _PROPERTIES = (
     _Number(
         lambda call: max(0.0, call.run.due - call.run.sent) if call.run.sent and call.run.due > call.run.first else 0,
         "gets a `countdown` or `eta` of {} instead of {}",
-        (BRIEF_S, math.inf),
+        (BRIEF_S / 2, math.inf),
         ("Check its caller, and the caller's clock", ""),
     ),
     _Number(
         lambda call: max(0.0, call.run.started - call.run.due) if call.run.due else None,
         "waits {} for its start instead of {}",
-        (BRIEF_S, math.inf),
-        ("Check what else its workers run, and their clocks", ""),
+        (BRIEF_S / 2, math.inf),
+        ("Check what else is in its queue, what its workers run, and their clocks", ""),
     ),
     _Text(lambda call: call.run.queue or None, "goes to the queue {} instead of {}"),
     _Text(lambda call: call.arguments or "()", "gets arguments like {} instead of {}", _without_values),
@@ -234,6 +246,17 @@ def change_point(calls: Sequence[Call], is_new: Sequence[bool]) -> int:
         return 0
     new = [call for call, each in zip(calls[point:], is_new[point:], strict=True) if each]
     return point if _has_lasted(calls[:point]) and _has_lasted(new) else 0
+
+
+def _first_of_several(calls: Sequence[Call], is_new: Sequence[bool], lasting_s: float = BRIEF_S) -> int:
+    """As `change_point`, for a value that is no matter of chance.  A few calls are enough then, and they may come in spells."""
+    new = list(compress(range(len(calls)), is_new))
+    if len(new) < _SEVERAL or new[0] < _EARLIER_MIN or not _has_lasted(calls[: new[0]]):
+        return 0
+    first, third_last, last = (calls[new[index]].run for index in (0, -_SEVERAL, -1))
+    goes_on = third_last.started > calls[-1].run.started - _SPELL_S or all(is_new[-_SEVERAL:])
+    spans_s = last.started - first.started, last.due - first.due  # calls that have waited together start together
+    return new[0] if goes_on and max(spans_s) >= lasting_s else 0
 
 
 def _fit(number: int, total: int) -> float:

@@ -58,6 +58,7 @@ class Kind(StrEnum):
     BACKLOG = "backlog"
     NO_BEAT = "no_beat"
     SECOND_BEAT = "second_beat"
+    SHARED_ERROR = "shared_error"
     MISSED_RUN = "missed_run"
     FAILURES = "failures"
     RETRIES = "retries"

@@ -22,7 +22,7 @@ from coord_core.text import command_line, show_duration
 CHECKED_QUEUES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
 #: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
-STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 10, 3
+STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 5, 3
 #: A third of these calls is enough if they have come for this many seconds.
 RARE_S = 1800.0
 

@@ -8,7 +8,19 @@ from operator import attrgetter
 
 from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, ago, explain_error, first_names, plural, quoted
+from coord_celery.monitoring.problem import (
+    LATE_S,
+    LONG_S,
+    REPORTED_S,
+    Kind,
+    Level,
+    Problem,
+    ago,
+    explain_error,
+    first_names,
+    plural,
+    quoted,
+)
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
@@ -54,7 +66,7 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
             yield Problem("notice", Kind.FAILURES, statement, _describe_error(failure, found), found.path, "kind", name)
         elif failure.is_internal and (what or failure.task_id in periodic):
             internal[name] = failure
-        elif what and failure.task_id not in periodic:
+        elif what:
             cause, advice = explain_error(failure.detail)
             if workers := _only_failing_worker(runs, found):
                 what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
@@ -65,8 +77,11 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
             by_error[error].append(Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name))
     for error, (first, *more) in by_error.items():
         statement = f"{first_names([each.subject for each in (first, *more)])} fail with the same error: {quoted(error)}"
-        to_do = f"The cause may be something that they share: a service, a setting, or their process. {first.statement}"
-        yield replace(first, statement=statement, to_do=to_do) if more else first
+        if more:
+            to_do = f"{_first_to_fail(error, found)}They may share a service or a setting, or one may leak what their process needs"
+            yield replace(first, kind=Kind.SHARED_ERROR, statement=statement, to_do=f"{to_do}. {first.statement}")
+        elif getattr(kinds[first.subject].failure, "task_id", "") not in periodic:
+            yield first
     if internal:
         name, last = next(iter(internal.items()))
         others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
@@ -76,6 +91,17 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
         )
         statement = f"Celery could not store or pass on the result of {name}{others}"
         yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
+
+
+def _first_to_fail(error: str, found: Namespace) -> str:
+    """Return a sentence with the kind that had this error first in the last hour; "" without events."""
+    since = time.time() - REPORTED_S
+    first = min(
+        (task for task in found.tasks if task.exception.startswith(error) and task.since > since),
+        key=attrgetter("since"),
+        default=None,
+    )
+    return "" if first is None else f"{first.name} had it first, {ago(first.since)} ago. "
 
 
 def _has_begun_to_fail(runs: Runs, failure: Run) -> bool:
