@@ -20,7 +20,7 @@ from coord_celery.reports.queues import AppReport
         ("%(user)s", {"user": "anna"}, True, "…"),
         ("%r raised %r\nbody: %s", (describe, OSError("full\nDETAIL: anna"), "x"), True, "describe raised OSError(full)"),
         ("lost: %s", (OSError("password"),), False, "lost: OSError"),
-        ("no https://me:pw@host/a?api-key=1 today", (), True, "no https://…host/a?… today"),
+        ("no https://me:pw@host/a?api-key=1 today", (), True, "no https://…@host/a?… today"),
         ({"user": "anna"}, (), True, "…"),
         ("%s %s", ("too few",), True, "… …"),
     ],
@@ -29,12 +29,24 @@ def test_arguments_that_may_be_secrets_are_left_out(message, args, is_in_task, t
     assert describe(logging.makeLogRecord({"msg": message, "args": args}), is_in_task=is_in_task) == text
 
 
-def test_logger_without_a_handler_keeps_its_last_resort(app, monkeypatch):
-    monkeypatch.setattr(logging.root, "handlers", [])
+@pytest.mark.parametrize(
+    ("name", "propagates", "handler", "is_recorded"),
+    [
+        ("", True, logging.StreamHandler, True),
+        ("", True, None, False),
+        ("billing", False, logging.StreamHandler, True),
+        ("billing", True, logging.StreamHandler, False),
+        ("billing", False, logging.NullHandler, False),
+    ],
+)
+def test_handler_is_added_where_messages_end_and_are_written(app, monkeypatch, name, propagates, handler, is_recorded):
+    logger = logging.getLogger(name)
+    monkeypatch.setattr(logger, "handlers", [handler()] if handler else [])
+    monkeypatch.setattr(logger, "propagate", propagates)
     (recorder := LogRecorder(app)).start()
-    handlers = list(logging.root.handlers)
+    handlers = list(logger.handlers)
     recorder.stop()
-    assert handlers == []
+    assert (recorder in handlers, recorder in logger.handlers) == (is_recorded, False)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +65,7 @@ def test_logger_without_a_handler_keeps_its_last_resort(app, monkeypatch):
 def test_message_is_a_change_if_it_is_new_and_a_problem_while_it_goes_on(agos, harmful, has_upgraded):
     history, now = History(), time.time()
     history.since = now - 7_200
-    event = {"name": "sync", "logger": "shop", "function": "sync", "is_error": True, "text": "no mail", "count": 1}
+    event = {"name": "sync", "logger": "shop", "place": "sync", "is_error": True, "text": "no mail", "count": 1}
     for offset, ago in enumerate(agos):
         for payload in (json.dumps(event).encode(), b"\xff", b'{"count": -1}'):
             history.logs._add_record(payload, offset, now - ago)

@@ -40,6 +40,7 @@ def test_error_that_a_task_catches_is_reported(site, pool):
     (site.directory / "careful").touch()
     repeat_until_shown(site, "no mail for …: OSError(careful is broken)", call)
     repeat_until_shown(site, "careful now returns False instead of True", call)
+    assert "no mail for …" in invoke(site.app, "why")[1]
     assert "no mail for user" in (site.directory / "1.log").read_text()
 
 
@@ -58,8 +59,8 @@ def test_options_from_a_deploy_and_from_remote_control_are_listed_with_the_failu
     first.terminate()
     first.wait()
     site.worker("web@h2", "--time-limit", "50")
-    repeat_until_shown(site, "The worker web@h2 now has task_time_limit=50.0 (was not set)")
+    repeat_until_shown(site, "Workers now have task_time_limit=50.0 (was the default), first on web@h2")
     site.wait_for(FINE)
     until(lambda: site.app.control.time_limit("ping", soft=0.1, reply=True, limit=1, timeout=5), "the worker answers")
-    repeat_until_shown(site, "ago: ping on web@h2 now has soft_time_limit=0.1", lambda: site.app.send_task("ping", [5]))
-    assert "ago: ping on web@h2 now has `soft_time_limit=0.1` (was not set)." in invoke(site.app, "why")[1]
+    repeat_until_shown(site, "ago: ping now has soft_time_limit=0.1", lambda: site.app.send_task("ping", [5]))
+    assert "ago: ping now has `soft_time_limit=0.1` (was the default), first on web@h2." in invoke(site.app, "why")[1]

@@ -9,7 +9,7 @@ from coord_celery.paths import shared_rate_path
 from coord_core.client.jobs import Jobs, rate_need
 from coord_core.protocol.jobs import LOCK, PERMITS, Need
 from tests.coord_celery.command_line import invoke
-from tests.coord_celery.monitoring.stage import LOT, Stage, arrive, parked
+from tests.coord_celery.monitoring.stage import LOT, Stage, arrive, parked, sent
 from tests.support.waiting import until
 
 RATE = rate_need(shared_rate_path("team", "a/b"), 1 / 3600, 1)
@@ -131,6 +131,11 @@ def test_commands_find_a_queue_of_jobs_by_the_path_of_its_lock(app):
         pieces.commit()
         assert invoke(app, "parking", "call-next", LOT, "/report")[0] == 0
         assert next(pieces).id == "a"
+
+
+def test_why_reads_what_publishers_have_recorded(app, stage):
+    stage.publish(parked("a"), sent("b", error="EncodeError"))
+    assert "could not be published" in invoke(app, "why")[1]
 
 
 def test_why_prints_json_and_fails_on_request(app, stage):

@@ -61,7 +61,8 @@ class LogSource(Struct, frozen=True):
     #: The task that was running, if any.
     name: str
     logger: str
-    function: str
+    #: Tells the statements of a logger apart.
+    place: str
     is_error: bool
 
 

@@ -8,6 +8,7 @@ task, an exception may have the broker's password, so only its type is.
 
 import logging
 import re
+import zlib
 from types import FunctionType, MethodType
 
 from celery import Celery
@@ -17,12 +18,10 @@ from coord_celery.events.calls import LogSource, calls
 from coord_celery.link import Role
 
 TEXT_MAX = 200
-#: Celery's logger for tasks does not pass its records on to the root.
-_LOGGERS = ("", "celery", "celery.task")
-#: The plugin's own messages, failures of tasks, the output of `print`, and Python's warnings.
-_IGNORED_LOGGERS = re.compile(r"(coord|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")
+#: The plugin's own messages, failures of tasks and their processes, the output of `print`, and Python's warnings.
+_IGNORED_LOGGERS = re.compile(r"(coord|multiprocessing|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")
 _PLACEHOLDER = re.compile(r"%%|%(\(\w*\))?[-+#.\d]*[a-zA-Z]")
-_CREDENTIALS = re.compile(r"(?<=://)\S*@|(?<=\?)[^\s'\"=]+=[^\s'\"]*")
+_CREDENTIALS = re.compile(r"(?<=://)\S*(?=@)|(?<=\?)[^\s'\"=]+=[^\s'\"]*")
 
 
 class LogRecorder(logging.Handler):
@@ -30,17 +29,22 @@ class LogRecorder(logging.Handler):
 
     def __init__(self, app: Celery) -> None:
         super().__init__(logging.WARNING)
-        self._app = app
+        self._app, self._loggers = app, list[logging.Logger]()
         self.setFormatter(logging.Formatter())  # some programs read that of each handler
 
     def start(self) -> None:
-        """A logger without a handler gets none: Python would stop printing its messages, and `basicConfig` would do nothing."""
-        for logger in map(logging.getLogger, _LOGGERS):
-            if logger.handlers and not (logger.propagate and logger.parent):
-                logger.addHandler(self)
+        """Join the loggers at which messages end: the root, and those that do not propagate, as Celery's for tasks.
+
+        A logger without a handler gets none: Python would stop printing its messages, and `basicConfig` would do nothing.
+        """
+        named = [each for each in list(logging.root.manager.loggerDict.values()) if isinstance(each, logging.Logger)]
+        ends = logging.root, *(logger for logger in named if not logger.propagate)
+        self._loggers = [logger for logger in ends if not all(isinstance(each, logging.NullHandler) for each in logger.handlers)]
+        for logger in self._loggers:
+            logger.addHandler(self)
 
     def stop(self) -> None:
-        for logger in map(logging.getLogger, _LOGGERS):
+        for logger in self._loggers:
             logger.removeHandler(self)
 
     def handle(self, record: logging.LogRecord) -> bool:
@@ -52,7 +56,7 @@ class LogRecorder(logging.Handler):
             if link.role is Role.POOL_PROCESS:
                 link.connection()
             if link.open_connection is not None:
-                source = LogSource(getattr(task, "name", ""), record.name, str(record.funcName), record.levelno >= logging.ERROR)
+                source = LogSource(getattr(task, "name", ""), record.name, _place_of(record), record.levelno >= logging.ERROR)
                 calls.add_logged(link, source, describe(record, is_in_task=task is not None))
         except SoftTimeLimitExceeded:  # a signal's handler has raised it
             raise
@@ -64,6 +68,11 @@ class LogRecorder(logging.Handler):
 def _is_ignored(record: logging.LogRecord) -> bool:
     is_failure_of_task = record.name == "celery.worker.request" and record.levelno >= logging.ERROR
     return is_failure_of_task or _IGNORED_LOGGERS.match(str(record.name)) is not None
+
+
+def _place_of(record: logging.LogRecord) -> str:
+    """A line number would change with each deploy, and a message without arguments may be an f-string."""
+    return f"{record.funcName} {zlib.crc32(ascii(record.msg).encode()) if record.args and isinstance(record.msg, str) else 0}"
 
 
 def _first_line(text: str) -> str:

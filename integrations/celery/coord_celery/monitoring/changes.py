@@ -69,7 +69,7 @@ def with_changes(found: Namespace, problems: Sequence[Problem], changes: Sequenc
     worst = next((problem for problem, _ in listed if problem.kind is not Kind.UNKNOWN), None)
     for problem, own in listed:
         shown = own[:LISTED_MAX] + (settings[:LISTED_MAX] if problem is worst else [])
-        yield replace(problem, changes=tuple(f"{ago(each.at)} ago: {each.text}" for each in shown))
+        yield replace(problem, changes=tuple(f"Changed {ago(each.at)} ago: {each.text}" for each in shown))
 
 
 def _task_of(problem: Problem, found: Namespace) -> str:
@@ -87,8 +87,8 @@ def _of_configuration(found: Namespace) -> Iterator[Change]:
     newest_first = sorted(distinct, key=lambda each: (-each.at, each.subject == PACKAGES))
     for (at, worker, subject), options in grouped(newest_first, attrgetter("at", "worker", "subject")).items():
         task = "" if subject in (SETTINGS, PACKAGES) else subject
-        whose = f"{task} on {worker}" if task else f"The worker {worker}"
-        yield Change(at, found.path, task, f"{whose} now has {first_names(list(map(_describe, options)), 6)}")
+        whose = f"{task} now has" if task else "Workers now have"
+        yield Change(at, found.path, task, f"{whose} {first_names(list(map(_describe, options)), 6)}, first on {worker}")
 
 
 def _of_starts(found: Namespace) -> Iterator[Change]:
@@ -103,7 +103,7 @@ def _of_starts(found: Namespace) -> Iterator[Change]:
 
 
 def _describe(option: ChangedOption) -> str:
-    sign, unset = (" ", "not installed") if option.subject == PACKAGES else ("=", "not set")
+    sign, unset = (" ", "not installed") if option.subject == PACKAGES else ("=", "the default")
     new = quoted(option.name + sign + option.new) if option.new else f"no {quoted(option.name)}"
     return f"{new} (was {quoted(option.old) if option.old else unset})"
 
@@ -116,9 +116,9 @@ def _of_logs(history: History, found: Namespace) -> Iterator[Change]:
         pause_s = LATE_S + 3 * (burst.last - burst.first) / burst.number
         if burst.first < since + pause_s:
             continue  # it may always have been logged
-        who, what = source.name or "A worker", "an error" if source.is_error else "a warning"
-        text = f"{who} has begun to log {what}, {burst.number:,} times so far: {quoted(burst.text)}"
-        advice = f"The worker's log has the details, from the logger {quoted(source.logger)}"
+        who, what = source.name or "A worker", "errors" if source.is_error else "warnings"
+        text = f"{who} has begun to log {what} like {quoted(burst.text)}"
+        advice = f"The logger {quoted(source.logger)} has had {burst.number:,} of them, the last on {burst.host}"
         yield Change(burst.first, found.path, source.name, text, advice if burst.last > time.time() - pause_s else "", Kind.LOGGED)
 
 

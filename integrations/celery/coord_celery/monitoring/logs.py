@@ -17,17 +17,21 @@ PAUSE_S = 600.0
 class _LoggedEvent(LogSource, frozen=True):
     text: str
     count: Count
+    hostname: str = ""
 
 
 class Burst(msgspec.Struct, gc=False):
     """The latest messages of one source."""
 
+    #: The time and the text of the first.
     first: float
+    text: str
     #: The largest `number` of its earlier bursts.
     usual: int = 0
     number: int = 0
     last: float = 0
-    text: str = ""
+    #: Where the last one was logged.
+    host: str = ""
 
 
 class Logs(TopicIndex):
@@ -48,11 +52,12 @@ class Logs(TopicIndex):
             return
         if offset and not self.bursts:
             self.since = published
-        source = LogSource(event.name[:TEXT_MAX], event.logger[:TEXT_MAX], event.function[:TEXT_MAX], event.is_error)
-        burst = self.bursts.pop(source, None) or Burst(published)
-        if burst.last < published - PAUSE_S:
-            burst = Burst(published, max(burst.usual, burst.number))
-        burst.number, burst.last, burst.text = burst.number + event.count, published, event.text[:TEXT_MAX]
+        source = LogSource(event.name[:TEXT_MAX], event.logger[:TEXT_MAX], event.place[:TEXT_MAX], event.is_error)
+        burst = self.bursts.pop(source, None)
+        if burst is None or burst.last < published - PAUSE_S:
+            burst = Burst(published, event.text[:TEXT_MAX], max(burst.usual, burst.number) if burst else 0)
+        burst.number, burst.last = burst.number + event.count, published
+        burst.host = event.hostname[:TEXT_MAX]
         self.bursts[source] = burst
 
     def _drop_oldest(self) -> None:

@@ -172,7 +172,7 @@ class Monitor:
         topics |= {topic.removeprefix(base) for namespace, topic in known if namespace == base + path} & projects.all_topics
         for topic in sorted(topics):
             with contextlib.suppress(errors.PermissionDenied, errors.WrongType, errors.InvalidRequest):
-                await self._read_topic(client, topic, found, projects, timeout)
+                await self._read_topic(client, topic, found, timeout)
         found.add_tasks()
         found.add_workflows(await read_holders(client, path, found.locks_of_workflows))
         found.limits = await read_limits(client, snapshot, [(gate, number) for gate, number, _ in found.waiting_by_gate()])
@@ -180,9 +180,7 @@ class Monitor:
             await asyncio.to_thread(found.add_entries)  # as in `read_schedules`
         return found
 
-    async def _read_topic(
-        self, client: AsyncClient, path: str, found: Namespace, projects: Projects, timeout: float | None
-    ) -> None:
+    async def _read_topic(self, client: AsyncClient, path: str, found: Namespace, timeout: float | None) -> None:
         topic, place = client.topic(path), (client.namespace + found.path, client.namespace + path)
         if (status := await topic.info()) is None:
             self._histories.pop(place, None)
@@ -195,8 +193,9 @@ class Monitor:
             oldest = await topic.read(status.end - group.lag, 1) if group.lag else ()
             found.handlers.append(Handlers(path, group, oldest[0].published_at.timestamp() if oldest else None))
         part = await history.update(topic, timeout)
+        below = {each.path for each in await client.topics(f"{path}/")}
         for index, suffix in ((history.sent_calls, SENT_TOPIC), (history.logs, LOGS_TOPIC)):
-            if part == 1 and path + suffix in projects.all_topics:
+            if part == 1 and path + suffix in below:
                 part = await index.update(client.topic(path + suffix), timeout)
         if part < 1:
             found.loading[path] = part

@@ -162,7 +162,9 @@ def _flattened(name: str, value: object, depth: int = 0) -> Iterator[tuple[str, 
 
 def _shown(value: object, *, has_names: bool) -> str:
     """Return a value without secrets, and without what differs between processes."""
-    if value is None or isinstance(value, int | float | timedelta) or (has_names and isinstance(value, str)):
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():.10g}"
+    if value is None or isinstance(value, int | float) or (has_names and isinstance(value, str)):
         return str(value)
     if isinstance(value, list | tuple | set | frozenset):
         return f"[{', '.join(sorted({_shown(each, has_names=has_names) for each in value}))}]"
