@@ -56,7 +56,7 @@ def test_what_has_always_been_so_or_is_brief_or_is_over_is_no_problem(text):
 
 def test_periodic_task_that_begins_to_overlap_is_found():
     records = [run(10 * n, "", took=6 if n < 10 else 14) for n in range(20)]
-    assert [each.text for each in differences_of(records)] == ["now starts while its previous run with the same arguments goes on"]
+    assert [each.text for each in differences_of(records)] == ["now starts while its previous run goes on"]
 
 
 @pytest.mark.parametrize("entry", ["", "often"])
@@ -96,6 +96,12 @@ def test_few_runs_are_enough_if_they_are_far_above_all_earlier_ones(field, text,
 
 def test_few_runs_are_enough_for_another_queue():
     assert len(list(differences_of(runs(lambda n: {"queue": "bulk"}, 25, 3)))) == 1
+
+
+@pytest.mark.parametrize("arguments", ["({}, {})", "{{'user': {}, 'version': {}}}"])
+def test_runs_for_one_thing_that_begin_to_overlap_are_found(arguments):
+    records = [run(n + copy / 10, arguments.format(n, copy)) for n in range(80) for copy in range(1 if n < 40 else 2)]
+    assert ["with the same first argument" in each.text for each in differences_of(records)] == [True]
 
 
 def test_argument_of_the_calls_that_fail_is_named():

@@ -562,6 +562,26 @@ def test_shared_error_ranks_above_its_periodic_task_and_names_the_task_that_had_
     assert "shop.label had it first" in console.get("/").text
 
 
+def test_task_that_has_stopped_calling_itself_is_not_blamed_on_its_first_caller(stage, console):
+    stage.publish(sent("t0", ago=400))
+    for number in range(10):
+        first, *rest = delivery(f"t{number}", "started", "succeeded", ago=400 - 20 * number)
+        stage.publish([first | {"parent_id": f"t{number - 1}"}, *rest])
+    assert console.headline()[1].endswith("by itself")
+    assert "Call it once" in console.get("/").text
+
+
+@pytest.mark.parametrize(
+    ("ago", "fields", "is_reported"),
+    [(100, {}, True), (3_599, {}, False), (-60, {}, False), (100, {"is_stopping": True}, False), (100, {"queues": ["a"]}, False)],
+)
+def test_worker_that_runs_beside_its_successor_is_reported(stage, console, monkeypatch, ago, fields, is_reported):
+    starts = {"w1": time.time() - 3_600, "w2": time.time() - ago}
+    monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *own: Worker(*own[:3], starts[own[2].id]))
+    stage.worker("w2", dispatches=False, name="celery@w1", **fields)
+    assert ("2 workers have the name celery@w1" in console.get("/").text) == is_reported
+
+
 def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
     app.conf.update(coord_beat_election=BEAT)
     stage, settings, now_ms = Stage(app.coord_link.client()), BeatSettings.read(app), round(time.time() * 1000)

@@ -38,6 +38,8 @@ class Cadence(msgspec.Struct, gc=False):
     longest_pause: float = 0
     #: When the last call that a worker has received was made.  `last` also counts duplicates.
     last_received: float = 0
+    #: The task that has made that call, if any.
+    caller: str = ""
 
 
 class Arrivals:

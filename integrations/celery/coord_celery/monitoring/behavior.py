@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import accumulate, compress
+from operator import attrgetter
 from random import Random
 from statistics import median
 from typing import Any, NamedTuple
@@ -67,6 +68,8 @@ class Call(msgspec.Struct, gc=False):
     twin: Delivery | None
     interval: float | None
     is_periodic: bool
+    #: Whether it has started during the previous run with the same first argument, which as a rule says what it works on.
+    overlaps: bool
 
     @property
     def after_twin_s(self) -> float:
@@ -155,7 +158,7 @@ _PROPERTIES = (
         lambda call: call.run.runtime,
         "takes {} instead of {}",
         (1, 0.05),
-        ("Check what it calls or waits for, and how much data it gets", _SKIPS_WORK),
+        ("Check what it calls or waits for, how much data it gets, and whether its workers are short of CPU", _SKIPS_WORK),
     ),
     _Number(
         lambda call: max(0.0, call.run.due - call.run.sent) if call.run.sent and call.run.due > call.run.first else 0,
@@ -220,18 +223,13 @@ def _repeats(within_s: float, call: Call) -> bool:
 
 
 def _compare_overlaps(calls: Sequence[Call]) -> Iterator[Difference]:
-    """Periodic runs do not overlap by chance, so the first time counts.  Other calls with arguments count as repeats."""
-    calls = [call for call in calls if (call.is_periodic or not call.arguments) and not call.run.locks]
-    overlaps = list(map(_overlaps, calls))
-    point = change_point(calls, overlaps) or (overlaps.index(True) if any(overlaps[-2:]) and calls[-1].is_periodic else 0)
-    if point >= RUNS_MIN:
-        text = "now starts while its previous run with the same arguments goes on"
-        yield Difference(calls[point].run.started, text, "If that is not meant, make it a `@singleton_task`", _overlaps)
-
-
-def _overlaps(call: Call) -> bool:
-    """A run without an end has lasted at least until the last event of its worker."""
-    return call.twin is not None and (call.twin.last if call.twin.end else call.twin.worker.last) > call.run.started
+    """Periodic runs do not overlap by chance, so the first time counts."""
+    overlaps = [call.overlaps for call in calls]
+    is_periodic = any(call.overlaps and call.is_periodic and call.twin for call in calls[-2:])
+    if (point := change_point(calls, overlaps) or (overlaps.index(True) if is_periodic else 0)) >= RUNS_MIN:
+        text = f"now starts while its previous run {'with the same first argument ' if calls[point].arguments else ''}goes on"
+        advice = "The two can repeat or overwrite each other's work. If that is not meant, make it a `@singleton_task`"
+        yield Difference(calls[point].run.started, text, advice, attrgetter("overlaps"))
 
 
 def change_point(calls: Sequence[Call], is_new: Sequence[bool]) -> int:
@@ -300,12 +298,15 @@ def _calls_of(records: Sequence[TaskRecord]) -> Iterator[Call]:
     started = ((record, run) for record in records for run in record.deliveries if run.started and not run.retries)
     runs = [(record, run) for record, run in started if not run.details.not_run and (run.end or not run.locks)]
     runs.sort(key=lambda each: each[1].started)
-    previous = dict[str, Delivery]()
+    previous, busy_until = dict[str, Delivery](), dict[str, float]()
     for index, (record, run) in enumerate(runs):
         interval = (run.started - runs[index - RUNS_MIN][1].started) / RUNS_MIN if index >= RUNS_MIN else None
         twin, previous[record.arguments] = previous.get(record.arguments), run
         is_comparable = twin is not None and record.has_all_arguments and not run.redelivered
-        yield Call(record.arguments, run, twin if is_comparable else None, interval, bool(record.entry))
+        subject = record.arguments.partition(",")[0]
+        overlaps = busy_until.get(subject, 0) > run.started and subject[:1] in "([{" and not (run.locks or run.redelivered)
+        busy_until[subject] = run.last if run.end else run.worker.last
+        yield Call(record.arguments, run, twin if is_comparable else None, interval, bool(record.entry), overlaps)
 
 
 def _sample(calls: Sequence[Call]) -> Iterator[Call]:

@@ -67,6 +67,7 @@ class Event(msgspec.Struct, gc=False):
     expired: bool | None = None
     count: int = 0
     result: Any = None
+    parent_id: str | None = None
     coord: Details = _NO_DETAILS
 
     def __post_init__(self) -> None:
@@ -78,7 +79,6 @@ class Event(msgspec.Struct, gc=False):
 class FullEvent(Event, gc=False):
     """An event with the additional fields that only the page of a task shows."""
 
-    parent_id: str | None = None
     root_id: str | None = None
 
 
@@ -250,7 +250,8 @@ class History(TopicIndex):
             self.arrivals.unreceived.pop(record.id, None)
             if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
                 called = event.coord.sent if 0 < event.coord.sent < when else when
-                self.arrivals.count(record.name, called).last_received = called
+                cadence, parent = self.arrivals.count(record.name, called), self.tasks.get(event.parent_id or "")
+                cadence.last_received, cadence.caller = called, parent.name if parent and parent is not record else ""
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid

@@ -64,8 +64,13 @@ class Namespace:
 
     def describe_caller(self, name: str) -> str:
         """Return " by …" for what has last called a kind of task; "" if that is not known."""
-        known = (history.arrivals.last_sent.get(name) for history in self.histories.values())
-        return next((f" by {sent.origin}" for sent in known if sent is not None), "")
+        for arrivals in (history.arrivals for history in self.histories.values()):
+            sent, cadence = arrivals.last_sent.get(name), arrivals.cadences.get(name)
+            if cadence and cadence.caller and (sent is None or sent.at < cadence.last_received):  # not all calls are recorded
+                return " by itself" if cadence.caller == name else f" by the task {cadence.caller}"
+            if sent is not None:
+                return f" by {sent.origin}"
+        return ""
 
     def record_of(self, task_id: str) -> TaskRecord | None:
         return next((history.tasks[task_id] for history in self.histories.values() if task_id in history.tasks), None)

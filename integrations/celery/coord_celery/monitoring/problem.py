@@ -45,6 +45,7 @@ class Kind(StrEnum):
     UNSENT_CALLS = "unsent_calls"
     LOST_CALLS = "lost_calls"
     RESTARTS = "restarts"
+    LEFTOVER = "leftover"
     FROZEN = "frozen"
     HELD = "held"
     QUEUE_STALLED = "queue_stalled"
@@ -126,7 +127,7 @@ def ago(when: float) -> str:
 
 def quoted(text: str) -> str:
     """Return a program's text, such as an exception, as code."""
-    return f"`{text[:160].rstrip('.').replace('`', chr(39))}`"
+    return f"`{text[:160].rstrip('.').replace('`', chr(39))}{'…' if len(text) > 160 else ''}`"
 
 
 def explain_error(detail: str) -> tuple[str, str]:

@@ -31,6 +31,7 @@ _CHECKS = (
     *(failures.check_failures, failures.check_retries, failures.check_other_outcomes),
     *(keys.check_blocked_keys, keys.check_duplicates, keys.check_debounces),
     *(workers.check_delayed_tasks, workers.check_freezes, workers.check_restarts, workers.check_lost_tasks),
+    workers.check_leftovers,
     *(waits.check_waiting, waits.check_requeued_tasks, waits.check_refused_tasks),
 )
 

@@ -23,11 +23,10 @@ CHECKED_QUEUES_MAX = 20
 #: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
 #: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
 STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 5, 3
-#: A third of these calls is enough if they have come for this many seconds.
+#: A third of these calls is enough if they have come for this many seconds, or if the task calls itself.
 RARE_S = 1800.0
 
 _NO_RUNS = Runs()
-_CHORD_ADVICE = ". The body of a chord needs all results of its header: check `ignore_result` and `result_expires`"
 
 
 def check_unsent_calls(found: Namespace) -> Iterator[Problem]:
@@ -135,14 +134,21 @@ def check_silence(found: Namespace) -> Iterator[Problem]:
         for name, cadence in arrivals.cadences.items():
             sent, span = arrivals.last_sent.get(name), cadence.last - cadence.first
             pause = now - max(cadence.last, sent.at if sent else 0)
-            is_steady = cadence.number >= (STEADY_CALLS if span < RARE_S else STEADY_CALLS / 3) and span >= STEADY_S
+            needed = STEADY_CALLS / 3 if span >= RARE_S or cadence.caller == name else STEADY_CALLS
+            is_steady = cadence.number >= needed and span >= STEADY_S
             if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
                 origin = found.describe_caller(name)
                 usual = show_duration(max(0.1, span / (cadence.number - 1)))
                 statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
-                to_do = (
-                    "If that is not meant, check its caller: it may be down, have new code, fail to publish, or run tasks itself "
-                    "with `task_always_eager`"
-                )
-                to_do += _CHORD_ADVICE if sent is None or sent.caller else ""
-                yield Problem("notice", Kind.NO_CALLS, statement, to_do, found.path, "kind", name)
+                yield Problem("notice", Kind.NO_CALLS, statement, _explain_silence(name, cadence.caller), found.path, "kind", name)
+
+
+def _explain_silence(name: str, caller: str) -> str:
+    if caller == name:
+        return "Its last run has ended without calling the next. Call it once if the loop must go on, or make it a periodic task"
+    if caller:
+        return (
+            f"If that is not meant, check how {caller} ends. The body of a chord also needs all results of its header: check "
+            "`ignore_result` and `result_expires`"
+        )
+    return "If that is not meant, check its caller: it may be down, have new code, fail to publish, or have `task_always_eager`"

@@ -62,7 +62,7 @@ def check_failures(found: Namespace) -> Iterator[Problem]:
             continue  # the step is reported, with the name of its task
         what = _describe_failures(runs, failure.at)
         if not what and failure.task_id not in periodic and _has_begun_to_fail(runs, failure):
-            statement = f"{name} failed {ago(failure.at)} ago, which it hardly ever does"
+            statement = f"{name} has begun to fail: {plural(runs.recent.count('f'), 'time', 'times')}, last {ago(failure.at)} ago"
             yield Problem("notice", Kind.FAILURES, statement, _describe_error(failure, found), found.path, "kind", name)
         elif failure.is_internal and (what or failure.task_id in periodic):
             internal[name] = failure

@@ -133,6 +133,21 @@ def check_restarts(found: Namespace) -> Iterator[Problem]:
             yield Problem("warning", Kind.RESTARTS, statement, to_do, found.path, "workers")
 
 
+def check_leftovers(found: Namespace) -> Iterator[Problem]:
+    """Report a worker that runs beside a later one with its name and its queues."""
+    late = time.time() - LATE_S
+    settled = (each for each in found.snapshot.workers if each.info and not each.info.is_stopping and (each.since or late) < late)
+    for (_, name, _), workers in grouped(settled, attrgetter("app", "info.name", "info.queues")).items():
+        starts = sorted((each.since or 0, each.owner.pid, each.owner.host.partition(" ")[0]) for each in workers)
+        (first, pid, host), last = starts[0], starts[-1][0]
+        if first < last - LATE_S:
+            statement = f"{len(workers)} workers have the name {name}: a deploy may have left an old one running"
+            to_do = (
+                f"Process {pid} on {host} has run for {ago(first)}, and the newest for {ago(last)}. Stop it, or rename it with `-n`"
+            )
+            yield Problem("notice", Kind.LEFTOVER, statement, to_do, found.path, "workers")
+
+
 def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
     """A dead worker is reported until it is back, or until another worker has started and `REPORTED_S` have passed."""
     now = time.time()
