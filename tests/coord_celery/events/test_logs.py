@@ -22,6 +22,7 @@ from coord_celery.reports.queues import AppReport
         ("lost: %s", (OSError("password"),), False, "lost: OSError"),
         ("no https://me:pw@host/a?api-key=1 today", (), True, "no https://…@host/a?… today"),
         ({"user": "anna"}, (), True, "…"),
+        ("no file a\udcff", (), True, "no file a?"),
         ("%s %s", ("too few",), True, "… …"),
     ],
 )

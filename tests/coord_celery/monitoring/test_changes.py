@@ -59,8 +59,8 @@ def test_options_from_a_deploy_and_from_remote_control_are_listed_with_the_failu
     first.terminate()
     first.wait()
     site.worker("web@h2", "--time-limit", "50")
-    repeat_until_shown(site, "Workers now have task_time_limit=50.0 (was the default), first on web@h2")
+    repeat_until_shown(site, "Workers now have task_time_limit=50.0 (was the default), as reported by web@h2")
     site.wait_for(FINE)
     until(lambda: site.app.control.time_limit("ping", soft=0.1, reply=True, limit=1, timeout=5), "the worker answers")
     repeat_until_shown(site, "ago: ping now has soft_time_limit=0.1", lambda: site.app.send_task("ping", [5]))
-    assert "ago: ping now has `soft_time_limit=0.1` (was the default), first on web@h2." in invoke(site.app, "why")[1]
+    assert "ago: ping now has `soft_time_limit=0.1` (was the default), as reported by web@h2." in invoke(site.app, "why")[1]

@@ -16,8 +16,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from coord_celery.events.calls import LogSource, calls
 from coord_celery.link import Role
+from coord_celery.reports.outcomes import TEXT_MAX, text_of
 
-TEXT_MAX = 200
 #: The plugin's own messages, failures of tasks and their processes, the output of `print`, and Python's warnings.
 _IGNORED_LOGGERS = re.compile(r"(coord|multiprocessing|celery\.app\.trace|celery\.redirected|py\.warnings)(\.|$)")
 _PLACEHOLDER = re.compile(r"%%|%(\(\w*\))?[-+#.\d]*[a-zA-Z]")
@@ -95,4 +95,4 @@ def describe(record: logging.LogRecord, *, is_in_task: bool) -> str:
         text = _PLACEHOLDER.sub(lambda found: "%" if found[0] == "%%" else shown(next(arguments, None)), text)
     if record.exc_info and record.exc_info[1] is not None and (error := shown(record.exc_info[1])) not in text:
         text = f"{text}: {error}"
-    return _CREDENTIALS.sub("…", text[: 10 * TEXT_MAX])[:TEXT_MAX]
+    return text_of(_CREDENTIALS.sub("…", text[: 10 * TEXT_MAX]))

@@ -88,7 +88,7 @@ def _of_configuration(found: Namespace) -> Iterator[Change]:
     for (at, worker, subject), options in grouped(newest_first, attrgetter("at", "worker", "subject")).items():
         task = "" if subject in (SETTINGS, PACKAGES) else subject
         whose = f"{task} now has" if task else "Workers now have"
-        yield Change(at, found.path, task, f"{whose} {first_names(list(map(_describe, options)), 6)}, first on {worker}")
+        yield Change(at, found.path, task, f"{whose} {first_names(list(map(_describe, options)), 6)}, as reported by {worker}")
 
 
 def _of_starts(found: Namespace) -> Iterator[Change]:

@@ -5,8 +5,8 @@ from itertools import islice
 import msgspec
 
 from coord_celery.events.calls import LogSource
-from coord_celery.events.logs import TEXT_MAX
 from coord_celery.monitoring.topic_index import TopicIndex
+from coord_celery.reports.outcomes import TEXT_MAX
 from coord_celery.worker.membership import Count
 
 _EVENTS_MAX, _SOURCES_MAX = 50_000, 1_000

@@ -143,7 +143,7 @@ def check_leftovers(found: Namespace) -> Iterator[Problem]:
         if first < last - LATE_S:
             statement = f"{len(workers)} workers have the name {name}: a deploy may have left an old one running"
             to_do = (
-                f"Process {pid} on {host} has run for {ago(first)}, and the newest for {ago(last)}. Stop it, or rename it with `-n`"
+                f"Process {pid} on {host} has run for {ago(first)}, and the newest for {ago(last)}. Stop the old one, or rename it"
             )
             yield Problem("notice", Kind.LEFTOVER, statement, to_do, found.path, "workers")
 
