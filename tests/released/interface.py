@@ -9,7 +9,8 @@ A new optional name or argument breaks nobody; a removed or newly required one d
 current one, and lists each breaking change.
 
 A record that has no public name, but is returned by something public, is listed by its bare name (`LockParty.label`): programs read
-its fields, and do not import it.
+its fields, and do not import it.  If only a hidden alias (`coord_core.aliases`) returns it, it is internal, and keeps just the
+fields that a release has already recorded.
 """
 
 import dataclasses
@@ -23,6 +24,7 @@ from typing import Any
 
 import click
 
+from coord_core.aliases import _Alias, _AliasOfPart
 from coord_core.cli.main import coord
 from tests.released.modules import PACKAGES
 
@@ -31,12 +33,31 @@ _SPECIAL_METHODS = {"__enter__", "__aenter__", "__iter__", "__next__", "__aiter_
 _LINE = re.compile(r"(?P<call>(async )?(?P<name>[\w.]+)(\((?P<arguments>.*)\))?)( < (?P<bases>.*))?$")
 
 
-def interface(modules: Iterable[str]) -> list[str]:
-    """Return the lines of all public names of `modules`, sorted."""
+def interface(modules: Iterable[str], *, follow_aliases: bool = True) -> list[str]:
+    """Return the lines of all public names of `modules`, sorted.
+
+    `follow_aliases`: also list the records that only hidden aliases return.
+    """
     public = dict(_public_objects(modules))
     lines = [line for name, thing in public.items() for line in _interface_lines(name, thing, public.values())]
-    lines += [line for kind in _returned_records(public.values()) for line in _members(kind.__name__, kind)]
+    lines += [line for kind in _returned_records(public.values(), follow_aliases) for line in _members(kind.__name__, kind)]
     return sorted(set(lines))
+
+
+def lines_to_record(modules: Collection[str], released: Iterable[str]) -> list[str]:
+    """Return the lines that a new release promises.  `released`: the lines of all earlier releases."""
+    promised = names_of(interface(modules, follow_aliases=False)) | names_of(released)
+    return [line for line in interface(modules) if _name_of(line) in promised]
+
+
+def hidden_aliases(modules: Iterable[str]) -> set[str]:
+    """Return the names of the hidden aliases of public classes."""
+    classes = {name: thing for name, thing in _public_objects(modules) if inspect.isclass(thing)}
+    return {f"{name}.{member}" for name, kind in classes.items() for member in dir(kind) if _is_alias(kind, member)}
+
+
+def names_of(lines: Iterable[str]) -> set[str]:
+    return set(map(_name_of, lines))
 
 
 def commands() -> list[str]:
@@ -72,6 +93,14 @@ def _members(name: str, kind: type) -> Iterator[str]:
                 yield _format_signature(f"{name}.{member}", found) if inspect.isroutine(found) else f"{name}.{member}"
 
 
+def _is_alias(kind: type, member: str) -> bool:
+    return isinstance(inspect.getattr_static(kind, member, None), _Alias | _AliasOfPart)
+
+
+def _name_of(line: str) -> str:
+    return _LINE.match(line)["name"]
+
+
 def _own_base_classes(kind: type) -> list[type]:
     """Return the class and its base classes that coord defines."""
     return [home for home in kind.__mro__ if home.__module__.startswith(PACKAGES)]
@@ -95,12 +124,12 @@ def _format_signature(name: str, call: Callable[..., Any]) -> str:
     return f"{'async ' if is_async else ''}{name}{text}"
 
 
-def _returned_records(public: Iterable[Any]) -> list[type]:
+def _returned_records(public: Iterable[Any], follow_aliases: bool) -> list[type]:
     """Return coord's record classes that public names return.  One that becomes public itself stays in the list."""
     known = list(public)
     found = []
     for thing in known:  # the list grows during the loop
-        for kind in _exposed_types(thing):
+        for kind in _exposed_types(thing, follow_aliases):
             if kind.__module__.startswith(PACKAGES) and _is_record(kind) and kind not in found:
                 known.append(kind)
                 found.append(kind)
@@ -111,7 +140,7 @@ def _is_record(kind: type) -> bool:
     return dataclasses.is_dataclass(kind) or issubclass(kind, tuple) or hasattr(kind, "__struct_fields__")
 
 
-def _exposed_types(thing: Any) -> Iterator[type]:
+def _exposed_types(thing: Any, follow_aliases: bool) -> Iterator[type]:
     if not inspect.isclass(thing):
         yield from _classes(_hints(thing).get("return"))
     elif thing.__module__.startswith(PACKAGES) and not issubclass(thing, enum.Enum):
@@ -119,10 +148,13 @@ def _exposed_types(thing: Any) -> Iterator[type]:
             if name[0] != "_":
                 yield from _classes(hint)
         for name, defined in (item for home in _own_base_classes(thing) for item in vars(home).items()):
-            if name[0] != "_":
-                member = getattr(thing, name, defined)  # follows the aliases of `released_names`
-                call = member.fget if isinstance(member, property) else getattr(member, "func", member)
-                yield from _classes(_hints(call).get("return"))
+            if name[0] == "_":
+                continue
+            if _is_alias(thing, name) and not follow_aliases:
+                continue
+            member = getattr(thing, name, defined)  # for an alias, this is its target
+            call = member.fget if isinstance(member, property) else getattr(member, "func", member)
+            yield from _classes(_hints(call).get("return"))
 
 
 def _hints(thing: Any) -> Mapping[str, Any]:

@@ -19,9 +19,17 @@ ROUTES = "routes.txt"
 PLUGINS = "plugins.txt"
 #: The file with the Celery task messages that were recorded for a release.
 TASKS = "tasks.json"
-PARTS = (STORED, FOUND, ENTRIES, NAMES, COMMANDS, AIRFLOW, ROUTES, PLUGINS, TASKS)
+#: The Celery tasks that wait in the stored cluster, and the access tokens that it accepts or has revoked.
+WAITING = "waiting.json"
+TOKENS = "tokens.json"
+PARTS = (STORED, FOUND, ENTRIES, NAMES, COMMANDS, AIRFLOW, ROUTES, PLUGINS, TASKS, WAITING, TOKENS)
 #: The parts that were not recorded for the first releases.
-LACKING = {"22fe45c": {ROUTES, PLUGINS}, "501fa34": {ROUTES, PLUGINS}}
+LACKING = {
+    "22fe45c": {WAITING, TOKENS, ROUTES, PLUGINS},
+    "501fa34": {WAITING, TOKENS, ROUTES, PLUGINS},
+    "88bb08f": {WAITING, TOKENS},
+    "15949e2": {WAITING, TOKENS},
+}
 
 RELEASES = sorted(path.parent for path in HOME.glob(f"*/{FOUND}"))
 
@@ -32,3 +40,8 @@ def having(part: str) -> list[Path]:
 
 def lines(release: Path, part: str) -> list[str]:
     return (release / part).read_text().splitlines()
+
+
+def all_lines(part: str, *, but: Path | None = None) -> list[str]:
+    """Return the lines of this part in all releases."""
+    return [line for release in having(part) if release != but for line in lines(release, part)]

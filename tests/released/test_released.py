@@ -4,18 +4,22 @@ import functools
 import json
 import tarfile
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coord_core.cli.exits import Exit
 from tests.released import releases
+from tests.released.access_tokens import CLUSTER_TOKEN, RIGHTS, allowed_actions
 from tests.released.contents import found, resumed
-from tests.released.interface import command_complaints, commands, complaints, interface
+from tests.released.interface import command_complaints, commands, complaints, hidden_aliases, interface, lines_to_record, names_of
 from tests.released.modules import public_modules
 from tests.released.plugins import plugins
 from tests.released.routes import routes
+from tests.released.waiting_tasks import KINDS, Shop
 from tests.support import tiers
+from tests.support.cluster.nodes import Nodes
 from tests.support.dev_cluster import Dev, coord
 
 each_release = pytest.mark.parametrize("release", releases.RELEASES, ids=lambda release: release.name)
@@ -34,6 +38,14 @@ def unpack(release: Path, directory: Path) -> Path:
     return directory
 
 
+def recover(release: Path, directory: Path) -> Path:
+    """Make a cluster of one node from the release's backup, and return the folder with its data directory."""
+    backup = unpack(release, directory / "old") / releases.BACKUP
+    recovered = coord("recover", "--from", str(backup), "--to", str(directory / "new" / "n1"))
+    assert recovered.returncode == Exit.OK, recovered.stderr
+    return directory / "new"
+
+
 @pytest.mark.parametrize(
     "release",
     [pytest.param(releases.RELEASES[0], marks=pytest.mark.smoke), *map(tiers.more, releases.RELEASES[1:])],
@@ -50,16 +62,49 @@ def test_released_data_directories_open_in_current_nodes(release: Path, tmp_path
 @pytest.mark.more
 @each_release
 def test_released_backup_is_recovered_into_a_new_cluster(release: Path, tmp_path: Path, start_dev: StartDev) -> None:
-    backup = unpack(release, tmp_path / "old") / releases.BACKUP
-    recovered = coord("recover", "--from", str(backup), "--to", str(tmp_path / "new" / "n1"))
-    assert recovered.returncode == Exit.OK, recovered.stderr
-    dev = start_dev("--data", str(tmp_path / "new"), "--nodes", "1")
+    dev = start_dev("--data", str(recover(release, tmp_path)), "--nodes", "1")
     assert found(dev.url) == json.loads((release / releases.FOUND).read_text())
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("source", ["data directories", "backup"])
+@pytest.mark.parametrize("release", releases.having(releases.WAITING), ids=lambda release: release.name)
+def test_tasks_that_waited_in_a_release_run_in_their_order(release: Path, source: str, tmp_path: Path, start_dev: StartDev) -> None:
+    data = unpack(release, tmp_path) if source == "data directories" else recover(release, tmp_path)
+    dev = start_dev("--data", str(data), "--nodes", "3" if source == "data directories" else "1")
+    with closing(Shop(f"{dev.url}?ttl=60s&timeout=60s")) as shop:
+        assert shop.waiting() == json.loads((release / releases.WAITING).read_text())
+        assert shop.run_all(3 * len(KINDS)) == {kind: [f"{kind}-0", f"{kind}-1", f"{kind}-2"] for kind in KINDS}
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("count", [3, 1], ids=["data directories", "backup"])
+@pytest.mark.parametrize("release", releases.having(releases.TOKENS), ids=lambda release: release.name)
+def test_access_tokens_of_a_release_keep_their_rights(release: Path, count: int, tmp_path: Path) -> None:
+    data = unpack(release, tmp_path) if count == 3 else recover(release, tmp_path)
+    tokens = json.loads((release / releases.TOKENS).read_text())
+    with Nodes(count, data, network="proxy", token=CLUSTER_TOKEN) as nodes:
+        nodes.start_all()
+        nodes.wait_caught_up()
+        assert {name: allowed_actions(nodes.url(token=token)) for name, token in tokens.items()} == RIGHTS
 
 
 @each_release
 def test_released_python_names_still_exist(release: Path) -> None:
     assert complaints(releases.lines(release, releases.NAMES), current_names()) == []
+
+
+def test_hidden_aliases_exist_only_for_released_names() -> None:
+    """The reference has no aliases, and a new name is public only if the reference or the manual has it."""
+    aliases = hidden_aliases(public_modules())
+    assert "coord_celery.SingletonTask.own_run" in aliases
+    assert aliases - names_of(releases.all_lines(releases.NAMES)) == set()
+
+
+def test_type_behind_a_hidden_alias_is_recorded_only_as_far_as_it_was_released() -> None:
+    recorded = names_of(lines_to_record(["coord_celery"], released=["RunState.lock_path"]))
+    assert "coord_celery.SingletonTask.own_run" in recorded
+    assert [name for name in recorded if name.startswith(("RunState.", "Outcome.", "Need."))] == ["RunState.lock_path"]
 
 
 @each_release

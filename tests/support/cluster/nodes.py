@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import coord_core
 from coord_core.client.operators.status import ask_cluster
+from coord_core.client.token import Token
 from coord_core.protocol.messages import NodeStatus
 from tests.support.cluster.die_with_parent import tied_to_parent
 from tests.support.cluster.network import Network, both_ways, one_way, open_network
@@ -46,16 +47,19 @@ class Nodes:
         flags: Sequence[str] = (),
         network: str = "auto",
         engine: str = "",
+        token: str = "",
     ) -> None:
         """`clients`: the names of hosts for clients; `flags`: for every node; `network`: see `open_network`.
 
         `engine`: the URL of a database for the nodes.  From network namespaces, they cannot reach one on this machine.
+        `token`: the cluster's access token, if the nodes are to ask for one.
         """
         self.names = tuple(f"n{number}" for number in range(1, count + 1))
         self.clients = tuple(clients)
         self._is_temporary = directory is None
         self.directory = Path(tempfile.mkdtemp(prefix="coord-nodes-")) if directory is None else directory
-        self._flags = tuple(flags)
+        self._token = token
+        self._flags = (*flags, *self._token_flags())
         #: Commands that replace plain `coord server`, by node name.
         self.commands: dict[str, Sequence[str]] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -67,6 +71,14 @@ class Nodes:
             self.names, self.clients, kind="proxy" if self._engine and network == "auto" else network
         )
 
+    def _token_flags(self) -> list[str]:
+        if not self._token:
+            return []
+        file = self.directory / "cluster.token"
+        file.write_text(self._token)
+        file.chmod(0o600)
+        return ["--token-file", str(file)]
+
     def __enter__(self) -> "Nodes":
         return self
 
@@ -76,8 +88,11 @@ class Nodes:
     # --- accessors ----------------------------------------------------------------------------------------------------------------
 
     def url(self, **options: object) -> str:
+        """`options`: those of the URL, and a `token` in place of the cluster's."""
+        token = options.pop("token", self._token)
+        login = f"{token}@" if token else ""
         asked = "&".join(f"{name}={value}" for name, value in {**_CLIENT_DEFAULTS, **options}.items())
-        return f"coord://{','.join(map(self.network.address, self.names))}/{self._namespace}?{asked}"
+        return f"coord://{login}{','.join(map(self.network.address, self.names))}/{self._namespace}?{asked}"
 
     def data(self, name: str) -> Path:
         return self.directory / name
@@ -212,7 +227,8 @@ class Nodes:
     def status(self, names: Sequence[str] = ()) -> Mapping[str, NodeStatus | None]:
         """Query the status of each node directly; None if it does not respond."""
         addresses = {self.network.address(name): name for name in names or self.names}
-        report = self.network.run(lambda: asyncio.run(ask_cluster(addresses, (), None, STATUS_TIMEOUT_S)))
+        tokens = [Token(self._token)] if self._token else []
+        report = self.network.run(lambda: asyncio.run(ask_cluster(addresses, tokens, None, STATUS_TIMEOUT_S)))
         return {addresses[one.address]: one.status for one in report.nodes if one.address in addresses}
 
     def wait_status(self, name: str) -> NodeStatus:
