@@ -58,6 +58,22 @@ def test_obsolete_job_is_dropped(error):
     assert len(tries) == 1
 
 
+@pytest.mark.parametrize("error", [OSError("x"), RuntimeError("x"), ValueError("x")], ids=repr)
+def test_unexpected_error_is_logged_and_the_queued_jobs_still_run(error, caplog):
+    """No further `put` follows, which would start a new thread."""
+    cleanup, queued, ran = CleanupThread(), threading.Event(), threading.Event()
+
+    def act():
+        queued.wait(60)
+        raise error
+
+    cleanup.put("reservation /x", act)
+    cleanup.put("the next job", ran.set)
+    queued.set()
+    assert ran.wait(60)
+    assert f"left to expire: reservation /x ({error!r})" in caplog.text
+
+
 def test_job_is_given_up_when_it_is_too_old(caplog):
     """The rest expires with its TTL.  A cluster that is down for hours must not fill the memory."""
     now = [0.0]

@@ -1,7 +1,8 @@
 """A background thread that cleans up in the cluster, for threads that must not block.
 
 The first job starts the thread.  If the cluster does not answer, a job is tried again, with growing pauses, until it succeeds or is
-too old. Safety does not depend on it: everything that remains expires with its TTL or its session.
+too old.  Any other error is logged, and ends only that job.  Safety does not depend on the thread: everything that remains expires
+with its TTL or its session.
 """
 
 import logging
@@ -59,7 +60,11 @@ class CleanupThread:
 
     def _run(self) -> None:
         while True:
-            self._run_with_retries(self._jobs.get())
+            job = self._jobs.get()
+            try:
+                self._run_with_retries(job)
+            except Exception as error:  # noqa: BLE001 - jobs also use the broker and the result backend
+                logger.error("cleanup: an error has ended this job, so it is left to expire: %s (%r)", job.name, error)
 
     def _run_with_retries(self, job: CleanupJob) -> None:
         pause_s = 0.1
