@@ -267,6 +267,20 @@ def test_worker_records_the_event_that_it_sends():
     assert (delivery, event["coord"]) == ("this delivery", {"key": "7"})
 
 
+@pytest.mark.parametrize("has_recorder", [True, False])
+def test_events_are_recorded_but_not_sent_to_a_broker_for_which_celery_has_no_events(has_recorder, tmp_path):
+    """Celery's requests pass events only to a dispatcher that is enabled."""
+    app = init_app(Celery("recorded", broker=f"sqla+sqlite:///{tmp_path}/broker.db", set_as_current=False))
+    recorder = Mock(is_here=True)
+    app.coord_recorder = recorder if has_recorder else None
+    with app.connection_for_write() as connection, app.events.Dispatcher(connection, hostname="w1") as dispatcher:
+        assert dispatcher.enabled == has_recorder
+        dispatcher.send("task-failed", uuid="1")
+        dispatcher.flush()
+    assert recorder.record.called == has_recorder
+    assert not (tmp_path / "broker.db").exists()
+
+
 def test_on_event_requires_event_types():
     """`@on_event` without brackets would otherwise never be called."""
     with pytest.raises(ValueError, match="needs event types"):

@@ -24,6 +24,10 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
         recorder: Recorder | None = getattr(self.app, "coord_recorder", None)
         self._recorder = recorder if recorder is not None and recorder.is_here and connection is not None else None
         super().__init__(connection, hostname, enabled or self._recorder is not None, *args, **options)
+        # With a database as the broker, Celery has disabled the dispatcher, and requests would pass no events to it.
+        self._only_records = self._recorder is not None and not self.enabled
+        if self._only_records:
+            self.enabled = True
         if self._recorder is not None:
             self._recorder.start()
 
@@ -56,4 +60,6 @@ class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
             clock = None if blind else self.clock.forward()
             facts = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": self.pid, "clock": clock}
             self._recorder.record(Event(type, **facts, **fields) | (recorded or {}), delivery)
+        if self._only_records:
+            return None
         return super().send(type, blind=blind, retry=retry, retry_policy=retry_policy, Event=Event, **fields)
