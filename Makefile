@@ -40,11 +40,15 @@ MORE   := -m 'more and not slow'
 SLOW   := -m 'slow and not search'
 SEARCH := -m search
 
+# `make test` runs the quick tests of these folders, and `make test-commit` those of all others.  They need no program but Python.
+BASIC := tests/smoke tests/raft tests/conformance tests/storage tests/released tests/simulator tests/machine \
+         tests/client/resources tests/client/bus
+
 # Tests start hundreds of interpreters, and each takes twice as long to start without bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 # The order of sets is the same in each run of the tests that a commit must pass.  It varies in the nightly tests.
-test test-more test-versions: export PYTHONHASHSEED = 0
+test test-commit test-more test-versions: export PYTHONHASHSEED = 0
 
 PYTEST         := $(BIN)/python -m pytest -q
 AIRFLOW_PYTEST := $(AIRFLOW_BIN)/python -m pytest -q tests/coord_airflow
@@ -53,8 +57,8 @@ PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))'
 # A test that hangs and cannot be ended costs its process.  The run ends when that has happened three times.
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
-.PHONY: help setup setup-more demo airflow-demo test test-more test-versions test-all $(PARTS) fmt check sim bench bench-celery \
-        bench-peers docs build blocking deps deps-more lint types airflow-types macos-types compiled-tests quick-tests \
+.PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-versions test-all $(PARTS) fmt check sim bench \
+        bench-celery bench-peers docs build blocking deps deps-more lint types airflow-types macos-types quick-tests \
         quick-airflow-tests longer-tests longer-airflow-tests
 
 help: ## list the targets
@@ -93,17 +97,24 @@ demo: setup ## run three nodes and two Celery workers, and kill some of them; on
 airflow-demo: $(AIRFLOW_STAMP) ## run an active and a standby Airflow deployment, and kill the active one; three minutes, 2 GB
 	$(AIRFLOW_BIN)/python -m examples.airflow
 
-test: ## run everything that a commit must pass: lint, types and the quick tests
-	@$(MAKE) --no-print-directory -j 3 setup deps $(AIRFLOW_STAMP)
+test: $(VENV)/.compiled-basic ## test the main parts: Raft, storage, the resources, real nodes and a Celery worker; needs only Python
+	$(PYTEST) $(PARALLEL) $(QUICK) $(BASIC)
+	@echo 'Left out: lint, types, Airflow and the other quick tests (make test-commit), and longer tests (make test-more).'
+
+test-commit: ## run what else a commit must pass: lint, types, Airflow and the other quick tests; installs Redis with apt
+	@$(MAKE) --no-print-directory deps
+	@$(MAKE) --no-print-directory -j 2 setup $(AIRFLOW_STAMP)
 	@$(MAKE) --no-print-directory lint
 	@$(MAKE) --no-print-directory -j 3 types quick-tests quick-airflow-tests
 
 # Pytest compiles the tests when it first reads them.  Without this, each process of `pytest -n` would do that at the same time.
-compiled-tests: setup
-	@[ -d tests/__pycache__ ] || $(PYTEST) --collect-only >/dev/null 2>&1 || true
+$(VENV)/.compiled-basic: FOLDERS = $(BASIC)
+$(VENV)/.compiled-basic $(VENV)/.compiled-all: $(STAMP)
+	@$(PYTEST) --collect-only $(FOLDERS) >/dev/null 2>&1 || true
+	@touch $@
 
-quick-tests: compiled-tests
-	$(PYTEST) $(PARALLEL) $(QUICK)
+quick-tests: $(VENV)/.compiled-all
+	$(PYTEST) $(PARALLEL) $(QUICK) $(addprefix --ignore ,$(BASIC))
 
 # Airflow's tests run beside the others, in one process.  Its output is shown at its end: all of it if a test has failed.
 quick-airflow-tests: TIER = $(QUICK)
@@ -215,7 +226,7 @@ bench: setup ## measure speed and processor time; four minutes
 	$(BIN)/python -m bench
 	$(BIN)/python -m bench.peers --systems coord
 
-bench-celery: setup ## compare the speed of Celery tasks with celery-singleton; two minutes, needs redis-server
+bench-celery: setup deps ## compare the speed of Celery tasks with celery-singleton; two minutes
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint bench/duplicates/requirements.txt celery-singleton
 	$(BIN)/python -m bench.celery_cost $(OPTIONS)
 

@@ -18,7 +18,8 @@ _BUILDERS = ("hatchling", "editables")
 
 def create(folder: Path, python: str = sys.executable) -> tuple[list[str], list[str]]:
     """Create an empty environment.  Return the commands by which pip and uv install packages into it."""
-    subprocess.run([python, "-m", "venv", folder], check=True)
+    if subprocess.run([python, "-m", "venv", folder], check=False).returncode != 0:
+        sys.exit(f"{python} cannot create the environment {folder}.  On Debian or Ubuntu, install the package python3-venv")
     own = str(folder / "bin" / "python")
     pip = [own, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     return pip, [str(folder / "bin" / "uv"), "pip", "install", "--quiet", "--python", own]

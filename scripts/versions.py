@@ -180,7 +180,7 @@ def airflow() -> None:
 
 def airflow_celery() -> None:
     """Run the Airflow demo and a section with the CeleryExecutor, Redis and PostgreSQL; some minutes."""
-    deps.install(deps.TEST | deps.POSTGRESQL)
+    deps.install(deps.QUICK | deps.POSTGRESQL)
     providers = ["--requirement", str(PINS / "airflow-celery.in")]
     install(BUILD / "airflow-celery", PINS / "airflow-celery.txt", "airflow,dev", providers)
     _run_tests(

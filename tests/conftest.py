@@ -18,6 +18,7 @@ from hypothesis.internal.constants_ast import Constants
 
 from tests.support.databases.left_out import reason_for
 from tests.support.databases.selected_engine import VARIABLE as ENGINE
+from tests.support.programs import program
 
 if TYPE_CHECKING:
     from tests.support.databases.servers import Etcd, MariaDB, PostgreSQL
@@ -83,6 +84,13 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Look for the programs of the marker `needs`, before any fixture starts."""
+    for marker in item.iter_markers("needs"):
+        for name in marker.args:
+            program(name)
 
 
 @pytest.hookimpl(wrapper=True)

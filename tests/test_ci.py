@@ -2,15 +2,16 @@
 
 import os
 import re
+import shlex
 import subprocess
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-#: Stands in for `make`: prints its target, and fails if that is $FAILING.
-STUB = '#!/bin/sh\necho "ran: $1"\n[ "$1" != "$FAILING" ]\n'
-STEPS = ["test", "test-more", "test-versions"]
+#: Stands in for `make`: prints its target, and fails if that is $FAILING, or if tests could be skipped for a missing program.
+STUB = '#!/bin/sh\necho "ran: $1"\n[ "$1" != "$FAILING" ] && [ -n "$CI" ]\n'
+STEPS = ["test", "test-commit", "test-more", "test-versions"]
 
 
 def run_ci(folder: Path, minute: int = 0, failing: str = "") -> tuple[int, list[str], list[tuple[str, str]]]:
@@ -32,6 +33,32 @@ def test_failed_step_ends_ci_and_is_named_last(tmp_path: Path, failing: str):
     code, ran, summary = run_ci(tmp_path, failing=failing)
     assert code != 0
     assert (ran[-1], summary[-1]) == (failing, (failing, "FAILED"))
+
+
+def commands_of(target: str) -> list[list[str]]:
+    """Return the commands that make would run for a target in a new clone."""
+    environment = {"PATH": os.environ["PATH"]}  # without the variables of a make that runs this test
+    command = ["make", "--dry-run", "--always-make", "--no-print-directory", target]
+    printed = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
+    return [shlex.split(line) for line in printed.splitlines()]
+
+
+@pytest.mark.needs("make")
+def test_make_test_installs_no_system_packages_and_no_airflow_and_says_what_it_leaves_out():
+    *steps, last = commands_of("test")
+    assert [word for step in steps for word in step if "scripts.deps" in word or "airflow" in word] == []
+    assert last[0] == "echo"
+    assert "make test-commit" in last[1]
+
+
+@pytest.mark.needs("make")
+def test_each_quick_test_belongs_to_either_make_test_or_make_test_commit():
+    (basic,) = (step for step in commands_of("test") if "-m" in step[2:] and "pytest" in step)
+    (others,) = (step for step in commands_of("test-commit") if "--ignore" in step)
+    folders = [word for word in basic if word.startswith("tests/")]
+    assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
+    options = [word for word in basic if word not in folders]
+    assert others == options + [word for folder in folders for word in ("--ignore", folder)]
 
 
 def test_nightly_workflow_and_contributing_guide_have_every_part_of_test_all():

@@ -1,4 +1,4 @@
-"""Markers put each test into one tier, a quick test starts no interpreter, and Hypothesis repeats its examples."""
+"""Markers put each test into one tier, a quick test starts no interpreter, a missing program skips, and Hypothesis repeats."""
 
 import subprocess
 import sys
@@ -40,6 +40,19 @@ def test_own_fixture(own): pass
 def test_shared_fixture(shared): pass
 """
 
+PROGRAMS = """
+import pytest
+from tests.support.programs import program
+
+@pytest.mark.needs("sh")
+def test_present(): assert program("sh").exists()
+
+@pytest.mark.needs("sh", "no-such-tool")
+def test_marker(): pass
+
+def test_call(): program("no-such-server")
+"""
+
 DRAWS = """
 from hypothesis import given, strategies
 
@@ -53,7 +66,7 @@ def run_pytest(folder: Path, source: str, *options: str) -> list[str]:
     """Run `source` with the settings and hooks of this project, and return the output."""
     (folder / "test_example.py").write_text(source)
     command = [sys.executable, "-m", "pytest", "-c", ROOT / "pyproject.toml", "--rootdir", ROOT, "-p", "tests.conftest"]
-    command += ["-p", "no:cacheprovider", "--maxfail", "0", folder, *options]
+    command += ["-p", "no:cacheprovider", "--maxfail", "0", *options]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
@@ -69,6 +82,30 @@ def test_tier_runs_its_tests_and_refuses_interpreters_in_quick_ones(tmp_path, ma
     lines = run_pytest(tmp_path, EXAMPLE, "-rpf", "-m", markers)
     for outcome, expected in (("PASSED", passed), ("FAILED", failed)):
         assert {line.partition("::test_")[2].split()[0] for line in lines if line.startswith(outcome)} == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "passed"),
+    [
+        ([], {"seeds[2]"}),
+        (["-m", "more and not slow"], {"seeds[1]", "seeds[3]"}),
+        (["test_example.py"], {f"seeds[{seed}]" for seed in range(5)}),
+    ],
+    ids=["nothing", "a marker", "a path"],
+)
+def test_pytest_runs_the_quick_tier_unless_it_gets_a_path_or_a_marker(tmp_path, arguments, passed):
+    lines = run_pytest(tmp_path, EXAMPLE, "-rp", "-k", "seeds", *arguments)
+    assert {line.partition("::test_")[2] for line in lines if line.startswith("PASSED")} == passed
+    assert any(line.startswith("Left out") for line in lines) == (arguments == [])
+
+
+@pytest.mark.parametrize(("ci", "summary"), [("", "1 passed, 2 skipped"), ("true", "1 failed, 1 passed, 1 error")])
+def test_test_whose_program_is_missing_is_skipped_but_fails_in_ci(tmp_path, monkeypatch, ci, summary):
+    monkeypatch.setenv("CI", ci)
+    lines = run_pytest(tmp_path, PROGRAMS)
+    assert summary in lines[-1]
+    assert any("needs no-such-tool: install it" in line for line in lines)
+    assert any("needs no-such-server: install it" in line for line in lines)
 
 
 @pytest.mark.slow

@@ -12,11 +12,10 @@ from coord_celery.reports.queues import LimitReport, QueueReport
 import coord_core
 from tests.coord_celery.monitoring.stage import Stage, delivery
 from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev
+from tests.support.programs import missing
 
 api = pytest.importorskip("playwright.sync_api", reason="`make test-more` installs playwright")
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), "")
-if not CHROMIUM:
-    pytest.skip("`make test-more` installs chromium", allow_module_level=True)
 
 #: Without these flags, Chromium checks for updates on the internet.
 CHROMIUM_FLAGS = [
@@ -47,6 +46,8 @@ def url(cluster: Dev) -> Iterator[str]:
 @pytest.fixture
 def page(url: str):
     """A browser page of a phone's width.  Its errors, and its requests to other hosts, fail the test."""
+    if not CHROMIUM:
+        missing("chromium", "deps-more")
     errors = []
     with api.sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_FLAGS)

@@ -18,8 +18,8 @@ from urllib.request import urlopen
 
 from coord_core.server.ports import reserve
 from examples.airflow.servers import WORKER, Servers
-from tests.support.databases.processes import program
 from tests.support.databases.servers import postgresql
+from tests.support.programs import program
 from tests.support.waiting import until
 
 _COMPONENTS = ("api-server", "scheduler", "dag-processor", "triggerer")
@@ -179,7 +179,7 @@ class Stack:
 
     def _run_database_client(self, name: str, *options: str, stdin: bytes = b"") -> bytes:
         url = re.sub(r"\+\w+", "", self.environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"], count=1)
-        command = [program(name, "deps", "/usr/lib/postgresql/*/bin"), *options, url]
+        command = [program(name, "/usr/lib/postgresql/*/bin"), *options, url]
         return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout
 
     def _check_running(self) -> None:

@@ -8,7 +8,6 @@ process starts these.
 import contextlib
 import itertools
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -31,6 +30,7 @@ import coord_core
 from tests.coord_celery.processes import children_of, is_running, with_our_path
 from tests.coord_celery.rabbitmq import RabbitMQ
 from tests.coord_celery.shop import make_app
+from tests.support.programs import program
 from tests.support.tiers import slow
 from tests.support.waiting import until
 
@@ -82,9 +82,7 @@ def url_of_new_namespace(cluster):
 @pytest.fixture(scope="session")
 def redis_socket(tmp_path_factory):
     """Start a redis-server for the tests, on a Unix socket, so no port can collide."""
-    binary = shutil.which("redis-server")
-    if binary is None:
-        pytest.fail("the Celery tests need redis-server: run `make deps`, or install the Debian package redis-server")
+    binary = program("redis-server")
     directory = tmp_path_factory.mktemp("redis")
     socket = directory / "redis.sock"
     command = [binary, "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", "", "--databases", "64"]

@@ -7,10 +7,10 @@ import weakref
 from pathlib import Path
 
 import amqp
-import pytest
 
 from coord_core.cli.processes import die_with_parent
 from coord_core.server.ports import reserve
+from tests.support.programs import missing
 from tests.support.waiting import until
 
 #: The programs in PATH would switch to the user and the directories of the system's RabbitMQ service.
@@ -22,7 +22,7 @@ class RabbitMQ:
 
     def __init__(self, directory: Path) -> None:
         if not (PROGRAMS / "rabbitmq-server").exists():
-            pytest.fail("these tests need RabbitMQ: run `make deps-more`, or install the Debian package rabbitmq-server")
+            missing("rabbitmq-server", "deps-more")
         # Keep the ports reserved: the server takes seconds to start, and other tests look for free ports meanwhile.
         kept = [reserve("127.0.0.1") for _ in range(3)]
         for each in kept:

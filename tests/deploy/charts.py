@@ -7,11 +7,11 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 from coord_core.cli.exits import Exit
 from coord_core.cli.main import run
+from tests.support.programs import missing
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 CHART = ROOT / "deploy" / "helm" / "coord"
@@ -60,7 +60,7 @@ def tool(name: str, *arguments: object, text: str = "") -> "subprocess.Completed
     """Run a program that only the tests of this folder need."""
     program = TOOLS / name
     if not program.exists():
-        pytest.fail(f"this test needs {name}: `make test-more` installs it")
+        missing(name, "setup-more")
     return subprocess.run([program, *map(str, arguments)], input=text, capture_output=True, text=True, check=False)
 
 

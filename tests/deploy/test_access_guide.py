@@ -10,7 +10,7 @@ from tests.support.databases.processes import directory_of_servers
 from tests.support.databases.servers import postgresql
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900), pytest.mark.needs("curl")]
 
 ACCESS_FILE = '"/etc/coord/tokens.toml"'
 

@@ -12,6 +12,7 @@ import yaml
 
 from coord_core.config import read_settings
 from tests.deploy.charts import CHART, FULL, FULL_ENGINE, ROOT, SECRET, SECURE, init, render, template, tool
+from tests.support.programs import program
 
 pytestmark = pytest.mark.more
 
@@ -106,7 +107,9 @@ def test_alert_fires_when_all_pods_are_gone(tmp_path: Path) -> None:
         ],
     }
     (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [case]}))
-    done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [program("promtool"), "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -8,7 +8,7 @@ from tests.deploy.administrator import ADDRESSES, DESK, INSTALL, SERVER, Adminis
 from tests.deploy.holders import Programs
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("pods"), pytest.mark.timeout(900), pytest.mark.needs("openssl")]
 
 
 # --- the operations, in the order of the page -------------------------------------------------------------------------------------

@@ -138,10 +138,9 @@ def test_every_alert_has_a_severity() -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize("namespace", ["", "locks"])
+@pytest.mark.needs("promtool")
 def test_healthy_cluster_does_not_hide_the_alerts_of_another(tmp_path: Path, namespace: str) -> None:
     """In Kubernetes, series have the label namespace, and each alert must keep it."""
-    if shutil.which("promtool") is None:
-        pytest.fail("this test needs Prometheus: run `make deps-more`, or install the Debian package prometheus")
     shutil.copy(ROOT / "docs" / "alerts.yml", tmp_path)
     clusters = _CLUSTERS.replace("{job=", '{namespace="NAMESPACE", job=') if namespace else _CLUSTERS
     (tmp_path / "clusters.yml").write_text(clusters.replace("NAMESPACE", namespace))
@@ -150,6 +149,7 @@ def test_healthy_cluster_does_not_hide_the_alerts_of_another(tmp_path: Path, nam
 
 
 @pytest.mark.more
+@pytest.mark.needs("promtool")
 def test_prometheus_accepts_the_queries_of_the_dashboard(tmp_path: Path) -> None:
     panels = json.loads((ROOT / "docs" / "dashboard.json").read_text())["panels"]
     queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]]

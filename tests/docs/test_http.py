@@ -30,6 +30,7 @@ def test_page_shows_or_links_every_example_file():
 
 
 @pytest.mark.smoke
+@pytest.mark.needs("curl", "jq")
 def test_examples_run_in_order(cluster: Dev, tmp_path: Path):
     with reserve("127.0.0.1") as port:
         here = f"127.0.0.1:{port.getsockname()[1]}"
@@ -38,6 +39,7 @@ def test_examples_run_in_order(cluster: Dev, tmp_path: Path):
 
 
 @pytest.mark.more
+@pytest.mark.needs("curl", "jq", "node", "go", "php")
 def test_documented_http_programs_run_without_errors(cluster: Dev, tmp_path: Path):
     shutil.copytree(FILES, tmp_path, dirs_exist_ok=True)
     with console(cluster.url) as found, reader(PROGRAMS, cluster.url, tmp_path, {f"http://{ADDRESS}": found.url}) as reading:

@@ -479,8 +479,6 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def go_worker(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if missing := [program for program in (*LANGUAGES, "curl", "jq") if shutil.which(program) is None]:
-        pytest.fail(f"these tests need {', '.join(missing)}: run `make deps-more`")
     directory = tmp_path_factory.mktemp("go")
     for file in (FILES / "lock.go", WORKERS / "worker.go"):
         shutil.copy(file, directory)
@@ -513,6 +511,7 @@ def results(request: pytest.FixtureRequest, secured: Cluster, go_worker: Path, t
             threads.shutdown(cancel_futures=True)
 
 
+@pytest.mark.needs(*LANGUAGES, "curl", "jq")
 @pytest.mark.parametrize("language", LANGUAGES)
 @pytest.mark.parametrize("case", [tiers.more(case) if case in ORDINARY_CASES else tiers.slow(case) for case in CASES])
 def test_http_program_passes_the_case_in_each_language(case: str, language: str, results: dict[tuple[str, str], Future]):

@@ -78,6 +78,7 @@ def test_nightly_backup_deletes_old_backups_only_after_it_has_saved_one(tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.needs("openssl")
 def test_nodes_with_certificates_from_openssl_form_a_cluster_with_access_control(tmp_path: Path):
     (block,) = (block for block in blocks_of((ROOT / "docs/authority.md").read_text()) if "openssl req" in block.text)
     commands = block.text.replace("$ ", "").replace("10.0.0.1", "127.0.0.1")

@@ -1,7 +1,6 @@
 """Checks with systemd the unit files that the pages show, and that `coord install` writes."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from coord_core.cli.systemd_unit import unit_text
 from coord_core.config import ServerConfig
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
+pytestmark = pytest.mark.needs("systemd-analyze")
 
 
 def test_systemd_accepts_the_unit_of_the_agent(tmp_path: Path) -> None:

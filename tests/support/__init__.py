@@ -1,6 +1,6 @@
 """Helpers that the tests of several folders share.  A helper for one folder is in that folder, and no file imports a test file.
 
-- `waiting`: `until` and `until_async`.  `tiers`: which tests run when.
+- `waiting`: `until` and `until_async`.  `tiers`: which tests run when.  `programs`: finds servers and tools, or skips.
 - `dev_cluster`: a cluster that `coord dev` runs; the fixture `cluster` is one.  `idle_dev`: the same with fewer heartbeats.
 - `servers`: nodes in the test's own process.  `access_cluster`, `copied_cluster`, `recipe_node`: such nodes for special cases.
 - `fake_cluster`, `fake_clocks`: a fake cluster and fake clocks for tests of the client.

@@ -1,9 +1,11 @@
 """Sorts the tests into tiers, and keeps the quick tier quick.  pyproject.toml loads this module as a plugin of pytest.
 
-    quick   no marker, or `smoke`   make test
+    quick   no marker, or `smoke`   make test, for the folders in `BASIC` of the Makefile; make test-commit, for the others
     more    `more`                  make test-more
     slow    `slow`                  make test-slow, nightly
     search  `search`                make test-search, nightly
+
+`pytest` without a path and without `-m` runs the quick tier, because all tiers together take hours.
 
 The rule: a quick test starts no interpreter, because that costs as much as fifty other tests.  Only fixtures that several tests
 share may do so, and the few `smoke` tests.
@@ -18,6 +20,10 @@ from typing import Any
 import pytest
 
 from tests.support.databases.selected_engine import VARIABLE as ENGINE
+
+_QUICK = "not more and not slow"
+#: Whether this module has chosen the quick tier for this run.
+_IS_DEFAULT_TIER = pytest.StashKey[bool]()
 
 #: This environment's programs that start an interpreter.
 _PROGRAMS = [os.path.join(os.path.dirname(sys.executable), name) for name in ("python", "coord", "celery", "airflow")]
@@ -60,10 +66,19 @@ def _limit_variant(item: pytest.Item, seen: Counter[tuple[str, str]], quick: int
         item.add_marker(pytest.mark.more if seen[test, "more"] <= more else pytest.mark.slow)
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    has_path = config.args_source is pytest.Config.ArgsSource.ARGS
+    if not has_path and not config.option.markexpr:
+        config.option.markexpr = _QUICK
+        config.stash[_IS_DEFAULT_TIER] = True
     # On an engine, whichever test comes first starts the database for all others.
     if not os.environ.get(ENGINE):
         sys.addaudithook(_record_interpreter)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if _IS_DEFAULT_TIER in config.stash:
+        terminalreporter.line("Left out: the tests marked `more` or `slow`.  Name a path, or choose a tier with -m, to run them.")
 
 
 def _record_interpreter(event: str, arguments: tuple[Any, ...]) -> None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.programs import missing
+
 pytestmark = pytest.mark.more
 
 PROGRAM = Path(__file__).with_name("program.py")
@@ -35,7 +37,7 @@ def test_pyright_finds_exactly_the_mistakes(tmp_path):
     """Pyright's own launcher may download Node.js, so this uses the one that comes with playwright."""
     packages = [find_spec(name) for name in ("playwright", "pyright")]
     if None in packages:
-        pytest.skip("`make test-more` installs pyright and playwright")
+        missing("pyright and playwright", "setup-more")
     playwright, pyright = (Path(package.origin).parent for package in packages)
     settings = {"include": [os.path.relpath(PROGRAM, tmp_path)], "extraPaths": [str(ROOT), str(ROOT / "integrations/celery")]}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))

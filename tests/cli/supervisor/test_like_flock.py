@@ -7,7 +7,6 @@ import gzip
 import os
 import resource
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +22,7 @@ from tests.support.dev_cluster import COORD, TIMEOUT_S, Dev, is_running, without
 from tests.support.waiting import until
 
 TOOLS = {"flock": ["flock", "flock.lock"], "timeout": ["timeout", "60"], "nohup": ["nohup"]}
-pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)) or sys.platform != "linux", reason="needs Linux and its tools")
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"), pytest.mark.needs(*TOOLS)]
 
 RUNNERS = {
     "lock": ["lock", "/job", "--"],

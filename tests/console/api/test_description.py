@@ -11,6 +11,7 @@ from coord_core.console.api import _RESOURCES, _encode_openapi_document
 from tests.console.api.consoles import Console
 from tests.deploy.charts import TOOLS
 from tests.docs.sources import ROOT
+from tests.support.programs import missing
 
 DESCRIPTION = json.loads(_encode_openapi_document("/api/v1"))
 
@@ -20,7 +21,7 @@ def test_schemathesis_finds_no_deviation_from_the_description(consoles: tuple[Co
     """Schemathesis sends valid and invalid requests, and compares the responses with the description."""
     program = TOOLS / "schemathesis"
     if not program.exists():
-        pytest.fail("this test needs schemathesis: `make test-more` installs it")
+        missing("schemathesis", "setup-more")
     options = ["--max-examples", "5", "--seed", "1", "--continue-on-failure", "--no-color"]
     config = ["--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     run = subprocess.run(

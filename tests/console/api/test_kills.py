@@ -6,7 +6,6 @@ Meanwhile consoles and nodes are killed, and consoles are paused for longer than
 
 import os
 import random
-import shutil
 import signal
 import subprocess
 import sys
@@ -22,7 +21,6 @@ from tests.support.cluster.nodes import Nodes
 from tests.support.dev_cluster import read_json_lines
 from tests.support.waiting import until
 
-NODE = shutil.which("node")
 HERE = Path(__file__).parent
 MODULE = ROOT / "examples" / "http" / "lock.mjs"
 
@@ -64,7 +62,7 @@ class Faults:
 
 
 @pytest.mark.search
-@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+@pytest.mark.needs("node")
 @pytest.mark.parametrize("seed", [1])
 def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
     seconds = 60
@@ -74,7 +72,7 @@ def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
         faults = Faults(nodes, seed)
         apis = ",".join(console.api for console in faults.consoles)
         programs = [
-            [NODE, str(HERE / "holder.mjs"), str(MODULE), str(journals[0]), apis, str(seconds)],
+            ["node", str(HERE / "holder.mjs"), str(MODULE), str(journals[0]), apis, str(seconds)],
             [sys.executable, "-m", "tests.console.api.holder", nodes.url(ttl="2s"), str(journals[1]), str(seconds)],
         ]
         environment = {**os.environ, "API": "http://api"}
@@ -100,8 +98,8 @@ def test_programs_never_hold_a_lock_together(seed: int, tmp_path: Path):
 
 
 @pytest.mark.more
-@pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+@pytest.mark.needs("node")
 @pytest.mark.parametrize("seconds", [0.3, 1.94])
 def test_program_is_notified_in_time_if_renewals_get_no_response(seconds: float):
-    command = [NODE, str(HERE / "late.mjs"), str(MODULE), str(seconds)]
+    command = ["node", str(HERE / "late.mjs"), str(MODULE), str(seconds)]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout == "true\n"

@@ -9,6 +9,7 @@ from celery import Celery
 from coord_celery.adapter.redis_unacked import restore_only_when_open
 
 from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
+from tests.support.programs import program
 from tests.support.waiting import until
 
 
@@ -33,7 +34,7 @@ def test_worker_continues_after_a_redis_restart(tmp_path, redis_socket, cluster)
     socket = tmp_path / "own.sock"
 
     def start():
-        command = ["redis-server", "--port", "0", "--unixsocket", socket, "--dir", tmp_path, "--save", ""]
+        command = [program("redis-server"), "--port", "0", "--unixsocket", socket, "--dir", tmp_path, "--save", ""]
         server = subprocess.Popen([str(word) for word in command], stdout=subprocess.DEVNULL)
         with redis.Redis(unix_socket_path=str(socket)) as client:
             until(lambda: responds_to_ping(client), "redis-server answers")

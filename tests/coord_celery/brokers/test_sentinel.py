@@ -10,6 +10,7 @@ from coord_celery.beat.settings import BeatSettings
 
 from coord_core.server.ports import reserve
 from tests.coord_celery.conftest import close_shop, open_shop, responds_to_ping
+from tests.support.programs import program
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.more
@@ -27,7 +28,7 @@ def sentinel(tmp_path):
         (master, ["--port", str(master), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]),
         (port, [str(configuration), "--sentinel"]),
     ):
-        started.append(subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL))
+        started.append(subprocess.Popen([program("redis-server"), *options], stdout=subprocess.DEVNULL))
         with redis.Redis(port=own_port) as client:
             until(lambda client=client: responds_to_ping(client), "it answers")
     yield f"sentinel://127.0.0.1:{port}"

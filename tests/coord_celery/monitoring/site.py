@@ -10,6 +10,7 @@ from html import unescape
 
 from tests.coord_celery.monitoring.incidents import make_app
 from tests.coord_celery.processes import with_our_path
+from tests.support.programs import program
 from tests.support.waiting import until
 
 FINE = "No problem found"
@@ -30,7 +31,7 @@ class Site:
 
     def start_redis(self):
         path = self.directory / "redis.sock"
-        self.redis = self.start("redis-server", "--port", "0", "--unixsocket", str(path), "--save", "")
+        self.redis = self.start(program("redis-server"), "--port", "0", "--unixsocket", str(path), "--save", "")
         until(path.exists, "Redis listens")
 
     def celery(self, *words):

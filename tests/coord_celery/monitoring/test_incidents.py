@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import socket
 import subprocess
 import urllib.request
@@ -145,10 +144,9 @@ def test_worker_that_shuts_down_stores_its_last_outcomes(site):
 
 
 @pytest.mark.slow
+@pytest.mark.needs("prometheus")
 def test_alerts_fire_in_their_incidents_and_end_after_the_repairs(site):
     """The rules are those of the manual, with seconds in place of minutes and hours."""
-    if shutil.which("prometheus") is None:
-        pytest.fail("this test needs Prometheus: run `make deps-more`, or install the Debian package prometheus")
     site.worker("web@h1")
     site.celery("beat", "-S", "coord")
     console = site.start(*COORD, "--url", site.url, "console", "--listen", "127.0.0.1:0", stdout=subprocess.PIPE, text=True)

@@ -21,8 +21,8 @@ from tests.storage.sample_data import BOOTSTRAP, content, entries, state
 from tests.storage.staging import pieces, published, staged
 from tests.storage.topic_records import records
 from tests.support.databases.etcd_admin import NO_BATCHING_FLAG, etcdctl, free_space
-from tests.support.databases.processes import program
 from tests.support.databases.servers import Etcd, etcd, new_schema
+from tests.support.programs import program
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -183,7 +183,7 @@ def restore(server: Etcd, backup: Path) -> None:
     data = next(str(option).partition("=")[2] for option in node._command if str(option).startswith("--data-dir"))
     subprocess.run(["rm", "-r", data], check=True)
     done = subprocess.run(
-        [program("etcdctl", "deps-more"), "snapshot", "restore", backup, f"--data-dir={data}", *options],
+        [program("etcdctl"), "snapshot", "restore", backup, f"--data-dir={data}", *options],
         capture_output=True,
         text=True,
         check=False,

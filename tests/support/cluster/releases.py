@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from coord_core.machine import VERSION_MAX
+from tests.support.programs import program
 
 ROOT = Path(__file__).resolve().parents[3]
 PROTOCOL, MACHINE = "coord_core/protocol/counters.py", "coord_core/machine/values/counters.py"
@@ -99,9 +100,9 @@ class Release:
 
 def released(commit: str, to: Path, *folders: str) -> Release:
     """Unpack the release of a commit into a new directory.  Skips the test in a copy of the sources without that history."""
-    git = ["git", "-C", str(ROOT)]
-    if not shutil.which("git") or subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
-        pytest.skip(f"needs git, and the commit {commit}: run `git fetch --unshallow`")
+    git = [program("git"), "-C", str(ROOT)]
+    if subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False).returncode:
+        pytest.skip(f"needs the commit {commit}: run `git fetch --unshallow`")
     archive = subprocess.run(
         [*git, "archive", commit, "coord_core", "migrations", *folders], stdout=subprocess.PIPE, check=True
     ).stdout

@@ -4,8 +4,8 @@ import json
 import subprocess
 from pathlib import Path
 
-from tests.support.databases.processes import program
 from tests.support.databases.servers import Etcd
+from tests.support.programs import program
 
 #: Makes etcd notice at once that its file has grown, not with the next batch, which may be too large on a busy machine.
 NO_BATCHING_FLAG = "--backend-batch-limit=1"
@@ -15,7 +15,7 @@ def etcdctl(server: Etcd, *arguments: str | Path) -> str:
     endpoint = server.url.removeprefix("etcd://")
     # The default timeouts are 2 and 5 s.
     timeouts = ["--dial-timeout=60s", "--command-timeout=60s"]
-    command = [program("etcdctl", "deps-more"), f"--endpoints={endpoint}", *timeouts, *arguments]
+    command = [program("etcdctl"), f"--endpoints={endpoint}", *timeouts, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -1,14 +1,14 @@
 """A Redis for tests, on a Unix socket in a directory of its own.  Databases: tests/support/databases/servers.py."""
 
 import contextlib
-import shutil
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
 
-import pytest
 import redis
+
+from tests.support.programs import program
 
 _TIMEOUT_S = 90
 
@@ -16,9 +16,7 @@ _TIMEOUT_S = 90
 @contextlib.contextmanager
 def redis_server(*options: str) -> Iterator[str]:
     """Run a server; yield the path of its socket."""
-    binary = shutil.which("redis-server")
-    if binary is None:
-        pytest.fail("the tests of fencing need redis-server: run `make deps`, or install the Debian package redis-server")
+    binary = program("redis-server")
     with tempfile.TemporaryDirectory(prefix="coord-redis-") as directory:
         socket = f"{directory}/redis.sock"
         command = [binary, "--port", "0", "--unixsocket", socket, "--dir", directory, "--save", "", *options]

@@ -1,7 +1,6 @@
 """Processes of servers that tests start, kill, stop and start again."""
 
 import contextlib
-import os
 import signal
 import subprocess
 import sys
@@ -10,8 +9,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from tests.support.databases import reaper
 from tests.support.databases.reaper import signal_all
@@ -99,10 +96,3 @@ class ServerProcess:
 
     def _is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
-
-
-def program(name: str, target: str, elsewhere: str = "/usr/sbin") -> Path:
-    """Return the path of a server's program.  `target`: the make target that installs it; `elsewhere`: directories besides PATH."""
-    directories = [*map(Path, os.get_exec_path()), *sorted(Path("/").glob(elsewhere[1:]), reverse=True)]
-    found = next((path for each in directories if os.access(path := each / name, os.X_OK)), None)
-    return found or pytest.fail(f"this test needs {name}: run `make {target}`")

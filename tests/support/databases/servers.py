@@ -20,7 +20,8 @@ from typing import Any
 import sqlalchemy as sa
 
 from coord_core.server.ports import reserve
-from tests.support.databases.processes import ServerProcess, directory_of_servers, program
+from tests.support.databases.processes import ServerProcess, directory_of_servers
+from tests.support.programs import program
 from tests.support.waiting import until
 
 HOST = "127.0.0.1"
@@ -154,7 +155,7 @@ class PgBouncer(ServerProcess):
         (directory / "users").write_text('"coord" ""\n')
         self.point_to(server)
         self.url = f"postgresql+psycopg://coord@{HOST}:{self.port}/postgres"
-        command = [program("pgbouncer", "deps-more"), self._settings]
+        command = [program("pgbouncer"), self._settings]
         super().__init__(command, directory, lambda: _is_responding(self.url), user=_user_of_postgresql())
 
     def point_to(self, server: PostgreSQL) -> None:
@@ -208,7 +209,7 @@ def _run_as_postgresql(command: Sequence[str | Path]) -> None:
 
 def _postgresql_program(name: str) -> Path:
     """Find a program of the server, which Debian keeps out of PATH."""
-    return program(name, "deps", "/usr/lib/postgresql/*/bin")
+    return program(name, "/usr/lib/postgresql/*/bin")
 
 
 # --- MariaDB and etcd -------------------------------------------------------------------------------------------------------------
@@ -227,15 +228,13 @@ class MariaDB(ServerProcess):
         # other servers.
         (directory / "tmp").mkdir()
         common.append(f"--tmpdir={directory}/tmp")
-        install = program("mariadb-install-db", "deps-more")
+        install = program("mariadb-install-db")
         settings = ["--auth-root-authentication-method=normal", "--skip-test-db"]
         made = subprocess.run([install, *common, *settings], capture_output=True, text=True, check=False)
         assert made.returncode == 0, made.stdout + made.stderr
         listening = [f"--socket={directory}/socket", f"--bind-address={HOST}", f"--port={self.port}"]
         listening += ["--log-bin", "--sync-binlog=1"]
-        super().__init__(
-            [program("mariadbd", "deps-more"), *common, *listening, *options], directory, lambda: _is_responding(self.url)
-        )
+        super().__init__([program("mariadbd"), *common, *listening, *options], directory, lambda: _is_responding(self.url))
 
     def follow(self, primary: "MariaDB") -> None:
         """Start as a replica.  Both servers need `--log-slave-updates`."""
@@ -301,7 +300,7 @@ def etcd(nodes: int = 1, *options: str) -> Iterator[Etcd]:
             client, peer = (f"http://{HOST}:{ports[number][1]}" for ports in (clients, peers))
             places = [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
             places += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster={cluster}"]
-            command = [program("etcd", "deps-more"), f"--name=e{number}", f"--data-dir={directory}/data", *places]
+            command = [program("etcd"), f"--name=e{number}", f"--data-dir={directory}/data", *places]
             command += ["--auto-compaction-retention=1h", "--log-level=warn", *options]
             processes.append(ServerProcess(command, directory, lambda client=client: _is_healthy(client)))
         for process in processes:
