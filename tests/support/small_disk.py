@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -54,11 +55,18 @@ class SmallDisk:
         (self.path / "filler").unlink(missing_ok=True)
 
 
+def _mount(path: Path, size: int) -> bool:
+    """Try to mount a tmpfs, and return whether that has worked."""
+    if shutil.which("mount") is None:
+        return False
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size},mode=0700", "coord-test", str(path)]
+    return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+
 @contextmanager
 def small_disk(path: Path, size: int) -> Iterator[SmallDisk]:
     path.mkdir(parents=True)
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size},mode=0700", "coord-test", str(path)]
-    is_real = subprocess.run(mount, capture_output=True, check=False).returncode == 0
+    is_real = _mount(path, size)
     try:
         yield SmallDisk(path, size, is_real)
     finally:
