@@ -5,7 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from coord_celery.events import handlers
+from coord_celery.events.settings import EventsSettings
 
+import coord_core
 from tests.support.dev_cluster import Dev
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -19,6 +22,28 @@ def test_celery_example_declares_a_singleton_task_without_touching_the_network()
     names: dict[str, Any] = {}
     exec(block, names)
     assert names["rebuild"].singleton.unique_on == ("account",)
+
+
+def test_event_hook_example_turns_recording_on_and_registers_its_handler(monkeypatch: pytest.MonkeyPatch):
+    """It continues the Celery example."""
+    monkeypatch.setattr(handlers, "_registrations", {})
+    names: dict[str, Any] = {}
+    for block in BLOCKS:
+        if "coord_celery" in block:
+            exec(block, names)
+    assert EventsSettings.read(names["app"]).topic == "/celery/events"
+    assert [group.name for group in handlers.registered()] == ["alarm"]
+
+
+def test_table_has_the_five_resources_with_their_classes_and_examples_that_run(cluster: Dev):
+    rows = re.findall(r"^\| .* \| `(Distributed\w+)` \| `(.*)` \|$", README, re.MULTILINE)
+    assert len(rows) == 5
+    with coord_core.connect(f"{cluster.url}?ttl=5m&timeout=60s") as client:
+        client.bus("/shop").consumer("greet", str.upper)
+        for kind, example in rows:
+            handle = eval(re.search(r"client\.\w+\(.*?\)", example)[0], {"client": client})
+            assert type(handle) is getattr(coord_core, kind)
+            exec(example, {"client": client})
 
 
 def test_client_examples_run(cluster: Dev, capsys: pytest.CaptureFixture[str]):

@@ -37,12 +37,23 @@ SLOW_STEP = """\
 """
 
 
-def test_dag_of_the_projects_readme_loads(tmp_path: Path):
-    (block,) = (block for block in blocks_of((PAGE.parents[1] / "README.md").read_text()) if "LeaderSensor" in block.text)
-    (tmp_path / "nightly.py").write_text(block.text)
-    bag = DagBag(dag_folder=str(tmp_path))
+def dags_of_the_readme(word: str, folder: Path) -> dict[str, Any]:
+    """Load the example with this word from the project's README."""
+    (block,) = (block for block in blocks_of((PAGE.parents[1] / "README.md").read_text()) if word in block.text)
+    (folder / "example.py").write_text(block.text)
+    bag = DagBag(dag_folder=str(folder))
     assert bag.import_errors == {}
-    assert bag.dags["nightly"].task_ids == ["our_turn"]
+    return bag.dags
+
+
+def test_dag_of_the_projects_readme_loads(tmp_path: Path):
+    assert dags_of_the_readme("LeaderSensor", tmp_path)["nightly"].task_ids == ["our_turn"]
+
+
+def test_section_of_the_projects_readme_runs(tmp_path: Path, client: coord_core.Client, run: Any):
+    states = run(dags_of_the_readme("locked_section", tmp_path)["load_orders"]).states
+    assert "load" in states
+    assert set(states.values()) == {"success"}
 
 
 def test_recipe_dag_runs(tmp_path: Path, client: coord_core.Client, run: Any):
