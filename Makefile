@@ -40,7 +40,7 @@ MORE   := -m 'more and not slow'
 SLOW   := -m 'slow and not search'
 SEARCH := -m search
 
-# `make test` runs the quick tests of these folders, and `make test-commit` those of all others.  They need no program but Python.
+# The quick tests of these folders need only Python.  `make test` runs them, and `make test-commit` those of all other folders.
 BASIC := tests/smoke tests/raft tests/conformance tests/storage tests/released tests/simulator tests/machine \
          tests/client/resources tests/client/bus
 
@@ -144,6 +144,8 @@ test-versions: deps ## run a few tests with the lowest packages, the newest Pyth
 	$(PYTHON) -m scripts.versions pythons --short
 	$(PYTHON) -m scripts.versions airflow --short
 
+# As in CI, a test whose program is missing fails.
+test-all: export CI = true
 test-all: ## run all other tests, which are the targets from here to mutants; some hours
 	@$(MAKE) --no-print-directory --keep-going -j 1 $(PARTS)
 

@@ -13,7 +13,6 @@ QUICK = {
     "redis-server": "redis-server",
     "curl": "curl",
     "jq": "jq",
-    "systemd": "systemd-analyze",
 }
 POSTGRESQL = {"postgresql": "/usr/lib/postgresql/*/bin/postgres"}
 MORE = POSTGRESQL | {
@@ -26,6 +25,7 @@ MORE = POSTGRESQL | {
     "etcd-client": "etcdctl",
     "chromium": "chromium",
     "git": "git",
+    "systemd": "systemd-analyze",
     "openssl": "openssl",
     "nodejs": "node",
     "golang-go": "go",

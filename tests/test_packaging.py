@@ -72,6 +72,7 @@ with create_engine("sqlite://").connect() as connection, connection.begin():
 
 
 @pytest.mark.slow
+@pytest.mark.needs("git")
 def test_pip_builds_a_wheel_from_a_git_url(tmp_path: Path):
     """As in docs/install.md, from this repository's last commit.  pip needs a host in the address."""
     if not (ROOT / ".git").exists():

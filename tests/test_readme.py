@@ -39,7 +39,6 @@ def test_table_has_the_five_resources_with_their_classes_and_examples_that_run(c
     rows = re.findall(r"^\| .* \| `(Distributed\w+)` \| `(.*)` \|$", README, re.MULTILINE)
     assert len(rows) == 5
     with coord_core.connect(f"{cluster.url}?ttl=5m&timeout=60s") as client:
-        client.bus("/shop").consumer("greet", str.upper)
         for kind, example in rows:
             handle = eval(re.search(r"client\.\w+\(.*?\)", example)[0], {"client": client})
             assert type(handle) is getattr(coord_core, kind)

@@ -38,4 +38,5 @@ jobs:
         with:
           python-version: "3.11"
       # Containers, network namespaces and small disks need root.  The runner has conda, for the programs from conda-forge.
-      - run: sudo env "PATH=$PATH" make ${{ matrix.part }}
+      # sudo would drop CI, without which a test whose program is missing is skipped.
+      - run: sudo env "PATH=$PATH" CI=true make ${{ matrix.part }}

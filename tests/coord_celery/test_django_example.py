@@ -21,6 +21,7 @@ def test_page_shows_the_code_of_the_example():
 
 
 @pytest.mark.more
+@pytest.mark.needs("curl")
 def test_commands_in_the_django_guide_work(tmp_path, monkeypatch, cluster):
     """With the tests' cluster in place of `coord dev`."""
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("db.sqlite3"))

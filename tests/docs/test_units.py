@@ -10,7 +10,7 @@ from coord_core.cli.systemd_unit import unit_text
 from coord_core.config import ServerConfig
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-pytestmark = pytest.mark.needs("systemd-analyze")
+pytestmark = [pytest.mark.more, pytest.mark.needs("systemd-analyze")]
 
 
 def test_systemd_accepts_the_unit_of_the_agent(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from tests.mutants.catchers import current_tests, resolve_catcher, seeds_of
 from tests.mutants.edits import Mismatch, current_sources
 from tests.mutants.table import load
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("git")]
 
 
 def test_every_bug_matches_the_sources_and_uses_only_existing_names(tmp_path: Path) -> None:

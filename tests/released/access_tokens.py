@@ -30,7 +30,7 @@ def change(url: str) -> dict[str, str]:
     return {"worker's second": _access(url, "add", "shop-worker", "--token-only")}
 
 
-#: What each of these access tokens must be allowed, of `_ACTIONS`.
+#: The actions that each access token may perform.
 RIGHTS = {
     "reader": ["read in /shop", "read elsewhere"],
     "worker": ["read in /shop", "write in /shop"],

@@ -63,8 +63,9 @@ class CleanupThread:
             job = self._jobs.get()
             try:
                 self._run_with_retries(job)
-            except Exception as error:  # noqa: BLE001 - jobs also use the broker and the result backend
-                logger.error("cleanup: an error has ended this job, so it is left to expire: %s (%r)", job.name, error)
+            except Exception as error:
+                with_stack = logger.isEnabledFor(logging.DEBUG)
+                logger.error("cleanup: a job has failed, so this is left to expire: %s (%r)", job.name, error, exc_info=with_stack)
 
     def _run_with_retries(self, job: CleanupJob) -> None:
         pause_s = 0.1
