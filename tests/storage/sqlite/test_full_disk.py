@@ -54,6 +54,8 @@ def test_batch_in_flight_is_stored_in_the_reserved_space_when_the_disk_fills_up(
 
 def test_terms_and_votes_are_stored_on_a_disk_without_a_free_byte(disk: SmallDisk, open_on: Callable[[], SqliteStorage]) -> None:
     """Other programs have used the space of the reserve, too.  The write-ahead log restarts in the space that it has."""
+    if not disk.is_real:
+        pytest.skip("only root may mount a small file system")
     storage, clock = open_on(), iter(range(1, 1_000))
     storage.form(BOOTSTRAP)
     storage.write(Batch(entries(2, 400, size=1000), state(1)))

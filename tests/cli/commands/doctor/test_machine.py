@@ -75,6 +75,7 @@ def test_data_directory_of_another_user_is_not_an_error() -> None:
     assert "as root, or as the node's user" in passed_texts(facts, "disk")[0]
 
 
+@pytest.mark.skipif(os.geteuid() == NOBODY, reason="the test needs another user than its own")
 def test_a_secret_that_the_nodes_user_cannot_read_is_found(tmp_path: Path) -> None:
     """The doctor runs as root, and can read the file."""
     token = tmp_path / "token"
