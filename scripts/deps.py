@@ -25,6 +25,7 @@ MORE = POSTGRESQL | {
     "etcd-client": "etcdctl",
     "chromium": "chromium",
     "git": "git",
+    "iproute2": "ip",
     "systemd": "systemd-analyze",
     "openssl": "openssl",
     "nodejs": "node",

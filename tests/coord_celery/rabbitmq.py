@@ -10,7 +10,7 @@ import amqp
 
 from coord_core.cli.processes import die_with_parent
 from coord_core.server.ports import reserve
-from tests.support.programs import missing
+from tests.support.programs import missing, program
 from tests.support.waiting import until
 
 #: The programs in PATH would switch to the user and the directories of the system's RabbitMQ service.
@@ -32,7 +32,7 @@ class RabbitMQ:
         self.url = f"amqp://guest:guest@{self.address}//"
         self._log = directory / "server.log"
         self._processes: list[subprocess.Popen[bytes]] = []
-        self._mapper = ["epmd", "-port", mapper, "-address", "127.0.0.1"]
+        self._mapper = [program("epmd"), "-port", mapper, "-address", "127.0.0.1"]
         self._environment = {
             **os.environ,
             "HOME": str(directory),  # the directory of the Erlang cookie

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.service import HERE, ROOT, located
-from tests.support.cluster.namespaces import Namespaces, NotAllowed
+from tests.support.cluster.namespaces import PROGRAMS, Namespaces, NotAllowed
 from tests.support.dev_cluster import COORD, TIMEOUT_S
+from tests.support.programs import program
 from tests.support.waiting import until
 
 #: The files of /etc that programs need, taken from the real machine.
@@ -162,6 +163,8 @@ class Machines:
         hosts = "127.0.0.1 localhost\n" + "".join(
             f"{address} {_node_on(name)} {_node_on(name)}.example.com\n" for name, address in addresses.items()
         )
+        for name in PROGRAMS:
+            program(name)
         try:
             self.network = Namespaces([*addresses])
             for name, address in addresses.items():

@@ -24,8 +24,9 @@ import pytest
 from coord_core.cli.exits import Exit
 from tests.deploy.charts import NAMESPACE, RELEASE
 from tests.support.cluster.die_with_parent import tied_to_parent
-from tests.support.cluster.namespaces import Namespaces, NotAllowed
+from tests.support.cluster.namespaces import PROGRAMS, Namespaces, NotAllowed
 from tests.support.dev_cluster import COORD
+from tests.support.programs import program
 from tests.support.waiting import until
 
 #: The host name of a client machine that is not a pod.
@@ -47,6 +48,8 @@ class Pods:
         self._addresses = {f"{RELEASE}-{number}": itertools.count(1) for number in range(pods_max)}
         self._unused = iter(self._addresses)
         hosts = [f"{name}/{life}" for name in self._addresses for life in range(1, _STARTS_MAX + 1)]
+        for name in PROGRAMS:
+            program(name)
         try:
             self.network = Namespaces([*hosts, OUTSIDE])
         except NotAllowed as error:

@@ -15,6 +15,7 @@ from coord_core.protocol.base import VALUE_BYTES_MAX
 from coord_core.protocol.messages import NodeStatus
 from tests.cluster.forking import CHILDREN
 from tests.cluster.participants import LONG_TTL_S, SHORT_TTL_S, Participant
+from tests.support.cluster.namespaces import Namespaces
 from tests.support.cluster.nodes import TIMEOUT_S, Nodes
 from tests.support.waiting import until
 
@@ -44,6 +45,8 @@ def test_next_candidate_is_elected_when_the_leaders_process_is_killed(nodes: Nod
 @pytest.mark.more
 def test_partitioned_leader_steps_down_before_the_next_is_elected(nodes: Nodes):
     """The two leaderships never overlap, although the first leader receives no messages."""
+    if not isinstance(nodes.network, Namespaces):
+        pytest.skip("only network namespaces can cut off a single client")
     first = Participant(nodes, "lead", "/e", host="apart", ttl_s=SHORT_TTL_S)
     old = first.wait("elected")["epoch"]
     second = Participant(nodes, "elect", "/e", ttl_s=LONG_TTL_S)

@@ -242,6 +242,7 @@ def test_unregistered_member_of_a_chord_ends_the_workflow(bench, around, is_last
 @pytest.mark.parametrize("ignore_result", [False, True])
 @pytest.mark.parametrize("fault", ["result is no JSON", "hook raises once", "hook always raises"])
 @pytest.mark.parametrize("is_guarded", [False, True])
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
 def test_step_that_fails_after_its_body_ends_the_workflow(bench, is_guarded, fault, ignore_result):
     hook = Mock(side_effect={"result is no JSON": None, "hook raises once": [OSError, None], "hook always raises": OSError}[fault])
     declare = partial(singleton_task, bench.app, scope="running") if is_guarded else bench.app.task

@@ -23,6 +23,8 @@ PORT = 7400
 _CLONE_NEWNET = 0x40000000
 _TIMEOUT_S = 60.0
 
+PROGRAMS = ("unshare", "nsenter", "ip")
+
 
 class NotAllowed(Exception):
     """Network namespaces are not available on this machine, or to this user."""
@@ -75,7 +77,7 @@ class Namespaces:
 
     def __init__(self, hosts: Sequence[str]) -> None:
         """Raises `NotAllowed`."""
-        if any(shutil.which(program) is None for program in ("unshare", "nsenter", "ip")):
+        if any(shutil.which(program) is None for program in PROGRAMS):
             raise NotAllowed("unshare, nsenter or ip is missing (util-linux, iproute2)")
         self._numbers = {host: number for number, host in enumerate(hosts, start=1)}
         self._blocked: set[tuple[str, str]] = set()
