@@ -85,7 +85,7 @@ $(SLOW_PACKAGES): build/%/.installed: $(STAMP) constraints/%.txt
 
 setup: $(STAMP) ## create the virtual environment
 
-deps:
+deps: ## install Redis, curl and jq with apt, for test-commit
 	@$(PYTHON) -m scripts.deps
 
 deps-more:
@@ -101,7 +101,7 @@ test: $(VENV)/.compiled-basic ## test the main parts: Raft, storage, the resourc
 	$(PYTEST) $(PARALLEL) $(QUICK) $(BASIC)
 	@echo 'Left out: lint, types, Airflow and the other quick tests (make test-commit), and longer tests (make test-more).'
 
-test-commit: ## run what else a commit must pass: lint, types, Airflow and the other quick tests; installs Redis with apt
+test-commit: ## before a commit, run this and `make test`: lint, types, Airflow and the other quick tests
 	@$(MAKE) --no-print-directory deps
 	@$(MAKE) --no-print-directory -j 2 setup $(AIRFLOW_STAMP)
 	@$(MAKE) --no-print-directory lint

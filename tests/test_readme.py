@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import _state
 from coord_celery.events import handlers
 from coord_celery.events.settings import EventsSettings
 
@@ -17,21 +18,25 @@ BLOCKS = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 URL = re.compile(r"coord://127\.0\.0\.1:7401,127\.0\.0\.1:7402,127\.0\.0\.1:7403")
 
 
-def test_celery_example_declares_a_singleton_task_without_touching_the_network():
-    block = next(block for block in BLOCKS if "singleton_task" in block)
-    names: dict[str, Any] = {}
-    exec(block, names)
-    assert names["rebuild"].singleton.unique_on == ("account",)
-
-
-def test_event_hook_example_turns_recording_on_and_registers_its_handler(monkeypatch: pytest.MonkeyPatch):
-    """It continues the Celery example."""
+@pytest.fixture
+def shop(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The names of `shop.py`, which has all examples for Celery.  Its task and its handler do not reach other tests."""
+    monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
     monkeypatch.setattr(handlers, "_registrations", {})
-    names: dict[str, Any] = {}
+    names: dict[str, Any] = {"__name__": "shop"}
     for block in BLOCKS:
         if "coord_celery" in block:
             exec(block, names)
-    assert EventsSettings.read(names["app"]).topic == "/celery/events"
+    return names
+
+
+def test_celery_example_declares_a_singleton_task_without_touching_the_network(shop):
+    assert shop["rebuild"].singleton.unique_on == ("account",)
+    assert shop["app"].conf.result_backend, "a duplicate call gets the first one's result from there"
+
+
+def test_event_hook_example_turns_recording_on_and_registers_its_handler(shop):
+    assert EventsSettings.read(shop["app"]).topic == "/celery/events"
     assert [group.name for group in handlers.registered()] == ["alarm"]
 
 
