@@ -20,6 +20,8 @@ _RECEIVED, _HEARTBEAT = "task-received", "worker-heartbeat"
 class Dispatcher(dispatcher.EventDispatcher):  # type: ignore[misc]
     """Sends events to the broker as Celery does, and to the recorder."""
 
+    enabled: bool
+
     def __init__(self, connection: Any = None, hostname: Any = None, enabled: bool = True, *args: Any, **options: Any) -> None:
         recorder: Recorder | None = getattr(self.app, "coord_recorder", None)
         self._recorder = recorder if recorder is not None and recorder.is_here and connection is not None else None
