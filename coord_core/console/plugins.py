@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 #: The severities of problems, the worst first.
 LEVELS = ("error", "warning", "notice")
+#: Healthy work has notices, too, so they are only listed.  But with one of these kinds, "No problem found" would mislead.
+_HEADLINE_NOTICES = ("unknown", "limit_paused")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +79,10 @@ class WorkProblem:
     repair: Button | None = None
     #: What has changed lately and may be the cause, as sentences of the same form.
     changes: Sequence[str] = ()
-    #: Whether healthy work has it for a moment, too.  Then it is listed, but is not the headline.
-    is_brief: bool = False
+
+    @property
+    def may_be_headline(self) -> bool:
+        return self.level != "notice" or self.kind in _HEADLINE_NOTICES
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +184,8 @@ class Plugins:
     async def problems(self, visit: "Visit") -> Sequence[WorkProblem]:
         """Return the problems of all plugins, the most severe first."""
         found = await asyncio.gather(*(plugin.problems(visit) for plugin in self.all))
-        return sorted((each for own in found for each in own), key=lambda each: (LEVELS.index(each.level), each.is_brief))
+        problems = [each for own in found for each in own]
+        return sorted(problems, key=lambda each: (LEVELS.index(each.level), not each.may_be_headline))
 
     async def work(self, visit: "Visit") -> Sequence[Section]:
         return [each for own in await asyncio.gather(*(plugin.work(visit) for plugin in self.all)) for each in own]

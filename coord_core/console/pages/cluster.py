@@ -70,8 +70,10 @@ def _headline_of(health: Health, problems: Sequence[WorkProblem] | None, homes: 
     level = health.verdict.findings[0].level.name.lower() if health.verdict.findings else "notice"
     if health.is_outdated or not health.verdict.works or not health.rights.may(Role.READ):
         return "cluster"
-    if problems and not problems[0].is_brief and (level == "notice" or LEVELS.index(problems[0].level) < LEVELS.index(level)):
-        return "problem"
+    if problems and problems[0].may_be_headline:
+        is_worse = LEVELS.index(problems[0].level) < LEVELS.index(level)
+        if is_worse or level == "notice":
+            return "problem"
     if level != "notice":
         return "cluster"
     return "unknown" if problems is None or homes is None else "fine" if homes else "cluster"

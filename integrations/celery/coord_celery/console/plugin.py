@@ -79,7 +79,7 @@ class CeleryPlugin(Plugin):
                 f"In {each.namespace}: {each.statement}" if each.namespace and len(overview.namespaces) > 1 else each.statement
             )
             link, button = link_to(visit, each), button_for(visit, each.repair)
-            found.append(WorkProblem(each.level, each.kind, statement, each.to_do, link, button, each.changes, each.is_brief))
+            found.append(WorkProblem(each.level, each.kind, statement, each.to_do, link, button, each.changes))
         if overview.loaded < 1:
             to_do = f"The console has read {overview.loaded:.0%} of Celery's events. This page follows by itself"
             found.append(WorkProblem("notice", Kind.UNKNOWN, "Lost tasks are not known yet", to_do, visit.link("/work")))

@@ -124,14 +124,12 @@ def _without_worker(queue: Queue, app: App, namespace: str) -> Problem:
         task = f", and waits for {stopping.long_task.name}" if stopping.long_task else ""
         to_do = f"{stopping.name} shuts down{task}. {to_do}"
     level: Level = "warning"
-    is_brief = False
     if queue.report is not None and queue.report.messages:
         statement += f": {plural(queue.report.messages, 'message waits', 'messages wait')}"
         level = "error" if queue.stalled_s >= LATE_S else "warning"  # until then, it may be a restart
     elif queue.report is not None:
         level, to_do = "notice", f"It is empty now. {to_do}"
-        is_brief = (queue.report.left_at or time.time()) > time.time() - LATE_S
-    return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers", queue.name, is_brief=is_brief)
+    return Problem(level, Kind.QUEUE_WITHOUT_WORKER, statement, to_do, namespace, "workers", queue.name)
 
 
 def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *, is_urgent: bool) -> Problem:

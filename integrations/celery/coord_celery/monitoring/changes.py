@@ -59,8 +59,7 @@ def with_changes(found: Namespace, problems: Sequence[Problem], changes: Sequenc
     left = grouped((each for each in changes if each.at > time.time() - REPORTED_S), attrgetter("task"))
     general = left.pop("", [])
     settings = [each for each in general if not each.advice]
-    yield from (problem for problem in problems if problem.is_brief)
-    listed = [(problem, left.pop(_task_of(problem, found), [])) for problem in problems if not problem.is_brief]
+    listed = [(problem, left.pop(_task_of(problem, found), [])) for problem in problems]
     for own in (*left.values(), *([each] for each in general)):
         if first := next((each for each in own if each.advice), None):
             to_do = f"That started {ago(first.at)} ago. {first.advice}"

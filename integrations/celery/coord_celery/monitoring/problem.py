@@ -105,8 +105,6 @@ class Problem:
     about: Literal["task", "kind", "state", "workers", "lock", "schedule", "topic", "lot"]
     subject: str = ""
     repair: Repair | None = None
-    #: Whether it is too young to be a headline: healthy apps have such notices for a moment.
-    is_brief: bool = False
     #: The name of its task, if `subject` does not tell it.
     task: str = ""
     #: What has changed lately, and may be its cause.

@@ -53,8 +53,8 @@ def _worst(problems: Iterable[Problem]) -> list[Problem]:
     return sorted((problem for own in kinds for problem in own[:REPORTED_MAX]), key=_rank)
 
 
-def _rank(problem: Problem) -> tuple[int, bool, int]:
-    return LEVELS.index(problem.level), problem.is_brief, _ORDER.index(problem.kind)
+def _rank(problem: Problem) -> tuple[int, int]:
+    return LEVELS.index(problem.level), _ORDER.index(problem.kind)
 
 
 def _check(found: Namespace) -> Iterator[Iterable[Problem]]:

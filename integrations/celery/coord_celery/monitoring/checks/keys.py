@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.checks.waits import gate_text
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import BRIEF_S, LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, plural
+from coord_celery.monitoring.problem import LATE_S, LONG_S, Kind, Level, Problem, Repair, ago, plural
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.publishing.sent_again import PAUSE_S
@@ -54,8 +54,7 @@ def check_blocked_keys(found: Namespace) -> Iterator[Problem]:
         repair = Repair("free", f"{found.snapshot.reserved[task.id].path.rpartition('/')[0]}/lock", task.id)
         level: Level = "warning" if task.since < late else "notice"
         statement = f"`delay()` sends nothing for {_describe_call(task)}{others}"
-        is_brief = task.since > time.time() - BRIEF_S
-        yield Problem(level, Kind.BLOCKED_KEY, statement, to_do, found.path, "task", task.id, repair, is_brief)
+        yield Problem(level, Kind.BLOCKED_KEY, statement, to_do, found.path, "task", task.id, repair)
 
 
 def check_duplicates(found: Namespace) -> Iterator[Problem]:

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from coord_celery.monitoring.limits import LimitState
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import BRIEF_S, LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted
+from coord_celery.monitoring.problem import LONG_S, Kind, Level, Problem, Repair, ago, plural, quoted
 from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State
@@ -36,10 +36,8 @@ def check_waiting(found: Namespace) -> Iterator[Problem]:
             level = "notice" if ends_by_itself else level
             if gate.holder and gate.path.endswith("/lock") and resource_at(gate.path):
                 repair = Repair("free", gate.path, gate.holder)
-        since = gate.waits_since or (tasks[0].since if tasks else 0)
-        is_brief = kind is Kind.WAITING and since > time.time() - BRIEF_S
         task = tasks[0].name if tasks else ""
-        yield Problem(level, kind, what + waiting, oldest + to_do, found.path, "lock", gate.path, repair, is_brief, task)
+        yield Problem(level, kind, what + waiting, oldest + to_do, found.path, "lock", gate.path, repair, task=task)
 
 
 def _explain_wait(gate: Gate, name: str, declared: int, found: Namespace) -> tuple[str, str, bool]:
@@ -92,9 +90,8 @@ def check_requeued_tasks(found: Namespace) -> Iterator[Problem]:
         key, most = Counter(task.key for task in tasks).most_common(1)[0]
         of_key = f"{most:,} of them have the key {key}. " if key and most > 1 else ""
         statement = f"{plural(len(tasks), 'task', 'tasks')} of {name} cannot start yet"
-        records, to_do = filter(None, (found.record_of(task.id) for task in tasks)), f"{quoted(reason)}. {of_key}{to_do}"
-        is_brief = all(record.deliveries[0].first > time.time() - BRIEF_S for record in records)
-        yield Problem("notice", Kind.WAITING, statement, to_do, found.path, "kind", name, is_brief=is_brief)
+        to_do = f"{quoted(reason)}. {of_key}{to_do}"
+        yield Problem("notice", Kind.WAITING, statement, to_do, found.path, "kind", name)
 
 
 def check_refused_tasks(found: Namespace) -> Iterator[Problem]:
