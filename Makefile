@@ -58,7 +58,7 @@ PROCESSES ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 8))'
 PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
 .PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-versions test-all $(PARTS) fmt check sim bench \
-        bench-celery bench-peers docs build blocking deps deps-more lint types airflow-types macos-types quick-tests \
+        bench-celery bench-day bench-peers docs build blocking deps deps-more lint types airflow-types macos-types quick-tests \
         quick-airflow-tests longer-tests longer-airflow-tests
 
 help: ## list the targets
@@ -196,6 +196,7 @@ test-bench: setup deps ## run each benchmark briefly, to see that it works
 	$(BIN)/python -m bench --rounds 1 --seconds 0.2
 	$(BIN)/python -m bench.peers --rounds 1 --seconds 0.2 --warm-up 0.2 --trials 1
 	@$(MAKE) --no-print-directory bench-celery OPTIONS='--rounds 1 --count 20'
+	@$(MAKE) --no-print-directory bench-day OPTIONS='--minutes 0.5'
 
 mutants: setup deps-more ## put known bugs back in and check that the tests find them: BUG=n tries one
 	$(BIN)/python -m tests.mutants $(if $(BUG),--bug $(BUG))
@@ -231,6 +232,9 @@ bench: setup ## measure speed and processor time; four minutes
 bench-celery: setup deps ## compare the speed of Celery tasks with celery-singleton; two minutes
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint bench/duplicates/requirements.txt celery-singleton
 	$(BIN)/python -m bench.celery_cost $(OPTIONS)
+
+bench-day: setup deps ## run an ordinary day of a Celery application; ten minutes for each of TARGETS="old.whl ."
+	$(BIN)/python -m bench.day --install $(OPTIONS) $(TARGETS)
 
 bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; ten minutes
 	$(BIN)/python -m bench.peers

@@ -30,3 +30,9 @@ def resident_mb(pid: int, field: str = "VmRSS") -> float:
         if line.startswith(f"{field}:"):
             return int(line.split()[1]) / 1024
     return 0.0
+
+
+def written_bytes(pid: int) -> int:
+    """Return how many bytes a process has written to disks.  Files in memory, as on tmpfs, do not count."""
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["write_bytes"])

@@ -1,0 +1,18 @@
+"""An ordinary day of a healthy Celery application, set up as in production: `python -m bench.day`.
+
+These modules run with the measured release, and use only what 0.4.0 has:
+
+- `app`: the tasks.
+- `plan`: which calls the day has, and when.
+- `publisher`: sends these calls.
+- `journal`: the file in which all processes record what happens.
+
+These run with this checkout:
+
+- `release`: installs a wheel or a checkout into an environment of its own.
+- `deployment`: the processes, the rolling deploy and the kill.
+- `headlines`: reads the console's first page.
+- `evaluation`: finds faults and waits in a journal.
+- `report`: the table.
+- `__main__`: the steps of a day.
+"""

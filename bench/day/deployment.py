@@ -1,0 +1,197 @@
+"""The processes of a day: the broker, three nodes with TLS, the console, the workers, the beat and the publisher.
+
+Each has a log in the day's folder.  They end when `cleanup` closes, or when this process is killed.
+"""
+
+import json
+import signal
+import subprocess
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import redis
+
+from bench.day import plan
+from bench.day.release import Release, clean_environment
+from bench.peers.install import ROOT
+from bench.peers.redis import Redis
+from bench.processes import written_bytes
+from coord_core.cli.processes import signal_group
+from coord_core.server.ports import reserve
+from tests.coord_celery.rabbitmq import RabbitMQ
+from tests.support.cluster.die_with_parent import tied_to_parent
+from tests.support.waiting import TIMEOUT_S, until
+
+_NODES = ("n1", "n2", "n3")
+_COORD = ("-m", "coord_core.cli.main")
+_CELERY = ("-m", "celery", "-A", "bench.day.app")
+#: How long the killed node stays down.
+_RESTART_DELAY_S = 5
+
+
+class Deployment:
+    def __init__(self, release: Release, *, folder: Path, cleanup: ExitStack) -> None:
+        self._release = release
+        self._folder = folder
+        self._cleanup = cleanup
+        self._environment = clean_environment()
+        #: The processes that should be running, by name.
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._addresses = {name: self._reserve_address() for name in _NODES}
+        self.console_address = self._reserve_address()
+        self.cluster_url = ""
+
+    def start(self, *, broker: str) -> None:
+        self._start_broker(broker)
+        self._cleanup.callback(self._kill_all)
+        self._start_cluster()
+        self._start("console", *_COORD, "console", "--listen", self.console_address)
+        self._wait_for_log("console", text="The console is at")
+        for number in range(plan.WORKERS):
+            self._start_worker(f"worker-a{number}")
+        self._start_beat("beat-a")
+
+    def start_publisher(self, *, minutes: float) -> None:
+        self._start("publisher", "-c", f"from bench.day.publisher import publish; publish(minutes={minutes})")
+
+    def is_publishing(self) -> bool:
+        self.check_processes()
+        return self._processes["publisher"].returncode is None
+
+    def check_processes(self) -> None:
+        """Raise if a process has exited that should be running."""
+        for name, process in self._processes.items():
+            code = process.poll()
+            if code is None:
+                continue
+            if name == "publisher" and code == 0:
+                continue
+            raise RuntimeError(f"{name} has exited with {code}: see {self._log(name)}")
+
+    def deploy(self) -> None:
+        """Replace the workers one by one, each when its successor is ready, and restart the beat."""
+        for number in range(plan.WORKERS):
+            self._start_worker(f"worker-b{number}")
+            self._stop(f"worker-a{number}")
+        self._stop("beat-a")
+        self._start_beat("beat-b")
+
+    def kill_leader(self) -> None:
+        """Kill the leader, and start it again as a supervisor would."""
+        leader = self._wait_for_cluster()["leader"]
+        self._kill(leader)
+        time.sleep(_RESTART_DELAY_S)
+        self._start_node(leader)
+        self._wait_for_cluster()
+
+    def commit_index(self) -> int:
+        return max(int(node["commit_index"]) for node in self._wait_for_cluster()["nodes"])
+
+    def written_bytes_by_pid(self) -> dict[int, int]:
+        pids = [self._processes[name].pid for name in _NODES]
+        return {pid: written_bytes(pid) for pid in pids}
+
+    def is_waiting(self, task_id: str) -> bool:
+        """Whether the result backend says that a task waits for a lock or a limit."""
+        with redis.Redis.from_url(self._environment["DAY_BACKEND"]) as backend:
+            stored: Any = backend.get(f"celery-task-meta-{task_id}")
+        if stored is None:
+            return False
+        return bool(json.loads(stored)["status"] == "WAITING")
+
+    def _start_broker(self, broker: str) -> None:
+        [address] = self._cleanup.enter_context(Redis(self._folder, ROOT)).servers
+        self._environment["DAY_BACKEND"] = f"redis://{address}/1"
+        if broker == "redis":
+            self._environment["DAY_BROKER"] = f"redis://{address}/0"
+            return
+        home = self._folder / "rabbitmq"
+        home.mkdir()
+        rabbitmq = RabbitMQ(home)
+        self._cleanup.callback(rabbitmq.stop, signal.SIGKILL)
+        rabbitmq.start()
+        self._environment["DAY_BROKER"] = rabbitmq.url
+
+    def _start_cluster(self) -> None:
+        created = json.loads(self._coord("init", ",".join(self._addresses.values())))
+        for name in ("secret", "url"):
+            (self._folder / name).touch(mode=0o600)
+            (self._folder / name).write_text(created[name])
+        self.cluster_url = self._environment["COORD_URL"] = created["url"]
+        for name in _NODES:
+            self._start_node(name)
+        versions = {node["version"] for node in self._wait_for_cluster()["nodes"]}
+        if versions != {self._release.version}:
+            raise RuntimeError(f"the nodes run {versions} instead of {self._release.version}")
+
+    def _start_node(self, name: str) -> None:
+        nodes = ",".join(f"{node}={address}" for node, address in self._addresses.items())
+        self._start(name, *_COORD, "server", "--nodes", nodes, "--name", name, "--data-dir", name, "--secret-file", "secret")
+
+    def _start_worker(self, name: str) -> None:
+        self._start(name, *_CELERY, "worker", "-n", f"celery@{name}", "-c", str(plan.PROCESSES_PER_WORKER), "-l", "info")
+        self._wait_for_log(name, text=" ready.")
+
+    def _start_beat(self, name: str) -> None:
+        self._start(name, *_CELERY, "beat", "-S", "coord", "-l", "info")
+        self._wait_for_log(name, text="beat: Starting")
+
+    def _wait_for_cluster(self) -> dict[str, Any]:
+        """Wait until all nodes work, and return the cluster's status."""
+
+        def status_if_complete() -> dict[str, Any]:
+            self.check_processes()
+            status: dict[str, Any] = json.loads(self._coord("status") or "{}")
+            if status.get("leader") and status["tolerates"]:
+                return status
+            return {}
+
+        return until(status_if_complete, "all nodes work", poll_s=0.5)
+
+    def _wait_for_log(self, name: str, *, text: str) -> None:
+        def is_logged() -> bool:
+            self.check_processes()
+            return text in self._log(name).read_text()
+
+        until(is_logged, f"{name} is ready", poll_s=0.2)
+
+    def _coord(self, *words: str) -> bytes:
+        command = [str(self._release.python), *_COORD, "-o", "json", *words]
+        with self._log("commands").open("ab") as log:
+            return subprocess.run(command, cwd=self._folder, env=self._environment, stdout=subprocess.PIPE, stderr=log).stdout
+
+    def _start(self, name: str, *arguments: str) -> None:
+        with self._log(name).open("ab") as log:
+            self._processes[name] = subprocess.Popen(
+                tied_to_parent([str(self._release.python), *arguments]),
+                cwd=self._folder,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def _stop(self, name: str) -> None:
+        self._processes[name].terminate()
+        self._processes[name].wait(TIMEOUT_S)
+        del self._processes[name]
+
+    def _kill(self, name: str) -> None:
+        process = self._processes.pop(name)
+        if process.returncode is None:
+            signal_group(process.pid, signal.SIGKILL)
+        process.wait()
+
+    def _kill_all(self) -> None:
+        for name in reversed(list(self._processes)):
+            self._kill(name)
+
+    def _reserve_address(self) -> str:
+        host, port = self._cleanup.enter_context(reserve("127.0.0.1")).getsockname()
+        return f"{host}:{port}"
+
+    def _log(self, name: str) -> Path:
+        return self._folder / f"{name}.log"

@@ -1,0 +1,45 @@
+"""Sends the calls of the plan, each at its time, and records them in the journal."""
+
+import time
+
+from celery import group
+from coord_celery import singleton_workflow
+
+from bench.day.app import app
+from bench.day.journal import Call, Period, append
+from bench.day.plan import Plan, PlannedCall
+
+
+def publish(*, minutes: float) -> None:
+    plan = Plan(minutes)
+    calls = plan.calls()
+    task_ids: set[str] = set()
+    day_start_s = time.time()
+    for start_s, end_s in plan.rushes:
+        append(Period("rush", start_s=day_start_s + start_s, end_s=day_start_s + end_s))
+    for number, call in enumerate(calls):
+        time.sleep(max(0, day_start_s + call.at_s - time.time()))
+        name = f"{call.task}-{number}"
+        if call.kind == "workflow":
+            _send_workflow(call, name=name)
+        else:
+            _send_task(call, name=name, task_ids=task_ids)
+
+
+def _send_task(call: PlannedCall, *, name: str, task_ids: set[str]) -> None:
+    sent_s = time.time()
+    arguments = {"name": name, "duration_s": call.duration_s, **call.arguments}
+    result = app.tasks[call.task].apply_async(kwargs=arguments, countdown=call.countdown_s)
+    if result.id in task_ids:  # a duplicate of a singleton task: the earlier call serves it
+        return
+    task_ids.add(result.id)
+    append(Call(name, kind=call.kind, sent_s=sent_s, task_id=result.id, lock=call.lock, permits=call.permits))
+
+
+def _send_workflow(call: PlannedCall, *, name: str) -> None:
+    sent_s = time.time()
+    steps = [f"{name}.{number}" for number in range(5)]
+    first, *parallel, last = [app.tasks[call.task].si(name=step, duration_s=call.duration_s) for step in steps]
+    result = singleton_workflow(first | group(parallel) | last, call.lock).delay()
+    for step in steps:
+        append(Call(step, kind=call.kind, sent_s=sent_s, task_id=result.id, lock=call.lock, workflow=name))

@@ -1,0 +1,44 @@
+"""Installs a wheel or a checkout into a virtual environment that can import no other coord.
+
+All other packages, such as Celery, are those of this Python.  So only coord differs between the columns of the table.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+from dataclasses import dataclass
+from pathlib import Path
+
+_PROBE = "import coord_celery, coord_core; print(coord_core.__version__, coord_core.__file__, coord_celery.__file__, sep='\\n')"
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    python: Path
+    version: str
+
+
+def clean_environment() -> dict[str, str]:
+    """Return the environment without variables that could select other code, another cluster or another broker."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COORD_", "CELERY_"))}
+
+
+def install(target: Path, *, folder: Path) -> Release:
+    home = folder / "venv"
+    venv.create(home, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", scheme="venv", vars={"base": str(home)}))
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--root-user-action=ignore"]
+    subprocess.run([*pip, "--no-index", "--no-deps", "--no-build-isolation", "--target", packages, target.resolve()], check=True)
+    # Python does not read the .pth files of a folder that is added in this way, and only those lead to this checkout.
+    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
+    shutil.copytree(Path(__file__).parent, packages / "bench" / "day")
+
+    python = home / "bin" / "python"
+    version, *files = subprocess.check_output([python, "-c", _PROBE], cwd=folder, env=clean_environment(), text=True).splitlines()
+    for file in files:
+        if not Path(file).is_relative_to(packages):
+            raise RuntimeError(f"the environment of {target} imports {file}, which is not part of it")
+    return Release(python=python, version=version)
