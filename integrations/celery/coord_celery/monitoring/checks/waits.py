@@ -1,5 +1,6 @@
 """Tasks that wait for a lock, a limit or a rate, in the cluster or at the broker."""
 
+import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from coord_celery.monitoring.snapshot import Gate
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import State
 from coord_celery.paths import is_uuid, limit_of_rate, resource_at
-from coord_core.text import command_line
+from coord_core.text import command_line, escaped_command
 
 
 def check_waiting(found: Namespace) -> Iterator[Problem]:
@@ -74,7 +75,8 @@ def _explain_wait(gate: Gate, name: str, declared: int, found: Namespace) -> tup
         )
     held = f"{holder} has had it for {ago(gate.held_since)}. " if gate.held_since else ""
     if gate.limit <= 1 and not gate.path.endswith("/permits"):
-        return f"The lock of {name} is held", f"{held}If its holder hangs, break the lock", False
+        remedy = "free the key" if resource_at(gate.path) else "break the lock"
+        return f"The lock of {name} is held", f"{held}If its holder hangs, {remedy}", False
     return (
         f"The limit of {name} is full, {gate.taken:,} of {gate.limit:,}",
         f"{held}Raise the limit, or make the tasks shorter",
@@ -115,7 +117,8 @@ def gate_text(path: str, namespace: str) -> str:
 def resume_command(limit: LimitState, gate: Gate, key: str) -> str:
     """Return the command that ends a pause; for a task's own limit, the line of Python."""
     if limit.info.is_shared:
-        return command_line("celery -A APP coord resume", limit.info.name) + (command_line(" --key", key) if key else "")
+        key_option = escaped_command(f" --key {shlex.quote(key)}") if key else ""
+        return command_line("celery -A APP coord resume", limit.info.name) + key_option
     return _reset_command(gate)
 
 
