@@ -1,4 +1,4 @@
-"""`LogRecorder`: records the warnings and errors that a worker and its tasks log.
+"""`LogRecorder`: records the warnings and errors that a worker and its tasks log, if `coord_events_logs` is set.
 
 A task that catches its exception succeeds, and Celery has no event for a message that it cannot read.  Both are only in the log.
 

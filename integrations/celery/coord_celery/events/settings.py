@@ -4,7 +4,7 @@ coord_events_topic        path of the topic; without it nothing is recorded
 coord_events_durability   "async" (default) or "sync": see `RecordedRequest`
 coord_events_buffer       how many events may wait in a worker to be published (10000)
 coord_events_in_worker    whether workers also run the handlers (False)
-coord_events_logs         whether workers record the warnings and errors that they log (True)
+coord_events_logs         whether workers record the warnings and errors that they log (False)
 """
 
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ class EventsSettings:
     sync: bool
     buffer: int
     in_worker: bool
-    logs: bool = True
+    logs: bool = False
 
     @classmethod
     def read(cls, app: Celery) -> "EventsSettings | None":
@@ -43,7 +43,7 @@ class EventsSettings:
             raise misconfigured(f'coord_events_durability must be "async" or "sync", not {durability!r}', app.conf)
         if not isinstance(buffer, int) or buffer < 1:
             raise misconfigured(f"coord_events_buffer must be a number of events from 1, not {buffer!r}", app.conf)
-        if not isinstance(logs := conf.get("coord_events_logs", True), bool):
+        if not isinstance(logs := conf.get("coord_events_logs", False), bool):
             raise misconfigured(f"coord_events_logs must be True or False, not {logs!r}", app.conf)
         return cls(topic, durability == "sync", buffer, bool(conf.get("coord_events_in_worker", False)), logs)
 
