@@ -47,6 +47,12 @@ class Console:
         found = re.search(r'class="headline (\w+)".*?<h1>(.*?)</h1>', self.get("/").html, re.DOTALL)
         return found[1], unescape(re.sub("<[^>]+>", "", found[2]))
 
+    def worst(self):
+        """As `headline`.  But if that is green, return the first notice beneath it."""
+        html = self.get("/").html
+        found = re.search(r'class="headline good".*?<ul class="findings">.*?<div><a href[^>]*>(.*?)</a>', html, re.DOTALL)
+        return ("notice", unescape(re.sub("<[^>]+>", "", found[1]))) if found else self.headline()
+
     def metrics(self, **headers):
         """Return the value of each sample, by its name without the prefix, and its labels without the project."""
         answer = self.get("/metrics", **headers)

@@ -9,7 +9,7 @@ from pathlib import Path
 from celery import Celery
 from celery.exceptions import Ignore, Reject
 from coord_celery import Limit, init_app, limited_task, singleton_task, singleton_workflow
-from coord_celery.reports import activity, configuration, queues, reporter
+from coord_celery.reports import activity, configuration, pacing, queues, reporter
 
 #: The ways in which a task can end without a success, and the outcomes that these count as.
 ENDS = {
@@ -27,6 +27,8 @@ def make_app(directory, url):
     app = init_app(Celery("shop", broker=f"redis+socket://{directory}/redis.sock", set_as_current=False))
     app.conf.update(coord_url=url, worker_prefetch_multiplier=1, result_backend=os.environ.get("INCIDENTS_BACKEND"))
     app.conf.coord_events_topic = os.environ.get("INCIDENTS_TOPIC")
+    if "INCIDENTS_LOGS" in os.environ:
+        app.conf.coord_events_logs = True
     app.conf.broker_transport_options = {"visibility_timeout": int(os.environ.get("INCIDENTS_VISIBILITY", "3600"))}
 
     def work(name):
@@ -67,8 +69,6 @@ def make_app(directory, url):
             work("careful")
         except OSError:
             logging.getLogger("shop").exception("no mail for %s", user)
-            return False
-        return True
 
     def end(self, how):
         errors = {"ignore": Ignore(), "reject": Reject(), "fail": ValueError(), "autoretry": OSError()}
@@ -109,6 +109,6 @@ def make_app(directory, url):
 
 
 if "INCIDENTS_URL" in os.environ:
-    activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, reporter.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
-    queues.REFRESH_S, queues.SLOW_S, configuration.READ_S = 2.0, 60.0, 0.5
+    activity.LASTING_S, queues.MEASURE_S, reporter.TICK_S, pacing.PAUSE_S_MAX = 1.0, 0.3, 0.2, 0.2
+    queues.REFRESH_S, pacing.ROUND_S, configuration.READ_S = 2.0, 2.0, 0.5
     app = make_app(os.environ["INCIDENTS_DIRECTORY"], os.environ["INCIDENTS_URL"])

@@ -47,7 +47,7 @@ class Site:
     def wait_for(self, text):
         seen = []
         try:
-            until(lambda: seen.append(self.console.headline()) or text in seen[-1][1], f"the headline has {text!r}", poll_s=0.3)
+            until(lambda: seen.append(self.console.worst()) or text in seen[-1][1], f"the worst problem has {text!r}", poll_s=0.3)
         except AssertionError as error:
             raise AssertionError(f"{error}: {seen[-1]}") from error
 

@@ -1,4 +1,4 @@
-"""Real workers report what has changed: their options, their log messages and their results."""
+"""Real workers report what has changed: their options, and on request their log messages."""
 
 import itertools
 
@@ -14,7 +14,7 @@ from tests.support.waiting import until
 def _events_and_short_times(monkeypatch):
     monkeypatch.setenv("INCIDENTS_TOPIC", "/celery/events")
     monkeypatch.setattr("coord_celery.monitoring.changes.LATE_S", 2.0)
-    monkeypatch.setattr("coord_celery.monitoring.behavior.LASTING_S", 4.0)
+    monkeypatch.setenv("INCIDENTS_LOGS", "1")
 
 
 def repeat_until_shown(site, text, act=lambda: None):
@@ -39,9 +39,19 @@ def test_error_that_a_task_catches_is_reported(site, pool):
     call = start_with_traffic(site, "-P", pool)
     (site.directory / "careful").touch()
     repeat_until_shown(site, "no mail for …: OSError(careful is broken)", call)
-    repeat_until_shown(site, "careful now returns False instead of True", call)
+    assert site.console.headline()[1] == FINE
     assert "no mail for …" in invoke(site.app, "why")[1]
     assert "no mail for user" in (site.directory / "1.log").read_text()
+
+
+@pytest.mark.more
+def test_no_log_message_is_stored_by_default(site, monkeypatch):
+    monkeypatch.delenv("INCIDENTS_LOGS")
+    (site.directory / "careful").touch()
+    start_with_traffic(site)
+    assert "no mail for user" in (site.directory / "1.log").read_text()
+    topics = {topic.path for topic in site.app.coord_link.client().topics("/")}
+    assert ("/celery/events" in topics, "/celery/events/logs" in topics) == (True, False)
 
 
 @pytest.mark.slow

@@ -106,14 +106,6 @@ def test_console_names_the_task_that_takes_all_slots_of_a_worker(site):
     site.wait_for("on web@h1, which has no slot left: 1 task waits")
 
 
-@pytest.mark.slow
-def test_console_says_that_a_worker_keeps_tasks_for_their_eta(site):
-    site.worker("web@h1")
-    for _ in range(12):
-        site.app.send_task("call", countdown=7_200)
-    site.wait_for("At least 10 tasks of call wait in workers for their ETA, the first for 1 h")
-
-
 @pytest.mark.parametrize(
     "pool", [pytest.param(pool, marks=pytest.mark.more if pool == "prefork" else pytest.mark.slow) for pool in POOLS]
 )

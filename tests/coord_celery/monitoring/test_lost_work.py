@@ -2,7 +2,6 @@
 
 import pytest
 import redis
-from coord_celery.reports.queues import AppReport, report_path
 from kombu.exceptions import EncodeError
 
 from tests.coord_celery.command_line import invoke
@@ -93,14 +92,6 @@ def test_rate_limit_that_holds_up_a_worker_is_the_cause(site, worker):
     site.wait_for("its rate_limit is 1/h")
 
 
-def test_pool_that_has_shrunk_is_the_cause_of_a_backlog(site, worker):
-    report = site.app.coord_link.client().value(report_path("shop"))
-    until(lambda: all(queue.usual_slots for queue in AppReport.decode(report.get().value).queues), "two slots are usual")
-    until(lambda: site.app.control.pool_shrink(1, reply=True, limit=1, timeout=5), "the worker answers")
-    send(site, 15, 20)
-    site.wait_for("The workers of the queue celery have 1 slot instead of 2")
-
-
 def test_worker_that_replaces_its_processes_is_the_cause_of_a_backlog(site):
     site.worker("web@h1", "--max-tasks-per-child", "1")
     send(site, 2_000)
@@ -108,7 +99,7 @@ def test_worker_that_replaces_its_processes_is_the_cause_of_a_backlog(site):
 
 
 def test_debounce_that_never_ends_is_reported(site, worker):
-    until(lambda: site.app.tasks["index"].delay() and "each call puts it off" in site.console.headline()[1], "it is reported")
+    until(lambda: site.app.tasks["index"].delay() and "each call puts it off" in site.console.worst()[1], "it is reported")
 
 
 def test_second_beat_is_reported(site, worker):

@@ -4,6 +4,7 @@ import time
 import uuid
 from dataclasses import replace
 
+import msgspec
 import pytest
 from celery.beat import ScheduleEntry
 from coord_celery.beat.entries import BeatEntry
@@ -12,11 +13,14 @@ from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.snapshot import Worker
+from coord_celery.paths import app_path
+from coord_celery.reports.configuration import LEAF, SETTINGS, Configuration
 from coord_celery.reports.outcomes import Batch, Runs, kind_key
 from coord_celery.reports.queues import LimitReport, QueueReport, ServerReport, report_path
-from coord_celery.worker.membership import DelayedTasks, LongTask
+from coord_celery.worker.membership import LongTask
 
 import coord_core
+from coord_core.client.jobs import Jobs
 from coord_core.client.url import parse_url
 from coord_core.protocol.jobs import PERMITS, Need
 from tests.coord_celery.monitoring.stage import BEAT, Stage, arrive, delivery, sent
@@ -47,7 +51,7 @@ def console(consoles, cluster, namespace):
 
 def test_healthy_app_says_what_was_checked(stage, console):
     stage.outcomes("succeeded", entry="nightly", ago=50, due=stage.was_due(62))
-    assert console.headline() == FINE
+    assert console.worst() == FINE
     assert "Checked: 1 worker, 1 queue, 1 kind of task and 1 periodic task" in console.get("/").text
 
 
@@ -71,25 +75,25 @@ def test_entry_without_a_success_since_it_was_due_is_reported(stage, console, ou
     stage.outcomes("succeeded", entry="nightly", ago=32 * 3_600 - 60, due=due - 86_400, took=60)
     stage.outcomes(*outcomes, entry="nightly", ago=8 * 3_600 - 1, due=due, **more)
     what = "has failed" if "failed" in outcomes else f"has not succeeded: {cause}"
-    assert console.headline() == ("warning", f"The periodic task nightly {what}")
+    assert console.worst() == ("warning", f"The periodic task nightly {what}")
     assert cause in console.get("/work/beat").text
     assert console.metrics()["periodic_missed_seconds", "nightly", "shop"] >= 8 * 3_600 - 1
     stage.outcomes("succeeded", entry="nightly", ago=0, due=time.time() - 1)
-    assert (console.headline(), console.metrics()["periodic_missed_seconds", "nightly", "shop"]) == (FINE, 0)
+    assert (console.worst(), console.metrics()["periodic_missed_seconds", "nightly", "shop"]) == (FINE, 0)
 
 
 def test_periodic_task_may_take_its_usual_time(stage, console):
     due = stage.was_due(3_600)
     stage.outcomes("succeeded", entry="nightly", ago=80_000, due=due - 86_400, took=7_000)
     stage.outcomes("started", entry="nightly", ago=3_599, due=due, worker="w1")
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 def test_periodic_task_with_a_countdown_gets_that_time(stage, console):
     due = stage.was_due(600)
     stage.outcomes("succeeded", entry="nightly", ago=80_000, due=due - 86_400)
     stage.outcomes("delayed", entry="nightly", ago=599, due=due, delay=900)
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 def test_due_time_that_the_beat_has_skipped_is_missed(app, consoles):
@@ -103,13 +107,13 @@ def test_due_time_that_the_beat_has_skipped_is_missed(app, consoles):
     shard_plan = Plan(StoredProgress(stage.client, settings), entries, settings, now_ms).next()
     assert list(shard_plan.open(now_ms)) == []
     console = consoles(app.conf.coord_url)
-    assert console.headline()[1] == "The periodic task nightly has not succeeded: the beat has skipped it"
+    assert console.worst()[1] == "The periodic task nightly has not succeeded: the beat has skipped it"
     assert "It was due 8 h" in console.get("/").text
 
 
 def test_frequent_entry_is_reported_although_its_last_due_time_is_always_recent(stage, console):
     stage.was_due(1, every=5)
-    assert "no worker has started it" in console.headline()[1]
+    assert "no worker has started it" in console.worst()[1]
 
 
 def test_beat_that_leads_and_does_not_publish_is_reported(stage, console):
@@ -117,7 +121,7 @@ def test_beat_that_leads_and_does_not_publish_is_reported(stage, console):
     stage.was_due(7_201, every=3_600)
     assert "The beat does not publish 1 periodic task nightly was due 1 h" in console.get("/").text
     stage.was_due(7_201, every=3_600, removed=True)
-    assert console.headline()[0] == "notice", "it has left the schedule"
+    assert console.worst()[0] == "notice", "it has left the schedule"
 
 
 def filled(name, ago, *, moved_ago=None, **more):
@@ -134,7 +138,8 @@ def filled(name, ago, *, moved_ago=None, **more):
         ("idle", lambda: filled("celery", 60), ("error", "40 messages wait in the queue celery, and its workers take none")),
         ("busy", lambda: filled("celery", 60), ("warning", "40 messages wait in the queue celery, and its workers are busy")),
         ("working", lambda: QueueReport("mail", left_at=time.time() - 60), ("notice", "The queue mail has no worker")),
-        ("working", lambda: QueueReport("mail", left_at=time.time() + 60), FINE),
+        ("busy", lambda: filled("celery", 90, moved_ago=-3_600), ("notice", "40 messages wait in the queue celery, and its")),
+        ("working", lambda: filled("celery", 150, moved_ago=1, behind_from=20), ("warning", "40 messages wait in the queue")),
         ("disconnected", lambda: filled("celery", 60), ("error", "No worker of shop is connected to the broker")),
         ("working", lambda: filled("celery", 7_200, moved_ago=1), ("warning", "40 messages wait in the queue celery, which was")),
         ("working", lambda: filled("mail", 60, consumers=1), ("notice", "40 messages wait in the queue mail, which was")),
@@ -144,14 +149,14 @@ def test_trouble_with_a_queue_is_named(stage, console, activity, queue, expected
     stage.member.leave()
     stage.worker("w2", dispatches=False, activity=activity)
     stage.report(*{"celery": QueueReport("celery", left_at=0), queue().name: queue()}.values())
-    level, text = console.headline()
+    level, text = console.worst()
     assert (level, text[: len(expected[1])]) == expected
 
 
 def test_broker_that_does_not_answer_is_the_headline_and_its_queues_are_not_known(stage, console):
     stage.was_due(7_201, every=3_600)
     stage.report(broker_error="ConnectionError")
-    assert console.headline() == ("error", "The broker of shop is down or refuses work")
+    assert console.worst() == ("error", "The broker of shop is down or refuses work")
     metrics = console.metrics()
     assert (metrics["broker_up", "shop"], ("queue_messages", "shop", "celery") in metrics) == (0, False)
 
@@ -184,10 +189,61 @@ def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
 
 def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, console):
     stage.outcomes("failed", name="shop.billing", ago=9 * 3_600, detail="OSError('full')")
-    assert console.headline() == ("warning", "shop.billing failed 9 h 0 m ago")
+    assert console.worst() == ("warning", "shop.billing failed 9 h 0 m ago")
     assert "OSError('full')" in console.get("/work/kind?name=shop.billing").text
     stage.outcomes("succeeded", name="shop.billing")
-    assert console.headline() == FINE
+    assert console.worst() == FINE
+
+
+@pytest.mark.parametrize("is_internal", [False, True])
+@pytest.mark.parametrize(("failures", "headline", "level"), [(1, "good", "notice"), (2, "warning", "warning")])
+def test_single_failure_of_yesterday_is_only_a_notice(stage, console, failures, headline, level, is_internal):
+    stage.outcomes(*["failed"] * failures, ago=13 * 3_600, is_internal=is_internal)
+    assert (console.headline()[0], console.worst()[0]) == (headline, level)
+
+
+def test_failure_names_the_arguments_of_its_call(stage, console):
+    stage.outcomes("failed", detail="KeyError()")
+    stage.publish(delivery("t0", args="('acme',)", ago=0))
+    assert "KeyError(), for the arguments ('acme',)" in console.get("/").text.replace(" ,", ",")
+
+
+@pytest.mark.parametrize(
+    "notice",
+    [
+        lambda stage: stage.report(filled("celery", 60, moved_ago=1)),
+        lambda stage: stage.report(QueueReport("celery", left_at=0), QueueReport("mail", left_at=time.time() - 600)),
+        lambda stage: stage.was_due(600, removed=True),
+        lambda stage: stage.outcomes(*["revoked"] * 5),
+        lambda stage: stage.worker("w2", dispatches=False, long_task=LongTask("shop.new", "long", time.time() - 600)),
+        lambda stage: arrive(stage, Need(PERMITS, "/other", 1, 1), "holder", "waiter"),
+    ],
+    ids=["backlog", "queue_without_worker", "left_schedule", "not_run", "long_task", "waiting"],
+)
+def test_notice_is_listed_beneath_a_green_headline_and_hides_no_pause(stage, console, notice):
+    notice(stage)
+    assert (console.headline(), console.worst()[0]) == (FINE, "notice")
+    Jobs(stage.client).pause("/crm", 3_600)
+    arrive(stage, Need(PERMITS, "/crm", 1, 10, pauses=("/crm",)), "a")
+    assert console.headline()[1].startswith("The limit /crm is paused")
+
+
+def test_success_that_may_not_be_stored_yet_is_not_missed(stage, console, monkeypatch):
+    stage.outcomes("succeeded", ago=100)
+    stage.outcomes(*["skipped"] * 5, ago=1)
+    assert console.worst()[1].startswith("shop.sync has not succeeded for")
+    monkeypatch.setattr("coord_celery.reports.pacing.ROUND_S", 800)
+    assert console.worst() == FINE
+
+
+def test_problem_lists_only_the_changes_of_its_own_task(stage, console):
+    before, after = ({SETTINGS: {"task_time_limit": value}, "shop.sync": {"max_retries": value}} for value in "12")
+    changed = Configuration(options=before).followed_by(after, "celery@w1")
+    stage.client.value(app_path("shop", LEAF)).set(msgspec.json.encode(changed))
+    stage.outcomes("failed")
+    text = console.get("/").text
+    assert "ago: shop.sync now has max_retries=2" in text
+    assert ("Workers now have task_time_limit=2" in text, "ago: Workers now have" in text) == (True, False)
 
 
 def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, console):
@@ -201,14 +257,14 @@ def test_task_that_sometimes_fails_or_is_retried_for_ever_is_reported(stage, con
 @pytest.mark.parametrize("entry", ["", "nightly"])
 def test_headline_says_what_an_error_of_celery_means(stage, console, entry):
     stage.outcomes("failed", entry=entry, due=stage.was_due(62) if entry else 0, detail="ContentDisallowed")
-    assert console.headline()[1].endswith(": a worker refuses its serializer")
+    assert console.worst()[1].endswith(": a worker refuses its serializer")
     assert "accept_content" in console.get("/").text
 
 
 def test_backlog_ranks_above_the_periodic_task_that_it_delays(stage, console):
     stage.was_due(62)
     stage.report(filled("celery", 60, moved_ago=1))
-    assert console.headline()[1].startswith("40 messages wait in the queue celery")
+    assert console.worst()[1].startswith("40 messages wait in the queue celery")
 
 
 def test_queue_names_its_worker_that_shuts_down(stage, console):
@@ -220,12 +276,12 @@ def test_queue_names_its_worker_that_shuts_down(stage, console):
 
 def test_outage_that_is_over_is_no_problem(stage, console):
     stage.outcomes(*["succeeded"] * 5, *["failed"] * 19, "succeeded", "failed", "succeeded")
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 def test_one_worker_that_fails_every_task_is_reported_although_others_succeed(stage, console):
     stage.outcomes(*["failed"] * 10, *["succeeded"] * 30, ago=0)
-    assert console.headline()[1].startswith("shop.sync has failed in 10 of its last 40 runs")
+    assert console.worst()[1].startswith("shop.sync has failed in 10 of its last 40 runs")
 
 
 @pytest.mark.parametrize(
@@ -237,24 +293,7 @@ def test_worker_is_named_if_a_task_fails_only_there(stage, console, failing, is_
         stage.outcomes("failed", ago=60 - 2 * number, worker=worker)
         stage.outcomes("succeeded", ago=59 - 2 * number, worker="w2")
     where = "fails only on celery@w1, and " if is_named else ""
-    assert console.headline()[1].startswith(f"shop.sync {where}has failed in {len(failing)} of its last")
-
-
-@pytest.mark.parametrize(("slow_runs", "has_backlog", "is_named"), [(10, True, True), (1, True, False), (10, False, False)])
-def test_task_that_has_become_slow_is_the_cause_of_a_backlog(stage, console, slow_runs, has_backlog, is_named):
-    stage.outcomes(*["succeeded"] * 100, took=0.2)
-    stage.outcomes(*["succeeded"] * slow_runs, took=8, ago=1)
-    if has_backlog:
-        stage.report(filled("celery", 60))
-    assert console.headline()[1].startswith("shop.sync has become slow") == is_named
-
-
-@pytest.mark.parametrize(("number", "succeeded_ago", "is_reported"), [(50, 60, True), (1, 60, False), (50, -3_600, False)])
-def test_tasks_that_wait_for_their_eta_are_a_notice_while_none_runs(stage, console, number, succeeded_ago, is_reported):
-    stage.outcomes("succeeded", ago=succeeded_ago)
-    stage.worker("w2", dispatches=False, delayed=DelayedTasks("shop.sync", number, time.time() - 50, time.time() + 7_200))
-    level, text = console.headline()
-    assert (level == "notice" and text.startswith("At least 50 tasks of shop.sync wait in workers for their ETA")) == is_reported
+    assert console.worst()[1].startswith(f"shop.sync {where}has failed in {len(failing)} of its last")
 
 
 @pytest.mark.parametrize(("filled_ago", "is_reported"), [(200, False), (50, True)])
@@ -267,7 +306,7 @@ def test_message_is_not_taken_for_lost_while_it_may_be_in_a_backlog(stage, conso
 def test_without_a_connected_worker_it_is_not_said_that_a_periodic_task_has_not_started(stage, console):
     stage.was_due(600)
     stage.member.leave()
-    assert console.headline() == ("warning", "No worker of shop is connected to coord")
+    assert console.worst() == ("warning", "No worker of shop is connected to coord")
     assert "The periodic task nightly" not in console.get("/").text
 
 
@@ -281,7 +320,7 @@ def test_beat_that_uses_another_database_than_the_workers_is_the_cause(cluster, 
         stage.candidacy = beat.election(BEAT).enter()
         stage.was_due(600)
         stage.reserve("unread", ago=100, project=f"shop@redis:6379/{database}")
-        headline = console.headline()[1]
+        headline = console.worst()[1]
         assert (headline == "The beat publishes to shop@redis:6379/1, but the workers use shop@redis:6379/0") == bool(database)
         text = console.get("/").text
         assert ("sends nothing" in text) != bool(database)
@@ -290,16 +329,16 @@ def test_beat_that_uses_another_database_than_the_workers_is_the_cause(cluster, 
 
 def test_entry_that_has_left_the_schedule_is_a_notice(stage, console):
     stage.was_due(600, removed=True)
-    assert console.headline() == ("notice", "1 periodic task has left the schedule: nightly")
+    assert console.worst() == ("notice", "1 periodic task has left the schedule: nightly")
     stage.was_due(3 * 86_400, removed=True)
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 def test_backlog_names_a_worker_without_a_queue_and_ranks_above_the_duplicates_that_it_causes(stage, console):
     stage.worker("w2", dispatches=False, queues=())
     stage.was_due(8 * 3_600, unsent="duplicate")
     stage.report(filled("celery", 60))
-    level, headline = console.headline()
+    level, headline = console.worst()
     assert (level, headline[:16], headline.partition(". ")[2]) == ("warning", "40 messages wait", "celery@w2 consumes no queue")
 
 
@@ -307,7 +346,7 @@ def test_failures_outside_the_tasks_are_one_problem_and_no_reason_to_run_again(s
     for name in ("shop.mail", "shop.sync"):
         stage.outcomes("failed", name=name, is_internal=True, ago=60 if name == "shop.mail" else 50)
     stage.outcomes("failed", entry="nightly", due=stage.was_due(62), is_internal=True)
-    assert console.headline() == ("warning", "Celery could not store or pass on the result of shop.sync and 1 other task")
+    assert console.worst() == ("warning", "Celery could not store or pass on the result of shop.sync and 1 other task")
     assert console.get("/").html.count("Run now…") == 1, "only the table of the schedule has the button"
 
 
@@ -321,7 +360,7 @@ def test_long_task_blocks_a_worker_only_if_no_slot_is_left_and_others_wait(
     stage.worker("w2", dispatches=False, long_task=LongTask("shop.call", "long", time.time() - 60, fills_pool, prefetched))
     if is_queued:
         stage.report(filled("celery", 60))
-    _, found, rest = console.headline()[1].partition("on celery@w2, which has no slot left: ")
+    _, found, rest = console.worst()[1].partition("on celery@w2, which has no slot left: ")
     assert (rest if found else None) == (f"{waiting} tasks wait, {prefetched} of them prefetched by it" if waiting else None)
 
 
@@ -329,14 +368,14 @@ def test_worker_that_is_still_connecting_is_not_told_to_restart(stage, console):
     stage.member.leave()
     stage.worker("w2", dispatches=False, activity="disconnected", activity_since=time.time() + 3_600)
     stage.report(filled("celery", 60))
-    assert console.headline()[0] == "notice"
+    assert console.worst()[0] == "notice"
 
 
 @pytest.mark.parametrize(("took", "is_reported"), [(2, True), (900, False)])
 def test_task_that_runs_much_longer_than_usual_is_reported(stage, console, took, is_reported):
     stage.outcomes("succeeded", took=took)
     stage.worker("w2", dispatches=False, long_task=LongTask("shop.sync", "long", time.time() - 1_000))
-    assert console.headline()[1].startswith("shop.sync has run for 16 m") == is_reported
+    assert console.worst()[1].startswith("shop.sync has run for 16 m") == is_reported
 
 
 @pytest.mark.parametrize("kinds", [("started",), ()])
@@ -385,7 +424,7 @@ def _old_workers(monkeypatch):
 def test_call_from_before_the_workers_have_started_is_not_taken_for_lost(stage, console):
     """Their predecessors may have recorded no events."""
     stage.publish(sent("a"))
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 @pytest.mark.parametrize(
@@ -401,16 +440,16 @@ def test_call_from_before_the_workers_have_started_is_not_taken_for_lost(stage, 
 def test_call_that_has_left_its_queue_and_reached_no_worker_is_lost(stage, console, server, cause):
     stage.report(server=ServerReport(**{name: time.time() - ago for name, ago in server.items()}))
     stage.publish(sent("a", "b"), delivery("a", "started", "succeeded"))
-    assert console.headline()[1].startswith(LOST + cause)
+    assert console.worst()[1].startswith(LOST + cause)
     assert "At least 1 of them" in console.get("/").text
     stage.publish(delivery("b", "started", "succeeded"))
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 @pytest.mark.usefixtures("_old_workers")
 def test_calls_that_are_lost_between_others_have_another_consumer(stage, console):
     stage.publish(sent("a", ago=100), delivery("b", "started", "succeeded", ago=80), sent("c", ago=60))
-    assert console.headline()[1].startswith(f"{LOST}others have")
+    assert console.worst()[1].startswith(f"{LOST}others have")
 
 
 @pytest.mark.quick(3)
@@ -440,7 +479,7 @@ def test_call_is_not_taken_for_lost_if_it_may_not_be(stage, console, change):
 
 def test_call_to_an_unknown_queue_and_one_that_failed_are_reported(stage, console):
     stage.publish(sent("a", queue="mial", caller="shop.order"), sent("b", error="EncodeError"))
-    assert console.headline() == (
+    assert console.worst() == (
         "warning",
         "Calls of shop.sync were sent to the queue mial, which no worker with the plugin consumes",
     )
@@ -474,112 +513,42 @@ AGAIN = {"redelivered": True}
 )
 def test_message_is_reported_only_if_it_runs_more_often_than_it_should(stage, console, runs, statement):
     stage.publish(*runs())
-    assert console.headline()[1].startswith(statement)
-
-
-@pytest.mark.parametrize(
-    ("agos", "is_reported"),
-    [
-        (range(400, 100, -5), True),
-        (range(400, 0, -5), False),
-        ([200] * 60, False),
-        (range(200, 120, -8), False),
-        ([3_000, *range(400, 100, -5)], False),
-    ],
-    ids=["stopped", "goes on", "one batch", "a few", "has paused before"],
-)
-def test_steady_calls_that_stop_are_a_notice(stage, console, agos, is_reported):
-    stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=ago) for number, ago in enumerate(agos)))
-    assert console.headline()[1].startswith("shop.sync has not been called for" if is_reported else FINE[1])
-
-
-@pytest.mark.parametrize(("usual", "is_reported"), [(0, True), (2, False)])
-def test_duplicates_are_reported_only_if_they_have_become_far_more(stage, console, usual, is_reported):
-    for number in range(30):
-        count = 3 if number >= 20 else usual
-        duplicate = {"type": "coord-duplicate", "uuid": f"t{number}", "hostname": "web", "count": count}
-        stage.publish(delivery(f"t{number}", "started", "succeeded", ago=30 - number), [duplicate] if count else [])
-    assert console.headline()[1].startswith("Far more calls of shop.sync than before are dropped" if is_reported else FINE[1])
+    assert console.worst()[1].startswith(statement)
 
 
 @pytest.mark.parametrize(
     ("earlier", "later", "statement"),
     [
         (["succeeded"] * 9, ["revoked"] * 5, "shop.sync has not succeeded for"),
-        (["succeeded"] * 200, ["succeeded", "skipped"] * 20, "20 of the last 50 runs of shop.sync were skipped"),
+        (["succeeded"] * 200, ["succeeded", "skipped"] * 20, FINE[1]),
         (["succeeded", "skipped"] * 100, ["succeeded", "skipped"] * 20, FINE[1]),
         ([*["skipped"] * 4, "succeeded"] * 5, ["skipped"] * 4, FINE[1]),
         (["ignored"] * 9, ["ignored"] * 9, FINE[1]),
     ],
 )
-def test_other_outcomes_are_reported_only_if_they_are_unusual(stage, console, earlier, later, statement):
+def test_other_outcomes_are_reported_only_if_successes_have_stopped(stage, console, earlier, later, statement):
     stage.outcomes(*earlier, ago=100)
     stage.outcomes(*later, ago=-3_600, detail="why")
-    assert console.headline()[1].startswith(statement)
-
-
-@pytest.mark.parametrize(("earlier", "is_reported"), [(0, True), (2, False)])
-def test_first_failure_of_a_reliable_task_is_a_notice_at_once(stage, console, earlier, is_reported):
-    stage.outcomes(*["failed"] * earlier, *["succeeded"] * 100)
-    stage.outcomes("failed", "succeeded", ago=-3_600, detail="KeyError()")
-    stage.publish(delivery("t0", args="('acme',)", ago=0))
-    assert (console.headline() != FINE, "for the arguments ('acme',)" in console.get("/").text) == (is_reported, is_reported)
+    assert console.worst()[1].startswith(statement)
 
 
 def test_absurd_count_of_duplicates_breaks_nothing(stage, console):
     stage.publish(*(delivery(f"t{number}", "started", "succeeded", ago=30 - number) for number in range(30)))
     stage.publish([{"type": "coord-duplicate", "uuid": "t0", "hostname": "web", "count": 10**400}])
-    assert console.headline() == FINE
+    assert console.worst() == FINE
 
 
 def test_task_that_often_fails_is_not_said_to_fail_in_a_row(stage, console):
     stage.outcomes(*["failed", "failed", "succeeded"] * 5, *["failed"] * 3, ago=-3_600, detail="DoesNotExist()")
-    assert console.headline()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 s ago: it does not find its row"
+    assert console.worst()[1] == "shop.sync has failed in 13 of its last 18 runs, last 0 s ago: it does not find its row"
 
 
 @pytest.mark.parametrize(("detail", "is_reported"), [("TimeoutError()", True), ("", False)])
 def test_usual_retries_are_a_notice_unless_they_have_no_error(stage, console, detail, is_reported):
     stage.outcomes(*["retried", "succeeded"] * 99, ago=-3_600, detail=detail)
-    assert console.headline()[1] == (
+    assert console.worst()[1] == (
         "25 of the last 50 runs of shop.sync ended with a retry after an error" if is_reported else FINE[1]
     )
-
-
-@pytest.mark.parametrize(("detail", "is_shared"), [("OSError(24, 'Too many open files')", True), ("OSError", False)])
-def test_tasks_that_fail_with_the_same_error_are_one_problem(stage, console, detail, is_shared):
-    for name in ("shop.mail", "shop.sync"):
-        stage.outcomes("failed", name=name, detail=detail)
-    assert ("shop.sync, shop.mail fail with the same error" in console.headline()[1]) == is_shared
-
-
-def test_shared_error_ranks_above_its_periodic_task_and_names_the_task_that_had_it_first(stage, console):
-    error = "OSError(24, 'Too many open files')"
-    for name, ago in (("shop.label", 90), ("shop.sync", 60)):
-        stage.outcomes("failed", name=name, detail=error, task_id=name)
-        stage.publish(delivery(name, "started", "failed", name=name, ago=ago, exception=error))
-    stage.outcomes("failed", entry="nightly", due=stage.was_due(62), detail=error, task_id="shop.sync")
-    assert "fail with the same error" in console.headline()[1]
-    assert "shop.label had it first" in console.get("/").text
-
-
-def test_task_that_has_stopped_calling_itself_is_not_blamed_on_its_first_caller(stage, console):
-    stage.publish(sent("t0", ago=400))
-    for number in range(10):
-        first, *rest = delivery(f"t{number}", "started", "succeeded", ago=400 - 20 * number)
-        stage.publish([first | {"parent_id": f"t{number - 1}"}, *rest])
-    assert console.headline()[1].endswith("by itself")
-    assert "Call it once" in console.get("/").text
-
-
-@pytest.mark.parametrize(
-    ("ago", "fields", "is_reported"),
-    [(100, {}, True), (3_599, {}, False), (-60, {}, False), (100, {"is_stopping": True}, False), (100, {"queues": ["a"]}, False)],
-)
-def test_worker_that_runs_beside_its_successor_is_reported(stage, console, monkeypatch, ago, fields, is_reported):
-    starts = {"w1": time.time() - 3_600, "w2": time.time() - ago}
-    monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *own: Worker(*own[:3], starts[own[2].id]))
-    stage.worker("w2", dispatches=False, name="celery@w1", **fields)
-    assert ("2 workers have the name celery@w1" in console.get("/").text) == is_reported
 
 
 def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
@@ -590,16 +559,8 @@ def test_changed_schedule_is_a_notice_until_the_entry_has_run(app, consoles):
     stage.outcomes("succeeded", entry="nightly", ago=0, due=stage.was_due(1, every=5))
     entries = {"nightly": BeatEntry(ScheduleEntry("nightly", "report", schedule=86_400, app=app), True, "every 86400 since 0")}
     Plan(StoredProgress(stage.client, settings), entries, settings, now_ms)
-    assert consoles(app.conf.coord_url).headline()[1].startswith("The schedule of nightly has changed from every 5 s to every 24")
+    assert consoles(app.conf.coord_url).worst()[1].startswith("The schedule of nightly has changed from every 5 s to every 24")
     assert StoredProgress(stage.client, settings).entries["nightly"].published(now_ms).former == ()
-
-
-def test_slow_task_names_its_overloaded_machine(stage, console):
-    stage.worker("w2", dispatches=False, is_overloaded=True)
-    stage.outcomes(*["succeeded"] * 100, took=0.2)
-    stage.outcomes(*["succeeded"] * 10, took=8, ago=1, worker="w2")
-    stage.report(filled("celery", 60))
-    assert "The machine of celery@w2 is overloaded" in console.get("/").text
 
 
 @pytest.mark.parametrize(
@@ -610,28 +571,28 @@ def test_former_beat_is_no_second_beat(stage, console, runs, other_ago, is_repor
     batch = Batch()
     batch.add(kind_key("shop.sync"), Runs(other_beat=time.time() - other_ago))
     batch.store(stage.client)
-    assert console.headline()[1].startswith("A second beat" if is_reported else FINE[1])
+    assert console.worst()[1].startswith("A second beat" if is_reported else FINE[1])
 
 
 @pytest.mark.parametrize(("retries", "is_reported"), [(20, False), (100, True)])
 def test_task_that_polls_is_reported_only_if_it_does_not_end(stage, console, retries, is_reported):
     stage.publish(delivery("poll", "started", "retried", retries=retries, exception="None", ago=1))
     stage.outcomes(*["retried"] * retries, ago=1)
-    assert console.headline()[1] == ("1 task of shop.sync is retried again and again" if is_reported else FINE[1])
+    assert console.worst()[1] == ("1 task of shop.sync is retried again and again" if is_reported else FINE[1])
 
 
 def test_disabled_entry_is_a_notice(stage, console):
     stage.was_due(600)
     stage.client.value(f"{BEAT}/entries/3").set(b'{"nightly": {"enabled": false}}')
-    assert console.headline() == ("notice", "1 periodic task is disabled: nightly")
+    assert console.worst() == ("notice", "1 periodic task is disabled: nightly")
 
 
 def test_worker_that_keeps_ending_is_reported(stage, console):
     ends = [{"type": "worker-offline", "hostname": "celery@w2", "worker_id": f"life {number}"} for number in range(3)]
     stage.publish(ends[:2])
-    assert console.headline() == FINE
+    assert console.worst() == FINE
     stage.publish(ends[2:])
-    assert console.headline()[1].startswith("The worker celery@w2 restarts again and again: it has shut down 3 times")
+    assert console.worst()[1].startswith("The worker celery@w2 restarts again and again: it has shut down 3 times")
 
 
 # --- Why tasks wait ---------------------------------------------------------------------------------------------------------------
@@ -648,44 +609,15 @@ def test_worker_that_keeps_ending_is_reported(stage, console):
 def test_task_that_a_worker_does_not_start_is_reported_with_the_cause(stage, console, activity, details, cause):
     stage.worker("w2", dispatches=False, activity=activity)
     stage.publish(delivery("held", worker="w2", coord=details), delivery("other", "started", worker="w2"))
-    assert console.headline()[1].startswith("celery@w2 has received shop.sync, and has not started it for")
-    assert console.headline()[1].endswith(cause)
+    assert console.worst()[1].startswith("celery@w2 has received shop.sync, and has not started it for")
+    assert console.worst()[1].endswith(cause)
 
 
-@pytest.mark.parametrize(
-    ("usual_slots", "calls", "cause"),
-    [
-        (8, 0, "The workers of the queue celery have 2 slots instead of 8"),
-        (0, 50, "shop.sync is called far more often than before, by a program on web"),
-        (0, 5, "40 messages wait"),
-    ],
-)
-def test_cause_of_a_backlog_ranks_above_it(stage, console, usual_slots, calls, cause):
-    stage.report(filled("celery", 60, slots=2, usual_slots=usual_slots))
-    stage.publish(sent(*map(str, range(calls)), ago=50))
-    assert console.headline()[1].startswith(cause)
-
-
-@pytest.mark.parametrize(("priority", "is_reported"), [("9", True), ("0", False)])
-def test_calls_that_others_overtake_with_their_priority_are_named(stage, console, priority, is_reported):
-    stage.report(filled("celery", 100))
-    stage.publish(sent("slow", ago=90, name="shop.export", priority=priority), sent("fast", ago=5, priority="0"))
-    stage.publish(delivery("fast", "started", "succeeded", ago=4))
-    assert console.headline()[1].startswith("shop.export has waited in the queue celery for" if is_reported else "40 messages wait")
-
-
-@pytest.mark.parametrize(("slow_ago", "is_reported"), [(-3_600, True), (60, False)])
-def test_slow_broker_is_the_cause_of_a_backlog(stage, console, slow_ago, is_reported):
-    stage.report(filled("celery", 60), server=ServerReport(delay=0.7, slow_at=time.time() - slow_ago))
-    assert console.headline()[1].startswith("The broker of shop is slow" if is_reported else "40 messages wait")
-
-
-def test_limit_that_is_lower_than_in_the_code_is_no_lock(stage, console, monkeypatch):
-    monkeypatch.setattr("coord_celery.monitoring.checks.waits.BRIEF_S", -60)
+def test_limit_that_is_lower_than_in_the_code_is_no_lock(stage, console):
     stage.report(limits=(LimitReport("crm", "/crm", True, 10),))
     stage.client.semaphore("/crm", 10).set_limit(1)
     arrive(stage, Need(PERMITS, "/crm", 1, 10), "first", "a", "b")
-    assert console.headline()[1] == "The limit of /crm is 1, although the code says 10: 2 tasks wait"
+    assert console.worst()[1] == "The limit of /crm is 1, although the code says 10: 2 tasks wait"
 
 
 @pytest.mark.usefixtures("_old_workers")

@@ -89,8 +89,7 @@ def test_reason_of_a_wait_is_shown(app, stage, consoles, wait, problem, detail, 
 
 @pytest.mark.parametrize("wait", [wait_for_rate, wait_for_cooldown, wait_for_room, wait_for_pause, wait_for_limit_of_0])
 def test_brief_wait_is_listed_but_only_a_pause_is_the_headline(app, stage, consoles, monkeypatch, wait):
-    for name in ("BRIEF_S", "LONG_S"):
-        monkeypatch.setattr(f"coord_celery.monitoring.checks.waits.{name}", 600)
+    monkeypatch.setattr("coord_celery.monitoring.checks.waits.LONG_S", 600)
     wait(stage)
     console = consoles(app.conf.coord_url)
     assert (console.headline()[0] != "good") == (wait in (wait_for_pause, wait_for_limit_of_0))

@@ -16,30 +16,8 @@ from coord_celery.worker.membership import Freeze
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord_core import Versioned, errors
-
-
-class Values:
-    """A client's values in memory.  The next items of `faults` decide what the next writes do."""
-
-    def __init__(self):
-        self.stored, self.faults, self.writes = {}, [], 0
-
-    def value(self, path):
-        def compare_and_set(version, content):
-            self.writes += 1
-            fault = self.faults.pop() if self.faults else None
-            if fault == "outage":
-                raise errors.Unavailable("no leader")
-            if fault != "conflict":
-                self.stored[path] = Versioned(version + 1, content)
-            return None if fault else version + 1
-
-        return SimpleNamespace(get=lambda: self.stored.get(path), compare_and_set=compare_and_set)
-
-    def rows(self):
-        return {key: runs for value in self.stored.values() for key, runs in Shard.decode(value.value).rows.items()}
-
+from coord_core import errors
+from tests.coord_celery.reports.values import Values
 
 runs = st.tuples(st.sampled_from("abc"), st.sampled_from(["succeeded", "failed", "expired", "retried"]), st.integers(1, 99))
 steps = st.tuples(st.integers(0, 2), runs | st.sampled_from([None, "conflict", "outage"]))
@@ -167,27 +145,6 @@ def test_odd_headers_fail_no_task(odd):
         "stamps": {"coord_workflow": "r", "coord_call": odd},
     }
     assert observed(("sync", headers, None, None))[kind_key("sync")].counts == {"succeeded": 1}
-
-
-@given(st.lists(st.lists(st.floats(0, 1e6), min_size=1, max_size=8), min_size=1, max_size=8))
-def test_average_times_lie_between_the_times_of_the_runs_however_they_are_batched(batches):
-    runs = Runs()
-    for batch in batches:
-        own = Runs.of_kind(Run("failed", 1))
-        for took in batch:
-            own = own.merged(Runs.of_kind(Run("succeeded", 1, took=took)))
-        runs = runs.merged(own)
-    times = [max(0.001, took) for batch in batches for took in batch]
-    assert min(times) * 0.999 <= min(runs.lately, runs.usual) <= max(runs.lately, runs.usual) <= max(times) * 1.001
-
-
-@pytest.mark.parametrize("headers", [{"retries": 1}, {"coord_attempt": 1}, {"coord_window": "1 /w"}, BEAT, {"eta": "soon"}, {}])
-def test_only_the_eta_of_a_caller_counts_as_a_delay_until_a_task_of_that_kind_starts(headers):
-    observer = Observer(Batch(), activity := Activity(lambda: 1), "w1", has_texts=False)
-    observer.observe("sync", {"id": "a", "eta": "2999-01-01T00:00:00+00:00"} | headers)
-    assert [each.number for each in activity.delayed.values()] == ([] if headers else [1])
-    observer.observe("sync", {"id": "b"}).started()
-    assert not activity.delayed
 
 
 @pytest.mark.parametrize(("started_at", "has_started_since", "task"), [(984, False, "spin"), (984, True, "spin"), (100, False, "")])

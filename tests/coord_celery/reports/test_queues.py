@@ -1,12 +1,12 @@
 """One worker measures the queues of its app, at a real broker."""
 
-import itertools
 import time
 import uuid
 from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import ANY
 
+import msgspec
 import pytest
 from celery import Celery
 from celery.beat import ScheduleEntry
@@ -68,16 +68,37 @@ def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names,
         assert meter.measure(report, []) == AppReport(1_010, now[0], server=ANY)
 
 
-def test_slots_of_a_queue_are_usual_when_they_have_lasted(shop_app, names, monkeypatch):
-    """The workers start, are replaced in a rolling deploy, and become fewer."""
-    now, report, seen = [1_000], None, []
+@pytest.mark.parametrize(
+    ("lengths", "expected"),
+    [
+        ([10, 20, 30, 40, 38, 60, 59, 80, 50, 30, 0], "---xxxxxx--"),
+        ([900, 800, 700, 600, 500], "-----"),
+        ([9, 20, 30, 25, 0], "-----"),
+    ],
+    ids=["grows with dips", "is worked off", "brief"],
+)
+def test_queue_that_has_fallen_behind_stays_so_until_it_catches_up(shop_app, monkeypatch, lengths, expected):
+    now, report, seen = [1_000], None, ""
     monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: now[0], monotonic=time.monotonic))
     with closing(QueueMeter(shop_app)) as meter:
-        for pause, sizes in ((0, [4]), (5, [4, 4]), (30, [4, 4]), (5, [8, 8]), (200, [8, 8]), (5, [8]), (5, [2]), (601, [2])):
-            now[0] += pause
-            report = meter.measure(report, [WorkerInfo("id", "name", concurrency=size, queues=(names[0],)) for size in sizes])
-            seen += [(queue.slots, queue.usual_slots) for queue in report.queues]
-    assert seen == [(4, 0), (8, 0), (8, 8), (16, 8), (16, 8), (8, 8), (2, 8), (2, 2)]
+        for length in lengths:
+            now[0] += 20
+            monkeypatch.setattr("kombu.transport.redis.Channel._size", lambda *_, length=length: length)
+            report = meter.measure(report, [])
+            seen += "x" if any(queue.behind_from for queue in report.queues) else "-"
+    assert seen == expected
+
+
+@pytest.mark.parametrize("length", [-1, None])
+def test_length_that_the_broker_cannot_tell_is_unknown_and_spoils_no_report(shop_app, names, monkeypatch, length):
+    monkeypatch.setattr("kombu.transport.redis.Channel._size", lambda _, queue: length if queue == names[0] else 3)
+    with closing(QueueMeter(shop_app)) as meter:
+        report = meter.measure(None, [WorkerInfo("id", "name", activity="idle", queues=tuple(names[:2]))])
+    stored = AppReport.decode(msgspec.json.encode(report))
+    assert {queue.name: (queue.messages, queue.is_measured) for queue in stored.queues} == {
+        names[0]: (0, False),
+        names[1]: (3, True),
+    }
 
 
 def test_queue_is_not_taken_for_empty_while_it_cannot_be_measured(shop_app, names, monkeypatch):
@@ -90,13 +111,6 @@ def test_queue_is_not_taken_for_empty_while_it_cannot_be_measured(shop_app, name
         shop_app.send_task("any")
         report = meter.measure(report, workers)
     assert [(queue.messages, report.last_empty(queue)) for queue in report.queues] == [(1, 100)]
-
-
-def test_broker_that_takes_long_to_answer_is_reported_as_slow(shop_app, monkeypatch):
-    monkeypatch.setattr("coord_celery.reports.queues.time", SimpleNamespace(time=lambda: 7, monotonic=itertools.count().__next__))
-    with closing(QueueMeter(shop_app)) as meter:
-        servers = [meter.measure(None, []).server for _ in range(2)]
-    assert [(server.delay, server.slow_at) for server in servers] == [(0, 0), (1, 7)]
 
 
 def test_error_of_the_broker_is_reported_without_its_text(tmp_path):
@@ -112,7 +126,6 @@ def test_unchanged_report_is_not_written_again_and_has_the_declared_limits(app, 
     client = app.coord_link.client()
     watch, value = QueueWatch(app, client), client.value(report_path(app.main))
     monkeypatch.setattr("coord_celery.reports.queues.REFRESH_S", 3_600)
-    monkeypatch.setattr("coord_celery.reports.queues.SLOW_S", 3_600)
     watch.check()
     first = value.get()
     watch.check()

@@ -50,7 +50,6 @@ class Route(Struct, frozen=True):
     caller: str
     #: Whether the publisher's app has the task.  If not, it may be that of a service without the plugin.
     is_declared: bool
-    priority: str = ""
     #: The type of the exception, if the calls could not be sent.  Its text may have the broker's password.
     error: str = ""
 

@@ -15,7 +15,7 @@ from kombu.utils.encoding import safe_str
 from msgspec.structs import replace
 
 from coord_celery.events.details import Details
-from coord_celery.messages import ATTEMPT_HEADER, BEAT_HEADERS, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, WINDOW_HEADER
+from coord_celery.messages import ATTEMPT_HEADER, BEAT_HEADERS, DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.activity import Activity
 from coord_celery.reports.outcomes import FAILURES, Batch, Outcome, Run, Runs, entry_key, kind_key, text_of
@@ -36,8 +36,7 @@ class Observer:
 
     def observe(self, name: str, headers: Mapping[str, Any]) -> "Observation":
         """A message of the task `name` has arrived."""
-        is_delayed_by_caller = _has_first_eta(headers) and ENTRY_HEADER not in headers and WINDOW_HEADER not in headers
-        self.activity.received(name, _time_in(headers, "eta") if is_delayed_by_caller else 0)
+        self.activity.has_received = True
         if ENTRY_HEADER in headers and _delay_of(headers):
             self.add_to_entry(name, headers, Run(Outcome.DELAYED, round(time.time(), 3), text_of(headers.get("id"))))
         return Observation(self, name, headers)
@@ -48,16 +47,20 @@ class Observer:
         text = saferepr(error) if self._has_texts else kind
         return text_of(text if text.startswith(kind) else f"{kind}: {safe_str(error)}")  # type: ignore[no-untyped-call]
 
-    def count(self, name: str, run: Run, *, is_of_other_beat: bool = False) -> None:
+    def count(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
         runs = Runs.of_kind(run)
-        runs.other_beat = run.at if is_of_other_beat else 0
-        self._batch.add(kind_key(name), runs)
+        is_of_own_beat = bool(headers.get(ENTRY_HEADER))
+        is_of_other_beat = not is_of_own_beat and not BEAT_HEADERS.isdisjoint(headers)
+        if is_of_other_beat:
+            runs.other_beat = run.at
+        self._batch.add(kind_key(name), runs, is_periodic=is_of_own_beat or is_of_other_beat)
 
     def add_to_entry(self, name: str, headers: Mapping[str, Any], run: Run) -> None:
         """Does nothing unless a beat has published the message with these headers."""
         if entry := headers.get(ENTRY_HEADER):
             run = replace(run, due=_time_in(headers, DUE_HEADER), delay=_delay_of(headers))
-            self._batch.add(entry_key(headers.get(SCHEDULE_HEADER) or "", entry), Runs.of_entry(run, text_of(name)))
+            key = entry_key(headers.get(SCHEDULE_HEADER) or "", entry)
+            self._batch.add(key, Runs.of_entry(run, text_of(name)), is_periodic=True)
 
 
 def _time_in(headers: Mapping[str, Any], name: str) -> float:
@@ -116,13 +119,8 @@ class Observation:
         if self._has_ended:
             return
         self._has_ended = True
-        if not self._started:
-            self._observer.activity.delayed.pop(self._name, None)
         if outcome not in (Outcome.STARTED, Outcome.WAITING):
-            is_of_other_beat = ENTRY_HEADER not in self._headers and not BEAT_HEADERS.isdisjoint(self._headers)
-            self._observer.count(
-                self._name, self._run(outcome, detail, self._observer.worker_id), is_of_other_beat=is_of_other_beat
-            )
+            self._observer.count(self._name, self._headers, self._run(outcome, detail, self._observer.worker_id))
         # A periodic task that raises `Ignore`, or replaces itself, has done what it was called for.
         self._add_to_entry(Outcome.SUCCEEDED if outcome is Outcome.IGNORED else outcome, detail)
         if call := call_in(self._headers):
@@ -137,7 +135,7 @@ class Observation:
             run = Run(Outcome.SUCCEEDED, now, call_id, took=round(max(0.0, now - call["started"]), 3))
         else:
             return
-        self._observer.count(WORKFLOW_TASK, run)
+        self._observer.count(WORKFLOW_TASK, call, run)
         self._observer.add_to_entry(WORKFLOW_TASK, call, run)
 
     def _add_to_entry(self, outcome: Outcome, detail: str = "", worker: str = "") -> None:

@@ -8,7 +8,7 @@
     limits.py       limits, and how full they are
     topic_index.py  follows the newest records of a topic
     history.py      an index of the events topic
-    arrivals.py     its part about calls: how often they come, and which no worker has received
+    arrivals.py     its part about calls: where they come from, and which no worker has received
     logs.py         an index of the warnings and errors that workers have logged
     states.py       the state of each task, from a snapshot and the history
     workflows.py    the state of a workflow's call, from its steps and its lock
@@ -17,9 +17,8 @@
     namespace.py    all of that for one namespace
     statistics.py   numbers of tasks, their durations and waiting times
     problem.py      the record for a reason why tasks do not run
-    checks/         the checks of tasks: their calls, failures, keys, repeats, waits and workers, and the causes of backlogs
-    behavior.py     compares the latest runs of a kind with its earlier ones
-    changes.py      what has changed: configuration, log messages and behavior
+    checks/         the checks of tasks: their calls, failures, keys, repeats, waits and workers, and the load behind a backlog
+    changes.py      what has changed: configuration, workers and log messages
     problems.py     finds all such reasons
     monitor.py      `Monitor.read` returns all of this as one `Overview`
 

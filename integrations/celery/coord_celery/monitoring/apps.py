@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from coord_celery.monitoring.problem import LATE_S, LONG_S, START_A_WORKER, Kind, Level, Problem, ago, plural
 from coord_celery.monitoring.snapshot import Snapshot, Worker
 from coord_celery.project import Project
-from coord_celery.reports.queues import MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
+from coord_celery.reports.queues import BEHIND_S, MEASURE_S, QUEUES_MAX, REFRESH_S, AppReport, QueueReport
 from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, MORE_QUEUES, WorkerInfo
 from coord_core.text import command_line
 
@@ -151,7 +151,9 @@ def _with_backlog(queue: Queue, report: QueueReport, app: App, namespace: str, *
     if unused := next((worker.name for worker in app.active if worker.activity and not worker.queues), None):
         statement += f". {unused} consumes no queue"
         to_do = f"Give it this one: `{command_line('celery -A APP control add_consumer', queue.name, '-d', unused)}`. {to_do}"
-    level: Level = "warning" if is_urgent or report.filled_at < time.time() - LONG_S or (is_busy and is_stalled) else "notice"
+    is_old = report.filled_at < time.time() - LONG_S
+    is_stuck = is_busy and queue.stalled_s >= BEHIND_S  # workers of release 0.5 do not report `behind_from`
+    level: Level = "warning" if any((is_urgent, is_old, is_stuck, report.behind_from)) else "notice"
     return Problem(level, Kind.BACKLOG, statement, to_do, namespace, "workers", queue.name)
 
 

@@ -1,4 +1,4 @@
-"""`Arrivals`: the part of a `History` that knows how each kind of task is called, and which calls no worker has received."""
+"""`Arrivals`: the part of a `History` that knows what calls each kind of task, and which calls no worker has received."""
 
 from collections.abc import Iterable
 from itertools import islice
@@ -21,7 +21,6 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
     project: str
     caller: str
     host: str
-    priority: str
     error: str
 
     @property
@@ -29,41 +28,19 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
         return f"the task {self.caller}" if self.caller else f"a program on {self.host}"
 
 
-class Cadence(msgspec.Struct, gc=False):
-    """The calls of one kind, without those of coord's beat."""
-
-    first: float
-    last: float
-    number: int = 0
-    longest_pause: float = 0
-    #: When the last call that a worker has received was made.  `last` also counts duplicates.
-    last_received: float = 0
-    #: The task that has made that call, if any.
-    caller: str = ""
-
-
 class Arrivals:
     def __init__(self) -> None:
         #: By task id, the oldest first.
         self.unreceived = dict[str, Sent]()
-        #: All three by the name of the task.
-        self.cadences = dict[str, Cadence]()
+        #: Both by the name of the task.
         self.last_sent, self.last_unsent = dict[str, Sent](), dict[str, Sent]()
 
     def add(self, sent: Sent, unreceived: Iterable[str]) -> None:
         (self.last_unsent if sent.error else self.last_sent)[sent.name] = sent
         self.unreceived |= dict.fromkeys(() if sent.error else unreceived, sent)
 
-    def count(self, name: str, when: float) -> Cadence:
-        if (cadence := self.cadences.get(name)) is None:
-            cadence = self.cadences[name] = Cadence(when, when)
-        cadence.number += 1
-        if when > cadence.last:
-            cadence.longest_pause, cadence.last = max(cadence.longest_pause, when - cadence.last), when
-        return cadence
-
     def drop_oldest(self) -> None:
-        for rows in (self.unreceived, self.cadences, self.last_sent, self.last_unsent):
+        for rows in (self.unreceived, self.last_sent, self.last_unsent):
             most = UNRECEIVED_MAX if rows is self.unreceived else KINDS_MAX
             for key in list(islice(rows, max(0, len(rows) - most))):
                 del rows[key]

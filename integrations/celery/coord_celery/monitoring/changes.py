@@ -1,31 +1,24 @@
-"""What has changed lately: the configuration of workers, what they log, and how tasks behave.
+"""What has changed lately: the configuration of workers, their starts, and with `coord_events_logs` what they log.
 
-Most trouble starts with a change.  So a problem lists the changes of its task, and a change that looks harmful is a notice itself.
+A problem lists the changes of its own task.  A new log message is a notice itself, while it goes on.
 """
 
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from operator import attrgetter
-from weakref import WeakKeyDictionary
 
-from coord_celery.monitoring.behavior import differences_of
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, quoted
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
-from coord_celery.paths import WORKFLOW_TASK, resource_at
+from coord_celery.paths import resource_at
 from coord_celery.reports.configuration import PACKAGES, SETTINGS, ChangedOption
 
-#: The behavior of this many kinds is compared, those that have run last.
-KINDS_MAX = 200
-#: The comparison takes at most this share of the time.  In between, its last result is used.
-_TIME_SHARE_MAX = 0.03
 #: A message is a change if it is logged this many times, and twice as often as in any earlier burst.
 MESSAGES_MIN = 3
-#: A problem lists this many changes of its task.  The worst one also lists as many that can affect all tasks.
+#: A problem lists this many changes of its task.
 LISTED_MAX = 3
 
 
@@ -37,38 +30,39 @@ class Change:
     task: str
     #: A sentence without its full stop.
     text: str
-    #: What to do, if it looks harmful and goes on.
+    #: For a log message that goes on: where to find it.
     advice: str = ""
-    kind: Kind = Kind.BEHAVIOR
-
-
-_compared = WeakKeyDictionary[History, tuple[float, list[Change]]]()
 
 
 def changes_of(found: Namespace) -> list[Change]:
     """Return the changes of the last day, causes before their effects."""
     changes = list(_of_configuration(found))
     for history in found.histories.values():
-        changes += (*_of_logs(history, found), *_cached_behavior(history, found))
+        changes += _of_logs(history, found)
     changes += _of_starts(found)
     return [each for each in changes if each.at > time.time() - RECENT_S]
 
 
 def with_changes(found: Namespace, problems: Sequence[Problem], changes: Sequence[Change]) -> Iterator[Problem]:
-    """Yield the problems, and one for each other task that has a harmful change.  `problems`: the worst first."""
-    left = grouped((each for each in changes if each.at > time.time() - REPORTED_S), attrgetter("task"))
-    general = left.pop("", [])
-    settings = [each for each in general if not each.advice]
-    listed = [(problem, left.pop(_task_of(problem, found), [])) for problem in problems]
-    for own in (*left.values(), *([each] for each in general)):
-        if first := next((each for each in own if each.advice), None):
-            to_do = f"That started {ago(first.at)} ago. {first.advice}"
-            problem = Problem("notice", first.kind, first.text, to_do, found.path, "kind" if first.task else "workers", first.task)
-            listed.append((problem, [each for each in own if each is not first]))
-    worst = next((problem for problem, _ in listed if problem.kind is not Kind.UNKNOWN), None)
-    for problem, own in listed:
-        shown = own[:LISTED_MAX] + (settings[:LISTED_MAX] if problem is worst else [])
-        yield replace(problem, changes=tuple(f"Changed {ago(each.at)} ago: {each.text}" for each in shown))
+    """Yield the problems with the changes of their tasks, and notices for other new log messages.  `problems`: the worst first."""
+    by_task = grouped((each for each in changes if each.at > time.time() - REPORTED_S), attrgetter("task"))
+    general = by_task.pop("", [])
+    for problem in problems:
+        yield _with_listed(problem, by_task.pop(_task_of(problem, found), []))
+    for own in by_task.values():
+        if logged := next((each for each in own if each.advice), None):
+            own.remove(logged)
+            yield _with_listed(_notice_of(logged), own)
+    yield from (_notice_of(each) for each in general if each.advice)
+
+
+def _with_listed(problem: Problem, changes: Sequence[Change]) -> Problem:
+    return replace(problem, changes=tuple(f"Changed {ago(each.at)} ago: {each.text}" for each in changes[:LISTED_MAX]))
+
+
+def _notice_of(logged: Change) -> Problem:
+    to_do = f"That started {ago(logged.at)} ago. {logged.advice}"
+    return Problem("notice", Kind.LOGGED, logged.text, to_do, logged.namespace, "kind" if logged.task else "workers", logged.task)
 
 
 def _task_of(problem: Problem, found: Namespace) -> str:
@@ -118,23 +112,4 @@ def _of_logs(history: History, found: Namespace) -> Iterator[Change]:
         who, what = source.name or "A worker", "errors" if source.is_error else "warnings"
         text = f"{who} has begun to log {what} like {quoted(burst.text)}"
         advice = f"The logger {quoted(source.logger)} has had {burst.number:,} of them, the last on {burst.host}"
-        yield Change(burst.first, found.path, source.name, text, advice if burst.last > time.time() - pause_s else "", Kind.LOGGED)
-
-
-def _cached_behavior(history: History, found: Namespace) -> Iterator[Change]:
-    """Visitors share a history, and their paths of its namespace can differ."""
-    valid_until_s, changes = _compared.get(history, (0.0, []))
-    if time.monotonic() >= valid_until_s:
-        started_s, changes = time.thread_time(), list(_of_behavior(history, found))
-        _compared[history] = time.monotonic() + (time.thread_time() - started_s) / _TIME_SHARE_MAX, changes
-    return (replace(each, namespace=found.path) for each in changes)
-
-
-def _of_behavior(history: History, found: Namespace) -> Iterator[Change]:
-    started = (each for each in reversed(history.tasks.values()) if each.deliveries and each.name != WORKFLOW_TASK)
-    for name, records in islice(grouped(started, attrgetter("name")).items(), KINDS_MAX):
-        goes_on = records[0].deliveries[-1].last > time.time() - LONG_S
-        for since, text, advice, _ in differences_of(records) if name else ():
-            caller = "" if records[0].entry else found.describe_caller(name)
-            to_do = f"{advice}. It is called{caller}" if caller else advice
-            yield Change(since, found.path, name, f"{name} {text}", to_do if advice and goes_on else "")
+        yield Change(burst.first, found.path, source.name, text, advice if burst.last > time.time() - pause_s else "")

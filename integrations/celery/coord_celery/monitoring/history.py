@@ -33,7 +33,7 @@ EVENTS_MAX, TASKS_MAX = 300_000, 100_000
 #: Limits for each task: its deliveries and events (the first and the latest are kept), and the ids of its latest duplicates.
 _DELIVERIES_MAX, TIMELINE_MAX, _DUPLICATES_MAX = 20, 100, 20
 _WORKERS_MAX, _SENT_EVENTS_MAX = 10_000, 50_000
-_TEXT_MAX, _RESULT_MAX = 300, 120
+_TEXT_MAX = 300
 
 RECEIVED, STARTED = "task-received", "task-started"
 #: The types of events that end a delivery.
@@ -66,8 +66,6 @@ class Event(msgspec.Struct, gc=False):
     requeue: bool | None = None
     expired: bool | None = None
     count: int = 0
-    result: Any = None
-    parent_id: str | None = None
     coord: Details = _NO_DETAILS
 
     def __post_init__(self) -> None:
@@ -79,6 +77,8 @@ class Event(msgspec.Struct, gc=False):
 class FullEvent(Event, gc=False):
     """An event with the additional fields that only the page of a task shows."""
 
+    result: Any = None
+    parent_id: str | None = None
     root_id: str | None = None
 
 
@@ -90,7 +90,6 @@ class _SentEvent(Event, gc=False):
     caller: str = ""
     project: str = ""
     is_declared: bool = False
-    priority: str = ""
     error: str = ""
 
 
@@ -137,10 +136,6 @@ class Delivery(msgspec.Struct, gc=False):
     rate_limit: str = ""
     endless_debounce: float = 0
     process: int = 0
-    queue: str = ""
-    size: int = 0
-    #: The start of what a successful run has returned.
-    result: str | None = None
     #: The details of the event that has ended the delivery.
     details: Details = _NO_DETAILS
 
@@ -166,11 +161,6 @@ class TaskRecord(msgspec.Struct, gc=False):
     duplicate_ids: tuple[str, ...] = ()
     #: The cached state of the task, once it has ended (`states.py`).  The next event resets it.
     ended: TaskInfo | None = None
-
-    @property
-    def has_all_arguments(self) -> bool:
-        """Whether `arguments` is neither shortened nor a text that the caller has chosen."""
-        return self.arguments[:1] in "([{" and "..." not in self.arguments and len(self.arguments) < _TEXT_MAX
 
 
 _decode = msgspec.json.Decoder(Event).decode
@@ -243,15 +233,10 @@ class History(TopicIndex):
         elif kind == DUPLICATE:
             record = self._update_task_record(event, offset)
             record.duplicates, record.last_duplicate = record.duplicates + min(max(0, event.count), 2**31), when
-            self.arrivals.count(record.name, when)
         elif kind in _END_EVENTS or kind in (RECEIVED, STARTED):
             record = self._update_task_record(event, offset)
             self._apply_event(record, self._get_or_add_delivery(record, event, when, published), event, when)
             self.arrivals.unreceived.pop(record.id, None)
-            if kind == RECEIVED and len(record.deliveries) == 1 and not record.entry:
-                called = event.coord.sent if 0 < event.coord.sent < when else when
-                cadence, parent = self.arrivals.count(record.name, called), self.tasks.get(event.parent_id or "")
-                cadence.last_received, cadence.caller = called, parent.name if parent and parent is not record else ""
 
     def _update_worker(self, event: Event, published: float) -> SeenWorker:
         place = event.worker_id[:_TEXT_MAX], event.hostname[:_TEXT_MAX], 0 if event.worker_id else event.pid
@@ -308,7 +293,6 @@ class History(TopicIndex):
                 details.sent if 0 < details.sent < SECONDS_MAX else 0,
                 details.endless_debounce,
             )
-            delivery.queue, delivery.size = sys.intern(details.queue[:_TEXT_MAX]), min(max(0, details.size), 2**40)
             delivery.due = max(details.sent if 0 < details.sent < when else when, _eta_of(event))
         elif event.type == STARTED:
             delivery.started, delivery.process = when, details.process
@@ -316,7 +300,6 @@ class History(TopicIndex):
             delivery.end, delivery.details = sys.intern(event.type), _truncate_details(details)
             delivery.exception, delivery.flag = (event.exception or "")[:_TEXT_MAX], bool(event.requeue or event.expired)
             delivery.runtime = event.runtime if event.runtime is not None and 0 <= event.runtime < _YEAR_S else None
-            delivery.result = str(event.result)[:_RESULT_MAX] if event.type == "task-succeeded" else None
             self._count_duplicate(record, delivery)
 
     def _count_duplicate(self, record: TaskRecord, delivery: Delivery) -> None:
@@ -358,7 +341,7 @@ class _SentCalls(TopicIndex):
     def _add_record(self, payload: bytes, offset: int, published: float) -> None:
         if (event := _parse_event(payload, _decode_sent)) is None:
             return
-        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.priority, event.error
+        texts = event.name, event.queue, event.project, event.caller, event.hostname, event.error
         sent = Sent(_time_of(event, published), published, event.is_declared, *[(text or "")[:_TEXT_MAX] for text in texts])
         ids = event.uuids if sent.at > self._history.since else ()  # a worker's events from before that may be missing
         tasks = self._history.tasks

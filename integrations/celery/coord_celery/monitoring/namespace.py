@@ -64,11 +64,8 @@ class Namespace:
 
     def describe_caller(self, name: str) -> str:
         """Return " by …" for what has last called a kind of task; "" if that is not known."""
-        for arrivals in (history.arrivals for history in self.histories.values()):
-            sent, cadence = arrivals.last_sent.get(name), arrivals.cadences.get(name)
-            if cadence and cadence.caller and (sent is None or sent.at < cadence.last_received):  # not all calls are recorded
-                return " by itself" if cadence.caller == name else f" by the task {cadence.caller}"
-            if sent is not None:
+        for history in self.histories.values():
+            if sent := history.arrivals.last_sent.get(name):
                 return f" by {sent.origin}"
         return ""
 

@@ -11,8 +11,6 @@ from coord_core.text import show_duration
 Level = Literal["error", "warning", "notice"]
 LEVELS = ("error", "warning", "notice")
 
-#: A wait of less than this many seconds is brief.
-BRIEF_S = 10.0
 #: Seconds after which a queued task, a handler, or a task that blocks other calls counts as late.
 LATE_S = 30.0
 #: A wait of this many seconds is a warning.
@@ -37,7 +35,11 @@ _KNOWN_ERRORS = {
 
 
 class Kind(StrEnum):
-    """What a problem is about.  Metrics and `why --json` have these names, so they do not change."""
+    """What a problem is about.  Metrics and `why --json` have these names, so they do not change.
+
+    Release 0.5 also had these, which must not get another meaning: behavior, duplicates, fewer_slots, leftover, more_calls,
+    no_calls, overtaken, shared_error and slow_task.
+    """
 
     BROKER = "broker"
     NO_WORKER = "no_worker"
@@ -45,39 +47,30 @@ class Kind(StrEnum):
     UNSENT_CALLS = "unsent_calls"
     LOST_CALLS = "lost_calls"
     RESTARTS = "restarts"
-    LEFTOVER = "leftover"
     FROZEN = "frozen"
     HELD = "held"
     QUEUE_STALLED = "queue_stalled"
     BLOCKED_WORKER = "blocked_worker"
     RESULT_BACKEND = "result_backend"
     REPEATED = "repeated"
-    SLOW_TASK = "slow_task"
-    FEWER_SLOTS = "fewer_slots"
-    MORE_CALLS = "more_calls"
-    OVERTAKEN = "overtaken"
     BACKLOG = "backlog"
     NO_BEAT = "no_beat"
     SECOND_BEAT = "second_beat"
-    SHARED_ERROR = "shared_error"
     MISSED_RUN = "missed_run"
     FAILURES = "failures"
     RETRIES = "retries"
     NOT_RUN = "not_run"
     LONG_TASK = "long_task"
     BLOCKED_KEY = "blocked_key"
-    DUPLICATES = "duplicates"
     LOST_TASKS = "lost_tasks"
     WORKER_GONE = "worker_gone"
     LIMIT_PAUSED = "limit_paused"
     WAITING = "waiting"
     LOGGED = "logged"
-    BEHAVIOR = "behavior"
     DELAYED = "delayed"
     REFUSED = "refused"
     HANDLERS = "handlers"
     LEFT_SCHEDULE = "left_schedule"
-    NO_CALLS = "no_calls"
     #: Something could not be checked.
     UNKNOWN = "unknown"
 

@@ -18,21 +18,21 @@ from coord_core.text import command_line
 REPORTED_MAX = 5
 
 _ORDER = (Kind.UNKNOWN, *Kind)
-_KINDS_THAT_STOP_CALLS = (
-    Kind.BROKER,
-    Kind.NO_WORKER,
-    Kind.QUEUE_WITHOUT_WORKER,
-    Kind.UNSENT_CALLS,
-    Kind.QUEUE_STALLED,
-    Kind.BACKLOG,
-)
 _CHECKS = (
-    *(calls.check_unsent_calls, calls.check_lost_calls, repeats.check_repeats),
-    *(failures.check_failures, failures.check_retries, failures.check_other_outcomes),
-    *(keys.check_blocked_keys, keys.check_duplicates, keys.check_debounces),
-    *(workers.check_delayed_tasks, workers.check_freezes, workers.check_restarts, workers.check_lost_tasks),
-    workers.check_leftovers,
-    *(waits.check_waiting, waits.check_requeued_tasks, waits.check_refused_tasks),
+    calls.check_unsent_calls,
+    calls.check_lost_calls,
+    repeats.check_repeats,
+    failures.check_failures,
+    failures.check_retries,
+    failures.check_other_outcomes,
+    keys.check_blocked_keys,
+    keys.check_debounces,
+    workers.check_freezes,
+    workers.check_restarts,
+    workers.check_lost_tasks,
+    waits.check_waiting,
+    waits.check_requeued_tasks,
+    waits.check_refused_tasks,
 )
 
 
@@ -41,8 +41,6 @@ def problems_of(namespaces: Sequence[Namespace], changes: Sequence[Change]) -> l
     found = list[Problem]()
     for namespace in namespaces:
         own = [problem for problems in _check(namespace) for problem in problems]
-        # Calls also seem to stop if they cannot be sent, or are not received.
-        own += () if any(each.kind in _KINDS_THAT_STOP_CALLS for each in own) else calls.check_silence(namespace)
         own = _worst(backlogs.with_causes(namespace, own))
         found += with_changes(namespace, own, [each for each in changes if each.namespace == namespace.path])
     return _worst(found)

@@ -48,11 +48,11 @@ def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /,
         raise
     task_id = getattr(result, "id", None)  # a spy may return nothing
     if task_id and router.queue and sends_events(app, name) and not any(map(options.get, ("eta", "countdown", "expires"))):
-        _record(app, name, str(task_id), router.queue, priority=str(router.routed.get("priority") or 0))
+        _record(app, name, str(task_id), router.queue)
     return result
 
 
-def _record(app: Celery, name: str, task_id: str, queue: str = "", *, priority: str = "", error: str = "") -> None:
+def _record(app: Celery, name: str, task_id: str, queue: str = "", *, error: str = "") -> None:
     link = app.coord_link
     with suppress(ImproperlyConfigured):  # a publisher of plain tasks needs no `coord_url`
         if link.open_connection is None:
@@ -61,4 +61,4 @@ def _record(app: Celery, name: str, task_id: str, queue: str = "", *, priority: 
                 with suppress(errors.CoordError, OSError, RuntimeError):
                     connection.client()
         caller = getattr(app.current_worker_task, "name", "")
-        calls.add_sent(link, Route(str(name), queue, caller, has_task(app, name), priority, error), task_id)
+        calls.add_sent(link, Route(str(name), queue, caller, has_task(app, name), error), task_id)

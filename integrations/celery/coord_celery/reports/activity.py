@@ -3,23 +3,19 @@
 Each change is a write.  So a state is reported only when it has lasted for a while, and short tasks cause no write.
 """
 
-import os
 import time
 from collections.abc import Callable
 from typing import Any
 
 from celery import bootsteps
-from msgspec.structs import replace
 
 from coord_celery.adapter.request import count_prefetched, running_here
 from coord_celery.adapter.steps import TASKS_STEP
 from coord_celery.reports.outcomes import text_of
-from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, DelayedTasks, Freeze, LongTask
+from coord_celery.worker.membership import BUSY, DISCONNECTED, IDLE, WORKING, Freeze, LongTask
 
 #: After this many seconds, a worker is reported as busy or idle, and a task as long.
 LASTING_S = 20.0
-#: A task counts as delayed if its ETA is this many seconds after its arrival.
-DELAYED_S = 300.0
 #: A worker has frozen if its reporter wakes this many seconds late.
 FROZEN_S = 10.0
 
@@ -33,14 +29,11 @@ class Activity:
         #: Set for each message, and cleared by `sample`.
         self.has_received = False
         self._state, self._since = DISCONNECTED, time.time()
-        #: By the name of the task.  The start of a task removes its name.
-        self.delayed = dict[str, DelayedTasks]()
         #: The time and the name of the last start of a task, and of the last one after which there was none for `FROZEN_S`.
         self._last_start = self._before_pause = 0.0, ""
         self._freeze: Freeze | None = None
 
     def started(self, name: str) -> None:
-        self.delayed.pop(name, None)
         if (now := time.time()) > self._last_start[0] + FROZEN_S:
             self._before_pause = self._last_start
         self._last_start = now, name
@@ -51,13 +44,6 @@ class Activity:
             now = time.time()
             at, task = self._last_start if self._last_start[0] < now - FROZEN_S else self._before_pause
             self._freeze = Freeze(round(now), round(late_s), text_of(task) if at > now - late_s - FROZEN_S else "")
-
-    def received(self, name: str, eta: float) -> None:
-        """A message has arrived.  `eta`: 0 unless its caller has given it one."""
-        self.has_received = True
-        if eta and eta > (now := time.time()) + DELAYED_S:
-            former = self.delayed.get(name) or DelayedTasks(text_of(name), 0, round(now), eta)
-            self.delayed[name] = replace(former, number=former.number + 1, eta=min(eta, former.eta))
 
     def sample(self) -> dict[str, Any]:
         """Return the fields of `WorkerInfo` as they are now.  Call it every few seconds."""
@@ -78,25 +64,10 @@ class Activity:
             "activity": state if is_reported else WORKING,
             "activity_since": round(self._since) if is_reported else 0,
             "long_task": task if started < now - LASTING_S else None,
-            "delayed": self._most_delayed(now),
             "freeze": self._freeze,
-            "is_overloaded": _is_overloaded(),
         }
         # A queue that is deleted with its consumer, as that of a broadcast, belongs to this worker alone.
         return fields if consumer is None else fields | {"queues": sorted(q.name for q in consumer.queues if not q.auto_delete)}
-
-    def _most_delayed(self, now: float) -> DelayedTasks | None:
-        """Its number is rounded down to one digit, so that few messages cause a write."""
-        lasting = (each for each in list(self.delayed.values()) if each.since < now - LASTING_S and each.eta > now)
-        found = max(lasting, key=lambda each: each.number, default=None)
-        return found and replace(found, number=found.number - found.number % 10 ** (len(str(found.number)) - 1))
-
-
-def _is_overloaded() -> bool:
-    try:
-        return os.getloadavg()[0] >= 2 * (os.cpu_count() or 1)
-    except OSError:
-        return False
 
 
 class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -111,4 +82,3 @@ class ActivityStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def stop(self, consumer: Any) -> None:
         if hasattr(consumer.controller, "coord"):  # not if the start has failed
             consumer.controller.coord.activity.task_consumer = None
-            consumer.controller.coord.activity.delayed.clear()  # the broker delivers them again

@@ -2,13 +2,13 @@
 
     /celery/runs/<0 to 15>   DistributedValue, a `Shard`
 
-Each worker collects its outcomes in a `Batch`, and merges that into the shards with compare-and-set.  So the number of writes does
-not depend on the number of tasks.  A worker that is killed loses its last batch.
+Each worker collects its outcomes in a `Batch`, and merges that into the shards with compare-and-set.  `pacing.py` decides when.
+A worker that is killed loses its batch.
 """
 
-import math
 import time
 import zlib
+from collections.abc import Callable, Collection
 from enum import StrEnum
 from operator import attrgetter
 from typing import NamedTuple
@@ -22,9 +22,10 @@ from coord_core.system.greenlets import RLock
 ROOT = "/celery/runs"
 #: Must never change, because names are hashed to shards with it.
 SHARDS = 16
+SHARD_PATHS = tuple(f"{ROOT}/{number}" for number in range(SHARDS))
 #: Of a shard that is larger than this, the rows that have not changed for the longest time are dropped.
 SHARD_BYTES_MAX = 240 * 1024
-#: Maximum number of rows in a batch.  Outcomes of further names are not stored.
+#: Maximum number of rows in a batch, in equal parts for the shards.  Outcomes of further names are not stored.
 BATCH_ROWS_MAX = 20_000
 #: How many outcomes `Runs.recent` and `Runs.ends` have.
 RECENT_MAX = 50
@@ -32,8 +33,6 @@ TEXT_MAX = 200
 
 #: With each success, `Runs.longest` shrinks by this factor, so that one slow run is forgotten after some dozens.
 _DECAY = 0.95
-#: `Runs.lately` and `Runs.usual` follow about this many successes.
-_LATELY, _USUAL = 5, 1_000
 
 
 class Outcome(StrEnum):
@@ -96,9 +95,8 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     other_beat: Seconds = 0
     #: For a kind: how many of the last failures were on the worker of `failure`.
     failed_there: Count = 0
-    #: For a kind: how long the last few successes have taken, and the last many.  Geometric means, so one slow run counts little.
-    lately: Seconds = 0
-    usual: Seconds = 0
+    #: For a kind: when the first of the failures at the end of `recent` happened.  Release 0.5 leaves it out.
+    failing_since: Seconds = 0
     #: For a periodic entry: the name of its task.
     task: str = ""
 
@@ -112,7 +110,7 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
         found.counts, found.recent = {str(run.outcome): 1}, "s" if found.success else "f" if found.failure else ""
         found.ends = found.recent or LETTERS.get(run.outcome, "")
         found.failed_there = int(found.failure is not None)
-        found.lately = found.usual = max(0.001, run.took) if found.success else 0
+        found.failing_since = run.at if found.failure else 0
         return found
 
     @classmethod
@@ -124,28 +122,39 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     def merged(self, new: "Runs") -> "Runs":
         """Return these runs, followed by `new`."""
         failure = _newer(self.failure, new.failure)
-        earlier, later = (runs.counts.get(Outcome.SUCCEEDED, 0) for runs in (self, new))
+        failed_there = sum(runs.failed_there for runs in (self, new) if _is_same_worker(runs.failure, failure))
+        recent, failing_since = self._recent_with(new)
         return Runs(
-            _newer(self.success, new.success),
-            failure,
-            _newer(self.other, new.other),
-            round(max(self.longest * _DECAY, new.longest), 3) if new.success else self.longest,
-            {name: self.counts.get(name, 0) + new.counts.get(name, 0) for name in self.counts | new.counts},
-            (self.recent + new.recent)[-RECENT_MAX:],
-            (self.ends + new.ends)[-RECENT_MAX:],
-            max(self.other_beat, new.other_beat),
-            sum(runs.failed_there for runs in (self, new) if failure and runs.failure and runs.failure.worker == failure.worker),
-            _mean(self.lately, min(earlier, _LATELY), new.lately, later),
-            _mean(self.usual, min(earlier, _USUAL), new.usual, later),
-            new.task or self.task,
+            success=_newer(self.success, new.success),
+            failure=failure,
+            other=_newer(self.other, new.other),
+            longest=round(max(self.longest * _DECAY, new.longest), 3) if new.success else self.longest,
+            counts={name: self.counts.get(name, 0) + new.counts.get(name, 0) for name in self.counts | new.counts},
+            recent=recent[-RECENT_MAX:],
+            ends=(self.ends + new.ends)[-RECENT_MAX:],
+            other_beat=max(self.other_beat, new.other_beat),
+            failed_there=failed_there,
+            failing_since=failing_since,
+            task=new.task or self.task,
         )
 
+    def _recent_with(self, new: "Runs") -> tuple[str, float]:
+        """Return the merged `recent` and `failing_since`.  Successes that are stored late do not interrupt later failures."""
+        if time_of(new.success) >= self.failing_since:
+            return self.recent + new.recent, new.failing_since
+        earlier = self.recent.rstrip("f")
+        failures = self.recent.removeprefix(earlier)
+        return earlier + new.recent + failures, self.failing_since
 
-def _mean(old: float, old_weight: int, new: float, new_weight: int) -> float:
-    """Return the weighted geometric mean.  0 is no value."""
-    if not (old and new and new_weight):
-        return old or new
-    return float(f"{old * math.pow(new / old, new_weight / (old_weight + new_weight)):.5g}")
+
+def _is_same_worker(one: Run | None, other: Run | None) -> bool:
+    if one is None or other is None:
+        return False
+    return one.worker == other.worker
+
+
+def time_of(run: Run | None) -> float:
+    return 0 if run is None else run.at
 
 
 def _newer(*runs: Run | None) -> Run | None:
@@ -170,7 +179,7 @@ class Shard(msgspec.Struct, omit_defaults=True):
     def encode(self) -> bytes:
         """Drops rows if there are too many."""
         while len(content := msgspec.json.encode(self)) > SHARD_BYTES_MAX:
-            by_age = sorted((getattr(runs.latest, "at", 0), key) for key, runs in self.rows.items())
+            by_age = sorted((time_of(runs.latest), key) for key, runs in self.rows.items())
             for at, key in by_age[: 1 + len(by_age) // 10]:
                 self.since = max(self.since, at)
                 del self.rows[key]
@@ -187,7 +196,7 @@ def entry_key(schedule: str, entry: str) -> str:
 
 
 def shard_path(key: str) -> str:
-    return f"{ROOT}/{zlib.crc32(key.encode()) % SHARDS}"
+    return SHARD_PATHS[zlib.crc32(key.encode()) % SHARDS]
 
 
 def text_of(value: object) -> str:
@@ -195,53 +204,87 @@ def text_of(value: object) -> str:
     return str(value)[:TEXT_MAX].encode(errors="replace").decode()
 
 
-class Write(NamedTuple):
+class Attempt(NamedTuple):
+    """An attempt to store the outcomes of one shard."""
+
+    path: str
+    #: The bytes of the shard.
     size: int
-    #: Whether another worker was faster.
-    is_conflict: bool
+    is_written: bool = False
+    #: Whether another worker has written it first.
+    is_conflict: bool = False
+
+
+#: Takes a stored row and the batch's row with the same key, and returns whether that is a reason to write their shard.
+Condition = Callable[[Runs, Runs], bool]
 
 
 class Batch:
-    """The outcomes that a worker has yet to store.  Any thread can add one, and never blocks."""
+    """The outcomes that a worker has yet to store.  Any thread can add one, and never blocks.  One thread stores them."""
 
     def __init__(self) -> None:
-        self._rows = dict[str, Runs]()
+        #: By the path of the shard, and by key.
+        self._rows = {path: dict[str, Runs]() for path in SHARD_PATHS}
+        self._urgent = set[str]()
         self._lock = RLock()
 
-    def add(self, key: str, runs: Runs) -> None:
+    def add(self, key: str, runs: Runs, *, is_periodic: bool = False) -> None:
+        path = shard_path(key)
         with self._lock:
-            if (former := self._rows.get(key)) is not None:
-                self._rows[key] = former.merged(runs)
-            elif len(self._rows) < BATCH_ROWS_MAX:
-                self._rows[key] = runs
+            rows = self._rows[path]
+            if key in rows:
+                rows[key] = rows[key].merged(runs)
+            elif len(rows) < BATCH_ROWS_MAX // SHARDS:
+                rows[key] = runs
+            if is_periodic or runs.failure:
+                self._urgent.add(path)
 
     def __bool__(self) -> bool:
-        return bool(self._rows)
+        return any(self._rows.values())
 
-    def store(self, client: Client) -> list[Write]:
-        """Try to write each shard that has new outcomes once.  Raises the client's errors.
+    def urgent_paths(self) -> list[str]:
+        """Return the shards for which it has a failure, or an outcome of a periodic task."""
+        with self._lock:
+            return list(self._urgent)
+
+    def store(self, client: Client, paths: Collection[str] = SHARD_PATHS, *, only_if: Condition | None = None) -> list[Attempt]:
+        """Try once to write each of these shards that has new outcomes.  Raises the client's errors.
 
         What was not written stays in the batch.  So after `OutcomeUnknown`, runs can be counted twice.
         """
+        return [self._store_shard(client, path, only_if) for path in paths if self._rows[path]]
+
+    def _store_shard(self, client: Client, path: str, only_if: Condition | None) -> Attempt:
         with self._lock:
-            taken, self._rows = self._rows, {}
-        by_path, writes = dict[str, list[str]](), list[Write]()
-        for key in taken:
-            by_path.setdefault(shard_path(key), []).append(key)
+            rows, self._rows[path] = self._rows[path], {}
+            was_urgent = path in self._urgent
+            self._urgent.discard(path)
+        attempt = Attempt(path, size=0)
         try:
-            for path, keys in by_path.items():
-                value = client.value(path)
-                stored = value.get()
-                shard = Shard() if stored is None else Shard.decode(stored.value)
-                shard.rows |= {key: shard.rows.get(key, Runs()).merged(taken[key]) for key in keys}
-                content = shard.encode()
-                is_conflict = value.compare_and_set(0 if stored is None else stored.version, content) is None
-                for key in () if is_conflict else keys:
-                    del taken[key]
-                writes.append(Write(len(content), is_conflict))
-            return writes
+            attempt = _merge_into_shard(client, path, rows, only_if)
         finally:
-            with self._lock:
-                newer, self._rows = self._rows, taken
-                for key, runs in newer.items():
-                    self.add(key, runs)
+            if not attempt.is_written:
+                self._put_back(path, rows, is_urgent=was_urgent)
+        return attempt
+
+    def _put_back(self, path: str, rows: dict[str, Runs], *, is_urgent: bool) -> None:
+        with self._lock:
+            newer, self._rows[path] = self._rows[path], rows
+            for key, runs in newer.items():
+                self.add(key, runs)
+            if is_urgent:
+                self._urgent.add(path)
+
+
+def _merge_into_shard(client: Client, path: str, rows: dict[str, Runs], only_if: Condition | None) -> Attempt:
+    value = client.value(path)
+    version, content = value.get() or (0, b"{}")
+    shard = Shard.decode(content)
+    stored = {key: shard.rows.get(key, Runs()) for key in rows}
+    if only_if is not None and not any(only_if(stored[key], rows[key]) for key in rows):
+        return Attempt(path, len(content))
+    shard.rows |= {key: stored[key].merged(rows[key]) for key in rows}
+    content = shard.encode()
+    if value.compare_and_set(version, content) is None:
+        return Attempt(path, len(content), is_conflict=True)
+    return Attempt(path, len(content), is_written=True)

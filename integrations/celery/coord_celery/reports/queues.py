@@ -8,7 +8,6 @@ import logging
 import math
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
@@ -30,10 +29,9 @@ logger = logging.getLogger("coord.celery")
 MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 20.0, 5.0
 #: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
-#: After this many seconds, a number of slots is the usual one.  In a rolling deploy, a queue has more for a shorter time.
-USUAL_S = 600.0
-#: Redis and RabbitMQ are slow if an answer takes this many seconds, in two measurements in a row.
-SLOW_S = 0.1
+#: A queue has fallen behind if it has not got shorter for this many seconds.  It has caught up when it is down to this share of
+#: the length that it had then: a queue that grows also gets a little shorter now and then.
+BEHIND_S, _CAUGHT_UP_SHARE = 60.0, 0.75
 _MISSING_S = 60.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
@@ -56,10 +54,8 @@ class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
     is_measured: bool = True
     #: While it has messages: when it was last known to be empty.  That can be long before `filled_at`.
     empty_at: Seconds = 0
-    #: The slots of its workers, since when it has had that many, and how many it usually has.
-    slots: Count = 0
-    slots_since: Seconds = 0
-    usual_slots: Count = 0
+    #: Its length when it has fallen behind (`BEHIND_S`); 0 if it has not, or has caught up.
+    behind_from: Count = 0
 
 
 class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -80,12 +76,8 @@ class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServerReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The broker's server."""
+    """What Redis says of itself.  It loses messages in two ways."""
 
-    #: How many seconds it took for each answer when it was last slow, and when that was.
-    delay: Seconds = 0
-    slow_at: Seconds = 0
-    #: What Redis says of itself.  It loses messages in two ways.
     run_id: str = ""
     evicted_keys: Count = 0
     #: When these two were last seen to change.
@@ -130,16 +122,12 @@ class QueueMeter:
         self._connection: Any = None
         #: RabbitMQ logs an error for each question about a queue that it lacks.  So that is not asked again before this time.
         self._missing_until = dict[str, float]()
-        #: How long an answer has taken in the last measurement.
-        self._delay_s = 0.0
 
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
         now = round(time.time(), 1)
         known = {queue.name: replace(queue, empty_at=former.last_empty(queue)) for queue in former.queues} if former else {}
-        consumed = Counter[str]()  # the slots of each queue
-        for worker in (worker for worker in workers if not worker.is_stopping):
-            consumed.update(dict.fromkeys(set(worker.queues) - {MORE_QUEUES}, worker.concurrency))
+        consumed = {queue for worker in workers if not worker.is_stopping for queue in worker.queues} - {MORE_QUEUES}
         since = former.since if former and all(worker.activity for worker in workers) else now
         report = AppReport(
             since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX], server=former.server if former else ServerReport()
@@ -148,7 +136,6 @@ class QueueMeter:
         is_new = self._connection is None
         try:
             self._connect()
-            started_s = time.monotonic()
             lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
@@ -159,13 +146,11 @@ class QueueMeter:
             kind = type(error.__cause__ or error).__name__
             return replace(report, broker_error=kind, queues=tuple(known.values()))
         queues = (
-            _following(known.get(name, QueueReport(name)), lengths[name], consumed.get(name), now) for name in sorted(lengths)
+            _following(known.get(name, QueueReport(name)), lengths[name], now, has_worker=name in consumed)
+            for name in sorted(lengths)
         )
         kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
         server = self._ask_server(report.server, now)
-        former_delay_s, self._delay_s = self._delay_s, (time.monotonic() - started_s) / (len(lengths) + 1)
-        if self._options and min(former_delay_s, self._delay_s) >= SLOW_S:
-            server = replace(server, delay=round(self._delay_s, 1), slow_at=now)
         return replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
@@ -208,7 +193,7 @@ class QueueMeter:
         return replace(former, run_id=run_id, evicted_keys=evicted, restarted_at=restarted_at, evicted_at=evicted_at)
 
     def _ask(self, name: str) -> tuple[int, int] | None:
-        """Return the numbers of messages and consumers; None if the broker has an error for this queue alone."""
+        """Return the numbers of messages and consumers; None if the broker cannot tell them for this queue."""
         if time.monotonic() < self._missing_until.get(name, 0):
             return 0, 0
         # With Redis, a declaration creates nothing.  A passive one would find no queue that has a `global_keyprefix`.
@@ -226,20 +211,31 @@ class QueueMeter:
             if self._driver == "amqp":
                 self._missing_until[name] = time.monotonic() + _MISSING_S
             return 0, 0
-        return int(messages), int(consumers)
+        if messages is None or int(messages) < 0:  # Google Pub/Sub answers -1 if it cannot tell
+            logger.debug("the length of the queue %s is not known: the broker says %s", name, messages)
+            return None
+        return int(messages), max(0, int(consumers))
 
 
-def _following(former: QueueReport, length: tuple[int, int] | None, slots: int | None, now: float) -> QueueReport:
-    """`slots`: None if the queue has no worker."""
+def _following(former: QueueReport, length: tuple[int, int] | None, now: float, *, has_worker: bool) -> QueueReport:
     messages, consumers = length or (0, 0)
-    filled_at = (former.filled_at or now) if messages else 0
-    moved_at = (now if messages < former.messages else former.moved_at or now) if messages else 0
-    left_at = 0 if slots is not None or consumers else now if former.left_at == 0 else former.left_at
-    slots = slots or 0
-    since = former.slots_since if slots == former.slots else now
-    is_usual = now - since >= (USUAL_S if former.usual_slots else REFRESH_S) and (slots > former.usual_slots or not messages)
-    more = former.empty_at if messages else 0, slots, since, slots if is_usual else former.usual_slots
-    return QueueReport(former.name, messages, consumers, filled_at, moved_at, left_at, length is not None, *more)
+    left_at = former.left_at
+    if has_worker or consumers:
+        left_at = 0
+    elif left_at == 0:
+        left_at = now
+    report = QueueReport(former.name, messages, consumers, left_at=left_at, is_measured=length is not None)
+    if not messages:
+        return report
+    moved_at = former.moved_at
+    if messages < former.messages or not moved_at:
+        moved_at = now
+    behind_from = former.behind_from
+    if messages <= _CAUGHT_UP_SHARE * behind_from:
+        behind_from = 0
+    elif not behind_from and now - moved_at >= BEHIND_S:
+        behind_from = messages
+    return replace(report, filled_at=former.filled_at or now, moved_at=moved_at, empty_at=former.empty_at, behind_from=behind_from)
 
 
 def _declared_queues(app: Celery) -> Iterator[str]:

@@ -85,10 +85,9 @@ class WorkerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     activity_since: Seconds = 0
     #: The task that has run the longest, if that is a while.
     long_task: LongTask | None = None
-    #: The kind of which most tasks wait for their ETA, if they have done so for a while.
-    delayed: DelayedTasks | None = None
     freeze: Freeze | None = None
-    #: Whether its machine has had at least twice as many runnable processes as cores, in the last minute.
+    #: Only workers of release 0.5 fill these two.  `celery coord workers --json` prints them.
+    delayed: DelayedTasks | None = None
     is_overloaded: bool = False
 
     @classmethod

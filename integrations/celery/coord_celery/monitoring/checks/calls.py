@@ -1,4 +1,4 @@
-"""Calls that do not reach a worker: they have stopped, cannot be published, or are lost on their way."""
+"""Calls that do not reach a worker: they cannot be published, or are lost on their way."""
 
 import time
 from collections import Counter
@@ -10,21 +10,15 @@ from coord_celery.monitoring.apps import App, Queue
 from coord_celery.monitoring.arrivals import Sent
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Problem, ago, first_names, quoted
-from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import grouped
 from coord_celery.project import Project
 from coord_celery.reports.outcomes import Runs, kind_key
 from coord_celery.reports.queues import MEASURE_S, ServerReport
 from coord_celery.worker.membership import IDLE, MORE_QUEUES
-from coord_core.text import command_line, show_duration
+from coord_core.text import command_line
 
 #: Maximum number of queues whose unreceived calls are checked, the newest first.
 CHECKED_QUEUES_MAX = 20
-#: Calls have stopped if there were at least `STEADY_CALLS` in `STEADY_S` seconds or more, and the present pause is `PAUSES` times
-#: longer than any before.  That is reported for `SPANS` times as long as they have come: a batch job ends in the same way.
-STEADY_CALLS, STEADY_S, PAUSES, SPANS = 20, 20.0, 5, 3
-#: A third of these calls is enough if they have come for this many seconds, or if the task calls itself.
-RARE_S = 1800.0
 
 _NO_RUNS = Runs()
 
@@ -125,30 +119,3 @@ def _explain_loss(lost: Sequence[Sent], app: App, found: Namespace) -> tuple[str
     if any(first + MEASURE_S < record.deliveries[0].due < last.at - MEASURE_S for record in of_kind):
         return "others have, so something else takes a part of the messages", others
     return "the queue was purged, or something else has taken them", f"Repeat the calls, unless they have run elsewhere: {others}"
-
-
-def check_silence(found: Namespace) -> Iterator[Problem]:
-    """Report kinds that were called steadily, and are not called any more."""
-    now = time.time()
-    for arrivals in (history.arrivals for history in found.histories.values()):
-        for name, cadence in arrivals.cadences.items():
-            sent, span = arrivals.last_sent.get(name), cadence.last - cadence.first
-            pause = now - max(cadence.last, sent.at if sent else 0)
-            needed = STEADY_CALLS / 3 if span >= RARE_S or cadence.caller == name else STEADY_CALLS
-            is_steady = cadence.number >= needed and span >= STEADY_S
-            if is_steady and max(LATE_S, PAUSES * cadence.longest_pause) < pause < min(RECENT_S, SPANS * span):
-                origin = found.describe_caller(name)
-                usual = show_duration(max(0.1, span / (cadence.number - 1)))
-                statement = f"{name} has not been called for {ago(now - pause)}. Until then, it was called every {usual}{origin}"
-                yield Problem("notice", Kind.NO_CALLS, statement, _explain_silence(name, cadence.caller), found.path, "kind", name)
-
-
-def _explain_silence(name: str, caller: str) -> str:
-    if caller == name:
-        return "Its last run has ended without calling the next. Call it once if the loop must go on, or make it a periodic task"
-    if caller:
-        return (
-            f"If that is not meant, check how {caller} ends. The body of a chord also needs all results of its header: check "
-            "`ignore_result` and `result_expires`"
-        )
-    return "If that is not meant, check its caller: it may be down, have new code, fail to publish, or have `task_always_eager`"

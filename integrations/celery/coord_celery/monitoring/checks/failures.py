@@ -1,9 +1,7 @@
 """Tasks that end without a success."""
 
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from operator import attrgetter
 
 from coord_celery.monitoring.history import TaskRecord
@@ -11,13 +9,11 @@ from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import (
     LATE_S,
     LONG_S,
-    REPORTED_S,
     Kind,
     Level,
     Problem,
     ago,
     explain_error,
-    first_names,
     plural,
     quoted,
 )
@@ -26,16 +22,17 @@ from coord_celery.monitoring.statistics import grouped
 from coord_celery.monitoring.task_info import PENDING, State
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.reports.outcomes import LETTERS, RECENT_MAX, Outcome, Run, Runs
+from coord_celery.reports.pacing import success_delay_s
 
 #: This many failures of a task in a row are reported at once.  Fewer are reported when the last one is `LATE_S` old.  A task is
-#: also reported if it has failed in a tenth of its last runs, and still fails, or has begun to fail at least this many times.
+#: also reported if it has failed in a tenth of its last runs, and either still fails or has done so in this many spells.
 FAILURES = 3
 #: Fewer failures than this can all be on one worker by chance.
 FAILURES_ON_ONE_WORKER = 10
-#: A single failure is a notice at once if failures were this many times rarer before.
-RARER = 10
 #: A task whose last run has failed is reported for this many seconds, which covers a weekend.
 FAILED_S = 3 * 86_400.0
+#: A single failure is a warning for this many seconds, which covers a night.  Then it is a notice.
+WARNED_S = 12 * 3_600.0
 #: A task is reported if it has been retried this many times: after an error, and without one, as a task that polls.
 RETRIES, POLLS = 5, 100
 
@@ -51,64 +48,52 @@ _COMPARE_WORKERS = "Check whether the two differ in their code, their settings o
 
 
 def check_failures(found: Namespace) -> Iterator[Problem]:
-    kinds, now = found.snapshot.runs_by_kind, time.time()
+    kinds = found.snapshot.runs_by_kind
     periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
-    internal, by_error = dict[str, Run](), defaultdict[str, list[Problem]](list)
+    internal = dict[str, Run]()
     for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
         failure = runs.failure
-        if failure is None or failure.at < now - FAILED_S:
+        if failure is None or failure.at < time.time() - FAILED_S:
             continue
         if name == WORKFLOW_TASK and failure.detail.partition(": ")[0] in kinds:
             continue  # the step is reported, with the name of its task
         what = _describe_failures(runs, failure.at)
-        if not what and failure.task_id not in periodic and _has_begun_to_fail(runs, failure):
-            statement = f"{name} has begun to fail: {plural(runs.recent.count('f'), 'time', 'times')}, last {ago(failure.at)} ago"
-            yield Problem("notice", Kind.FAILURES, statement, _describe_error(failure, found), found.path, "kind", name)
-        elif failure.is_internal and (what or failure.task_id in periodic):
+        is_missed_run = failure.task_id in periodic
+        if failure.is_internal and (what or is_missed_run):
             internal[name] = failure
-        elif what:
-            cause, advice = explain_error(failure.detail)
-            if workers := _only_failing_worker(runs, found):
-                what, advice = f"fails only on {workers[0]}, and {what}", f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
-            to_do = ". ".join(filter(None, (_describe_error(failure, found), advice)))
-            # Without events, only the type of an exception is known.
-            has_text = "(" in failure.detail.removesuffix("()") and "TimeLimitExceeded" not in failure.detail
-            error = failure.detail if has_text and failure.at > now - LONG_S and not (workers or cause) else name
-            by_error[error].append(Problem("warning", Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name))
-    for error, (first, *more) in by_error.items():
-        statement = f"{first_names([each.subject for each in (first, *more)])} fail with the same error: {quoted(error)}"
-        if more:
-            to_do = f"{_first_to_fail(error, found)}They may share a service or a setting, or one may leak what their process needs"
-            yield replace(first, kind=Kind.SHARED_ERROR, statement=statement, to_do=f"{to_do}. {first.statement}")
-        elif getattr(kinds[first.subject].failure, "task_id", "") not in periodic:
-            yield first
+        elif what and not is_missed_run:
+            yield _failing_task(name, what, runs, failure, found)
     if internal:
-        name, last = next(iter(internal.items()))
-        others = f" and {plural(len(internal) - 1, 'other task', 'other tasks')}" if len(internal) > 1 else ""
-        to_do = (
-            f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
-            "work. Check the result backend, the broker for the next step of a chain, and hooks such as `on_success`"
-        )
-        statement = f"Celery could not store or pass on the result of {name}{others}"
-        yield Problem("warning", Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
+        yield _failing_backend(internal, found)
 
 
-def _first_to_fail(error: str, found: Namespace) -> str:
-    """Return a sentence with the kind that had this error first in the last hour; "" without events."""
-    since = time.time() - REPORTED_S
-    first = min(
-        (task for task in found.tasks if task.exception.startswith(error) and task.since > since),
-        key=attrgetter("since"),
-        default=None,
+def _failing_task(name: str, what: str, runs: Runs, failure: Run, found: Namespace) -> Problem:
+    cause, advice = explain_error(failure.detail)
+    if workers := _only_failing_worker(runs, found):
+        what = f"fails only on {workers[0]}, and {what}"
+        advice = f"It succeeds on {workers[1]}. {_COMPARE_WORKERS}"
+    to_do = ". ".join(filter(None, (_describe_error(failure, found), advice)))
+    return Problem(_level_of(runs, failure), Kind.FAILURES, f"{name} {what}{cause}", to_do, found.path, "kind", name)
+
+
+def _failing_backend(failures: Mapping[str, Run], found: Namespace) -> Problem:
+    """`failures`: by the name of the task, the latest first."""
+    name, last = next(iter(failures.items()))
+    others = f" and {plural(len(failures) - 1, 'other task', 'other tasks')}" if len(failures) > 1 else ""
+    statement = f"Celery could not store or pass on the result of {name}{others}"
+    to_do = (
+        f"{quoted(last.detail)}, {ago(last.at)} ago. The error came from outside the task's code, which may have done its "
+        "work. Check the result backend, the broker for the next step of a chain, and hooks such as `on_success`"
     )
-    return "" if first is None else f"{first.name} had it first, {ago(first.since)} ago. "
+    level = _level_of(found.snapshot.runs_by_kind[name], last)
+    return Problem(level, Kind.RESULT_BACKEND, statement, to_do, found.path, "kind", name)
 
 
-def _has_begun_to_fail(runs: Runs, failure: Run) -> bool:
-    """Whether it has just failed, and its last runs have `RARER` times the share of failures of its earlier ones."""
-    recent, successes = runs.recent.count("f"), runs.counts.get(Outcome.SUCCEEDED, 0)
-    earlier = runs.counts.get(Outcome.FAILED, 0) + runs.counts.get(Outcome.EXPIRED, 0) - recent
-    return failure.at > time.time() - LATE_S and successes >= RARER and recent * successes > RARER * earlier * len(runs.recent)
+def _level_of(runs: Runs, failure: Run) -> Level:
+    keeps_failing = runs.recent.endswith("ff")
+    if keeps_failing or failure.at > time.time() - WARNED_S:
+        return "warning"
+    return "notice"
 
 
 def _describe_error(failure: Run, found: Namespace) -> str:
@@ -160,31 +145,39 @@ def _last_error(record: TaskRecord | None) -> str:
 
 
 def check_other_outcomes(found: Namespace) -> Iterator[Problem]:
-    """Report an outcome that has become twice as frequent as ever, or has left a task without a success for long.
-
-    Frequent retries are reported even if they are usual.  Those without an exception never are: that task polls.
-    """
-    now = time.time()
+    """Report an outcome that has left a task without a success, and frequent retries after errors."""
     for name, runs in found.snapshot.runs_by_kind.items():
-        last, success = runs.other, runs.success
-        if last is None or last.outcome not in _NOT_RUN or last.at < now - LONG_S or name == WORKFLOW_TASK:
+        last = runs.other
+        if last is None or last.outcome not in _NOT_RUN:
             continue
-        if (has_error := last.outcome == Outcome.RETRIED) and not last.detail:
+        if last.at < time.time() - LONG_S or name == WORKFLOW_TASK:
             continue
-        letter, (what, advice) = LETTERS[last.outcome], _NOT_RUN[last.outcome]
-        *earlier, in_a_row = (spell.count(letter) for spell in runs.ends.split("s"))
-        number, total = runs.ends.count(letter), len(runs.ends)
-        is_unusual = number * sum(runs.counts.values()) >= 2 * runs.counts.get(last.outcome, 0) * total
-        # Some tasks always end with `Ignore`.
-        is_overdue = last.at > success.at + LATE_S + 2 * runs.longest if success else last.outcome != Outcome.IGNORED
-        detail = f"{quoted(last.detail)}. " if last.detail else ""
-        if is_overdue and in_a_row >= max(FAILURES, 2 * max(earlier, default=0)):
-            since = f"for {ago(success.at)}" if success else "yet"
-            statement = f"{name} has not succeeded {since}: {in_a_row} of its last runs {what}"
-            level: Level = "warning" if success and success.at < now - LONG_S - 2 * runs.longest else "notice"
-            yield Problem(level, Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)
-        elif (is_unusual or has_error) and number >= max(FAILURES, total / 5) and last.at > now - LATE_S:
-            statement = (
-                f"{number} of the last {total} runs of {name} {what}{' after an error' if has_error else ', far more than usual'}"
-            )
-            yield Problem("notice", Kind.NOT_RUN, statement, detail + advice, found.path, "kind", name)
+        if last.outcome == Outcome.RETRIED and not last.detail:
+            continue  # a retry without an exception: the task polls
+        yield from _check_other_outcome(name, runs, last, found)
+
+
+def _check_other_outcome(name: str, runs: Runs, last: Run, found: Namespace) -> Iterator[Problem]:
+    letter = LETTERS[last.outcome]
+    what, to_do = _NOT_RUN[last.outcome]
+    if last.detail:
+        to_do = f"{quoted(last.detail)}. {to_do}"
+    *earlier, in_a_row = (spell.count(letter) for spell in runs.ends.split("s"))
+    is_long_spell = in_a_row >= max(FAILURES, 2 * max(earlier, default=0))
+    number, total = runs.ends.count(letter), len(runs.ends)
+    if is_long_spell and _lacks_success(runs, last, workers=len(found.snapshot.workers)):
+        since = f"for {ago(runs.success.at)}" if runs.success else "yet"
+        statement = f"{name} has not succeeded {since}: {in_a_row} of its last runs {what}"
+        has_lasted = runs.success is not None and runs.success.at < time.time() - LONG_S - 2 * runs.longest
+        yield Problem("warning" if has_lasted else "notice", Kind.NOT_RUN, statement, to_do, found.path, "kind", name)
+    elif last.outcome == Outcome.RETRIED and number >= max(FAILURES, total / 5):
+        statement = f"{number} of the last {total} runs of {name} {what} after an error"
+        yield Problem("notice", Kind.NOT_RUN, statement, to_do, found.path, "kind", name)
+
+
+def _lacks_success(runs: Runs, last: Run, *, workers: int) -> bool:
+    if runs.success is None:
+        return last.outcome != Outcome.IGNORED  # some tasks always end with `Ignore`
+    expected_at = runs.success.at + LATE_S + 2 * runs.longest
+    would_be_stored = expected_at < time.time() - success_delay_s(workers)
+    return last.at > expected_at and would_be_stored

@@ -14,8 +14,6 @@ from coord_celery.publishing.sent_again import PAUSE_S
 from coord_celery.reports.queues import MEASURE_S
 from coord_core.text import command_line
 
-#: The duplicates of this many last tasks of a kind are reported if they are `MORE_DUPLICATES` times as many as those of its first.
-COMPARED, MORE_DUPLICATES = 10, 10
 #: A debounced task is reported if it has been put off for this many times its `debounce`.
 DEBOUNCES_MAX = 5
 
@@ -55,23 +53,6 @@ def check_blocked_keys(found: Namespace) -> Iterator[Problem]:
         level: Level = "warning" if task.since < late else "notice"
         statement = f"`delay()` sends nothing for {_describe_call(task)}{others}"
         yield Problem(level, Kind.BLOCKED_KEY, statement, to_do, found.path, "task", task.id, repair)
-
-
-def check_duplicates(found: Namespace) -> Iterator[Problem]:
-    """Duplicates are what a singleton task is for.  So only report a kind that has far more of them than it had."""
-    names = {task.name for task in found.tasks if task.last_duplicate > time.time() - LATE_S}
-    for name, tasks in grouped((task for task in found.tasks if task.name in names), attrgetter("name")).items():
-        tasks.sort(key=attrgetter("since"))
-        first, last = tasks[:-COMPARED][: max(COMPARED, len(tasks) // 4)], tasks[-COMPARED:]
-        usual, number = sum(task.duplicates for task in first) / max(1, len(first)), sum(task.duplicates for task in last)
-        if len(first) >= COMPARED and number >= max(COMPARED, MORE_DUPLICATES * usual * COMPARED):
-            task = max(last, key=attrgetter("duplicates"))
-            statement = f"Far more calls of {name} than before are dropped as duplicates, most of them for {_describe_call(task)}"
-            to_do = (
-                f"Its last {COMPARED} tasks had {number:,} duplicates, instead of about {usual * COMPARED:,.0f}. If these calls "
-                "differ, the task's `key` is too coarse. If not, its tasks wait or run longer, or it is called more often"
-            )
-            yield Problem("notice", Kind.DUPLICATES, statement, to_do, found.path, "task", task.id)
 
 
 def check_debounces(found: Namespace) -> Iterator[Problem]:

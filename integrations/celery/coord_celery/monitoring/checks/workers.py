@@ -18,8 +18,6 @@ from coord_core.text import command_line, show_duration
 
 #: A task is reported if it runs this many times longer than usual.
 SLOWER = 10
-#: A worker is reported if it keeps this many tasks of a kind for their ETA, and starts none.
-DELAYED_TASKS_MIN = 3
 #: A worker is reported if it has ended this many times within `LONG_S`.
 RESTARTS = 3
 
@@ -63,18 +61,6 @@ def _describe_waiting(found: Namespace, worker: WorkerInfo, blocking: str) -> st
         names.update(sent.name for sent in history.arrivals.unreceived.values() if sent.queue in worker.queues)
     kinds = [name + found.describe_caller(name) for name, _ in names.most_common() if name != blocking]
     return f". Behind it are calls of {first_names(kinds)}" if kinds else ""
-
-
-def check_delayed_tasks(found: Namespace) -> Iterator[Problem]:
-    delayed = (each.info.delayed for each in found.snapshot.workers if each.info is not None and each.info.delayed is not None)
-    for name, of_workers in grouped(delayed, attrgetter("name")).items():
-        number, eta = sum(each.number for each in of_workers), min(each.eta for each in of_workers)
-        since, success = min(each.since for each in of_workers), found.snapshot.runs_by_kind.get(name, Runs()).success
-        if number >= DELAYED_TASKS_MIN and (success is None or success.at < time.time() - LATE_S):
-            first = show_duration(max(0, round(eta - time.time())))
-            statement = f"At least {number:,} tasks of {name} wait in workers for their ETA, the first for {first} more"
-            to_do = f"They came in the last {ago(since)}. If that is not meant, check `countdown`, and the time zone of `eta`"
-            yield Problem("notice", Kind.DELAYED, statement, to_do, found.path, "kind", name)
 
 
 def check_held_tasks(found: Namespace, blocking: Collection[str]) -> Iterator[Problem]:
@@ -131,21 +117,6 @@ def check_restarts(found: Namespace) -> Iterator[Problem]:
             statement = f"The worker {name} restarts again and again: it has {how} {len(lives)} times in {ago(lives[-1].last)}"
             to_do = "Look at the end of its log, at its use of memory, and at the health check of whatever starts it"
             yield Problem("warning", Kind.RESTARTS, statement, to_do, found.path, "workers")
-
-
-def check_leftovers(found: Namespace) -> Iterator[Problem]:
-    """Report a worker that runs beside a later one with its name and its queues."""
-    late = time.time() - LATE_S
-    settled = (each for each in found.snapshot.workers if each.info and not each.info.is_stopping and (each.since or late) < late)
-    for (_, name, _), workers in grouped(settled, attrgetter("app", "info.name", "info.queues")).items():
-        starts = sorted((each.since or 0, each.owner.pid, each.owner.host.partition(" ")[0]) for each in workers)
-        (first, pid, host), last = starts[0], starts[-1][0]
-        if first < last - LATE_S:
-            statement = f"{len(workers)} workers have the name {name}: a deploy may have left an old one running"
-            to_do = (
-                f"Process {pid} on {host} has run for {ago(first)}, and the newest for {ago(last)}. Stop the old one, or rename it"
-            )
-            yield Problem("notice", Kind.LEFTOVER, statement, to_do, found.path, "workers")
 
 
 def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
