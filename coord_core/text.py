@@ -83,15 +83,15 @@ def parse_duration(text: str) -> float:
 
 
 def show_duration(seconds: float) -> str:
-    """Return `seconds` as text in at most two units: `0.4 s`, `12 s`, `3 m 5 s`, `2 h 10 m`."""
+    """Return `seconds` as text in at most two units: `0.4 s`, `12 s`, `1 m`, `3 m 5 s`, `2 h 10 m`."""
     if seconds < 10:
         return f"{seconds:.1f}".removesuffix(".0") + " s"
     whole = round(seconds)
     if whole < 60:
         return f"{whole} s"
     if whole < 3600:
-        return f"{whole // 60} m {whole % 60} s"
-    return f"{whole // 3600} h {whole % 3600 // 60} m"
+        return f"{whole // 60} m {whole % 60} s".removesuffix(" 0 s")
+    return f"{whole // 3600} h {whole % 3600 // 60} m".removesuffix(" 0 m")
 
 
 def user_name(user: int) -> str:

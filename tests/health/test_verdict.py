@@ -141,7 +141,7 @@ def test_leader_with_a_certificate_that_is_refused_should_be_corrected_or_stoppe
 @pytest.mark.parametrize(("ahead_ms", "count"), [(60_000, 0), (7_200_000, 1), (-7_200_000, 1)])
 def test_clocks_that_differ_widely_are_a_warning(ahead_ms: int, count: int) -> None:
     found = verdict(node_report("n1", clock_ms=10**12 + ahead_ms), node_report("n2", clock_ms=10**12), node_report("n3"))
-    assert [(each.kind, "2 h 0 m ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
+    assert [(each.kind, "2 h ahead" in each.what) for each in found.at_least(WARNING)] == [(FindingKind.CLOCKS, True)] * count
 
 
 @pytest.mark.parametrize("fault", [{"unused_files": "secret_file is invalid"}, {"access_file": "none"}, {"access_file": "b"}])

@@ -189,7 +189,7 @@ def test_beat_marks_entries_missing_from_its_schedule_as_removed(app):
 
 def test_last_failure_is_shown_without_any_event_until_the_next_success(stage, console):
     stage.outcomes("failed", name="shop.billing", ago=9 * 3_600, detail="OSError('full')")
-    assert console.worst() == ("warning", "shop.billing failed 9 h 0 m ago")
+    assert console.worst() == ("warning", "shop.billing failed 9 h ago")
     assert "OSError('full')" in console.get("/work/kind?name=shop.billing").text
     stage.outcomes("succeeded", name="shop.billing")
     assert console.worst() == FINE

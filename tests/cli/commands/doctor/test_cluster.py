@@ -95,7 +95,7 @@ async def test_clocks_that_differ_are_a_warning(nodes: Nodes, monkeypatch: pytes
     for ahead_s, said in ((3630, "ahead of"), (-3630, "behind")):
         monkeypatch.setattr(member_node, "time", SimpleNamespace(time=lambda ahead_s=ahead_s: time.time() + ahead_s))
         (found,) = findings(await examined(f"coord://{node.client_address}"), "clocks")
-        assert f"(n1) is 1 h 0 m {said} this machine's.  Locks do not depend on it" in found
+        assert f"(n1) is 1 h {said} this machine's.  Locks do not depend on it" in found
 
 
 async def test_nodes_that_are_down_count_against_the_quorum(three_nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
