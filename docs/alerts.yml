@@ -218,6 +218,7 @@ groups:
           summary: "The limit {{ $labels.limit }} in {{ $labels.project }} is paused, so its tasks do not start. The console can resume it"
 
       - alert: CoordTaskKeepsFailing
+        # Workers may store a success five minutes late, so keep the 600 s well above that.
         expr: >-
           max by (namespace, job, project, task) (increase(coord_celery_runs_total{outcome="failed"}[10m])) >= 3
           unless max by (namespace, job, project, task) (time() - coord_celery_last_success_timestamp_seconds) < 600
@@ -232,3 +233,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The workers of {{ $labels.app }} cannot reach their broker, so no task runs: check the broker"
+
+      - alert: CoordWorkProblem
+        # Lost or repeated work, a blocked worker, or any error.  Lost tasks that the broker delivers again are only a notice.
+        expr: >-
+          max by (namespace, job, kind) (
+          coord_work_problems{kind=~"lost_calls|lost_tasks|repeated|blocked_worker", level="warning"}
+          or coord_work_problems{level="error"}
+          ) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tasks are lost, run twice or cannot start ({{ $labels.kind }}). The console's first page says which, and what to do"

@@ -147,6 +147,33 @@ def test_service_monitor_gets_tls_settings_if_a_cluster_secret_is_used() -> None
     assert node_settings(objects)["COORD_TLS__HOSTS"] == "coord.locks.svc,coord.example.com"
 
 
+@pytest.mark.parametrize(
+    ("values", "authority", "name"),
+    [
+        (SECRET, "monitor", "coord-console.locks.svc"),
+        (FULL, "coord-tls", "coord.locks.svc"),
+        ({"tokenSecret": "token", "tls": {"secret": "own"}}, "own", "coord.locks.svc"),
+    ],
+)
+def test_console_is_scraped_under_a_name_that_its_certificate_has(values: dict, authority: str, name: str) -> None:
+    objects = render(**values | {"prometheus": {"enabled": True, "tokenSecret": "monitor", "labels": {"release": "mine"}}})
+    monitor = objects["ServiceMonitor/coord-console"]
+    wanted = monitor["spec"]["selector"]["matchLabels"].items()
+    [service] = [each for each in objects.values() if each["kind"] == "Service" and wanted <= each["metadata"]["labels"].items()]
+    [end] = monitor["spec"]["endpoints"]
+    assert (service["metadata"]["name"], service["spec"]["ports"][0]["name"]) == ("coord-console", end["port"])
+    assert end["tlsConfig"] == {"ca": {"secret": {"name": authority, "key": "ca.crt"}}, "serverName": name}
+    assert (end["scheme"], end["authorization"]["credentials"]) == ("https", {"name": "monitor", "key": "token"})
+    assert (end["relabelings"][0]["replacement"], monitor["metadata"]["labels"]["release"]) == ("coord-tasks-locks-coord", "mine")
+
+
+def test_console_is_scraped_only_if_it_exists_and_without_credentials_if_it_needs_none() -> None:
+    values = INSECURE | {"prometheus": {"enabled": True}}
+    [end] = render(**values)["ServiceMonitor/coord-console"]["spec"]["endpoints"]
+    assert not end.keys() & {"scheme", "tlsConfig", "authorization"}
+    assert "ServiceMonitor/coord-console" not in render(**values, console={"enabled": False})
+
+
 def test_certificate_names_all_possible_nodes() -> None:
     """With an access file, nodes accept only certificates that name them."""
     asked = render(**SECURE)["Certificate/coord"]["spec"]

@@ -92,6 +92,17 @@ tests:
       - { series: 'coord_celery_runs_total{job="coord-t", task="flaky", outcome="failed"}', values: 1+1x40 }
       - { series: 'coord_celery_last_success_timestamp_seconds{job="coord-t", task="flaky"}', values: 0+15x40 }
       - { series: 'coord_celery_runs_total{job="coord-t", task="failed long ago", outcome="failed"}', values: 9x40 }
+      - { series: 'coord_celery_runs_total{job="coord-t", task="stored late", outcome="failed"}', values: 1+1x40 }
+      - { series: 'coord_celery_last_success_timestamp_seconds{job="coord-t", task="stored late"}', values: -300+15x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="1", kind="lost_calls", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="2", kind="lost_calls", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="1", kind="lost_tasks", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="1", kind="repeated", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="1", kind="blocked_worker", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-t", instance="1", kind="no_beat", level="error"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-u", instance="1", kind="no_beat", level="notice"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-u", instance="1", kind="backlog", level="warning"}', values: 1x40 }
+      - { series: 'coord_work_problems{job="coord-u", instance="1", kind="no_worker", level="error"}', values: _x34 1x6 }
       - { series: 'up{job="coord_g", instance="1"}', values: 0x40 }
       - { series: 'up{job="coordinator-trino", instance="1"}', values: 0x40 }
     promql_expr_test:
@@ -117,6 +128,7 @@ tests:
           - { labels: '{alertname="CoordNodeDown", job="coord_g"}', value: 1 }
           - { labels: '{alertname="CoordQueueWithoutWorker", job="coord-t"}', value: 2 }
           - { labels: '{alertname="CoordTaskKeepsFailing", job="coord-t"}', value: 1 }
+          - { labels: '{alertname="CoordWorkProblem", job="coord-t"}', value: 5 }
           - { labels: '{alertname="CoordBrokerDown", job="coord-t"}', value: 1 }
           - { labels: '{alertname="CoordTaskWaitsLong", job="coord-t"}', value: 1 }
           - { labels: '{alertname="CoordPeriodicTaskMissed", job="coord-t"}', value: 1 }

@@ -81,12 +81,13 @@ console:
     requests: { cpu: 50m, memory: 128Mi }
     limits: { memory: 1Gi }
 
-# Objects for the Prometheus operator: a scrape configuration, and the alert rules of docs/alerts.yml.
+# Objects for the Prometheus operator: scrape configurations for the nodes and the console, and the alert rules of docs/alerts.yml.
 prometheus:
   enabled: false
   # Labels by which your Prometheus finds these objects.  For example: release: kube-prometheus-stack
   labels: {}
   interval: 15s
   # Name of a secret whose key `token` has one token, without a line break.  With clusterSecret, it also needs the key `ca.crt`.
+  # The token needs at least the role `read`; without a console, `monitor` is enough.
   # Default: tokenSecret.  Then Prometheus gets no metrics while you change that token, because it has several lines.
   tokenSecret: ""

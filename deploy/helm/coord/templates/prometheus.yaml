@@ -29,6 +29,38 @@ spec:
       relabelings:
         - { targetLabel: job, replacement: {{ $job }}-{{ $.Release.Namespace }}-{{ $name }} }
     {{- end }}
+{{- if .Values.console.enabled }}
+{{- $console := include "coord.consoleName" . }}
+{{- $certificate := include "coord.certificate" . }}
+---
+# The alerts about tasks need the metrics of the console.
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $console }}
+  labels: {{- include "coord.labels" . | nindent 4 }}
+    {{- with .Values.prometheus.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels: {{- include "coord.selector" . | nindent 6 }}
+      app.kubernetes.io/component: console
+  endpoints:
+    - port: console
+      path: /metrics
+      interval: {{ .Values.prometheus.interval }}
+      {{- if include "coord.tls" . }}
+      scheme: https
+      tlsConfig:
+        ca: { secret: { name: {{ $certificate | default $secret }}, key: ca.crt } }
+        {{- /* With your own authority, the console has the certificate of the nodes, which need not name it. */}}
+        serverName: {{ if $certificate }}{{ $name }}{{ else }}{{ $console }}{{ end }}.{{ .Release.Namespace }}.svc
+      {{- end }}
+      {{- if $secret }}
+      authorization: { credentials: { name: {{ $secret }}, key: token } }
+      {{- end }}
+      relabelings:
+        - { targetLabel: job, replacement: coord-tasks-{{ .Release.Namespace }}-{{ $name }} }
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
