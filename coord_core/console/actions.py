@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -25,6 +25,7 @@ from coord_core.console.audit import Recorder, topic_for
 from coord_core.console.login import form_of
 from coord_core.console.pages.sessions import find_session, number
 from coord_core.console.parked import parked_for
+from coord_core.console.receipts import set_receipt
 from coord_core.console.rendering import plural
 from coord_core.console.visit import Page, Rights, Visit, page
 from coord_core.errors import CoordError, InvalidRequest, NotFound, NotHolder, OutcomeUnknown, PermissionDenied
@@ -34,6 +35,8 @@ from coord_core.protocol.base import Owner
 from coord_core.protocol.locks import REASON_BYTES_MAX
 from coord_core.text import command_line, show_duration
 from coord_core.types import NodeId
+
+T = TypeVar("T")
 
 #: Some actions wait until programs have stopped.  After this time, the page responds and the action continues in the background.
 ACTION_TIMEOUT_S = 5.0
@@ -69,13 +72,17 @@ class Proposal:
     command: str
     #: The page to which the visitor returns.
     back: str
-    #: Runs the action with the values of the choices and the reason.
-    act: Callable[[Mapping[str, str], str], Awaitable[object]]
+    #: Runs the action with the values of the choices and the reason.  Returns what it has done, in sentences for the next page.
+    act: Callable[[Mapping[str, str], str], Awaitable[str]]
     #: For the audit record: the request's name as the nodes log it, and its target.  Paths include their namespace, as in node
     #: records.
     request: str
     about: str
     choices: Sequence[Choice] = field(default=())
+    #: What else is needed to run `command`.
+    command_note: str = ""
+    #: If set, the action is not possible at the moment, and this says why.
+    refusal: str = ""
 
 
 # --- locks, sessions and elections -----------------------------------------------------------------------------------------------
@@ -106,9 +113,12 @@ async def break_lock(visit: Visit) -> Proposal:
             "So wait for it, unless it has ended, or your databases check the fencing token."
         )
 
-    async def act(choices: Mapping[str, str], reason: str) -> None:
+    async def act(choices: Mapping[str, str], reason: str) -> str:
         lock = AsyncDistributedLock(core_of(visit.client), name, await visitor_as_owner(visit))
         await lock.break_(token, reason, wait=choices.get("when") == "wait")
+        if state.holder is None:
+            return f"The lock {name} was opened."
+        return f"The lock {name} was taken from {who}."
 
     command = f"coord locks break {shlex.quote(name)} --token {token} --reason REASON"
     button = "Break the lock" if state.holder else "Open the lock"
@@ -141,8 +151,9 @@ async def end_session(visit: Visit) -> Proposal:
     ttl = show_duration(max(row.ttl_ms, row.lease_left_ms or 0) / 1000)
     held = f"The {row.holdings} locks and other things that it holds become free." if row.holdings else "It holds nothing."
 
-    async def act(choices: Mapping[str, str], _reason: str) -> None:
+    async def act(choices: Mapping[str, str], _reason: str) -> str:
         await visit.client.end_session(wanted, force=choices["when"] == "force")
+        return f"Session {wanted} has ended."
 
     return Proposal(
         f"End session {wanted}?",
@@ -175,8 +186,9 @@ async def transfer_election(visit: Visit) -> Proposal:
     if not waiting:
         raise NotFound(f"Nobody stands by in the election {name}")
 
-    async def act(choices: Mapping[str, str], _reason: str) -> None:
+    async def act(choices: Mapping[str, str], _reason: str) -> str:
         await election.transfer(int(choices["to"]), epoch=epoch)
+        return f"The leadership of {name} was handed on."
 
     return Proposal(
         f"Hand on the leadership of {name}?",
@@ -214,9 +226,10 @@ async def seek(visit: Visit) -> Proposal:
     stuck = state.end - found.lag
     skip_one = {str(stuck + 1): f"Message {stuck + 1} (skips only message {stuck})"} if found.lag else {}
 
-    async def act(choices: Mapping[str, str], _reason: str) -> None:
+    async def act(choices: Mapping[str, str], _reason: str) -> str:
         to = choices["to"]
         await topic.seek(group, int(to) if to in skip_one else _SEEK_AGES.get(to, to))
+        return f"The position of {group} in {name} was set."
 
     return Proposal(
         f"Set the position of {group}?",
@@ -253,9 +266,10 @@ async def call_next(visit: Visit) -> Proposal:
     work = visit.plugins.work_at(key)
     lot = visit.client.parking(name)
 
-    async def act(_choices: Mapping[str, str], _reason: str) -> None:
+    async def act(_choices: Mapping[str, str], _reason: str) -> str:
         if not (await lot.call_next(key)).missing:
             raise NotFound("There is nothing to skip: no piece of this key was called and has not taken its lock")
+        return f"The called piece of {key} was skipped. The next one, if there is one, gets its turn."
 
     return Proposal(
         f"Run the next {work}?" if work else f"Run the next piece of {key}?",
@@ -278,9 +292,10 @@ async def drop_piece(visit: Visit) -> Proposal:
     work = visit.plugins.work_at(key)
     awaited = f"its turn ({work})" if work else key
 
-    async def act(_choices: Mapping[str, str], _reason: str) -> None:
+    async def act(_choices: Mapping[str, str], _reason: str) -> str:
         if not await visit.client.parking(name).unpark(key, piece):
             raise NotFound("This piece does not wait any more")
+        return f"{piece} was dropped."
 
     return Proposal(
         f"Drop {piece}?",
@@ -304,8 +319,9 @@ async def transfer_leader(visit: Visit) -> Proposal:
     if not others or leader is None or leader.engine:
         raise NotFound("No other node can take over the leadership by request")
 
-    async def act(choices: Mapping[str, str], _reason: str) -> None:
+    async def act(choices: Mapping[str, str], _reason: str) -> str:
         await visit.client.administer(TransferLeadership(NodeId(int(choices["to"]))))
+        return f"The leadership was handed on to {others[choices['to']]}."
 
     return Proposal(
         f"Let another node lead than {leader.node}?",
@@ -330,8 +346,9 @@ async def remove_node(visit: Visit) -> Proposal:
     spare = (len(left) - 1) // 2
     tolerates = f"can lose {spare} of them" if spare else "works only while a majority of them runs, and tolerates no failure"
 
-    async def act(_choices: Mapping[str, str], _reason: str) -> None:
+    async def act(_choices: Mapping[str, str], _reason: str) -> str:
         await visit.client.administer(RemoveMember(member.node_id))
+        return f"The node {name} was removed."
 
     return Proposal(
         f"Remove the node {name}?",
@@ -377,6 +394,8 @@ def _action_endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]
         facts = {"proposal": proposal, "audit_topic": topic, "trouble": "", "asks_to_skip": False, "chosen": {}, "reason": ""}
         if visit.request.method != "POST":
             return Page("action", facts, 0)
+        if proposal.refusal:
+            return Page("action", facts, refresh_s=0, status=HTTPStatus.CONFLICT)
         form = await form_of(visit.request)
         reason = form.get("reason", "").strip()
         choices = {each.name: form.get(each.name, "") for each in proposal.choices}
@@ -384,7 +403,7 @@ def _action_endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]
             _validate_form(proposal, choices, reason)
             recorder = Recorder(visit, topic, rights.name, proposal.request, _describe_target(proposal, choices))
             await _write_audit_record(recorder, reason, is_required=form.get("unrecorded") != "yes")
-            await _run_action(recorder, proposal, choices, reason)
+            receipt = await _run_action(recorder, proposal, choices, reason)
         except (CoordError, _AuditRecordError) as error:
             is_unrecorded = isinstance(error, _AuditRecordError)
             trouble = error.message if isinstance(error, CoordError) else str(error)
@@ -393,7 +412,9 @@ def _action_endpoint(role: Role, propose: Callable[[Visit], Awaitable[Proposal]]
         finally:
             visit.request.app.state.answers.expire()
             visit.request.app.state.recent.clear()
-        return RedirectResponse(proposal.back, HTTPStatus.SEE_OTHER)
+        response = RedirectResponse(proposal.back, HTTPStatus.SEE_OTHER)
+        set_receipt(visit.request, response, receipt)
+        return response
 
     return confirm_or_act
 
@@ -452,14 +473,14 @@ async def _write_audit_record(recorder: Recorder, reason: str, *, is_required: b
             ) from error
 
 
-async def _run_action(recorder: Recorder, proposal: Proposal, choices: Mapping[str, str], reason: str) -> None:
-    """Run the action.  If it takes long, it continues in the background while the visitor sees the next page."""
+async def _run_action(recorder: Recorder, proposal: Proposal, choices: Mapping[str, str], reason: str) -> str:
+    """Run the action, and return its receipt.  If it takes long, it continues while the visitor sees the next page."""
 
     failure_records = []
 
-    async def act() -> None:
+    async def act() -> str:
         try:
-            await proposal.act(choices, reason)
+            return await proposal.act(choices, reason)
         except CoordError as error:
             event = "action unconfirmed" if isinstance(error, OutcomeUnknown) else "action refused"
             failure_records.append(_start_background_task(recorder.visit, recorder.write(event, error.message)))
@@ -470,20 +491,21 @@ async def _run_action(recorder: Recorder, proposal: Proposal, choices: Mapping[s
     if failure_records:
         await asyncio.wait(failure_records, timeout=AUDIT_TIMEOUT_S)
     if acting.done():
-        acting.result()
+        return acting.result()
+    return f"“{proposal.button}” was started, and has not finished yet. If it fails, the page Events says why."
 
 
-def _start_background_task(visit: Visit, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+def _start_background_task(visit: Visit, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
     """Start an asyncio task that may outlive the request."""
     task = asyncio.create_task(work)
-    background_tasks: set[asyncio.Task[None]] = visit.request.app.state.background_tasks
+    background_tasks: set[asyncio.Task[Any]] = visit.request.app.state.background_tasks
     background_tasks.add(task)
     task.add_done_callback(background_tasks.discard)
     task.add_done_callback(_retrieve_exception)
     return task
 
 
-def _retrieve_exception(acting: "asyncio.Task[None]") -> None:
+def _retrieve_exception(acting: "asyncio.Task[Any]") -> None:
     """Retrieve the task's exception, so that asyncio does not log it as never retrieved."""
     if not acting.cancelled():
         acting.exception()

@@ -52,6 +52,8 @@ class Home:
     #: What the plugin has checked for problems, such as "2 workers and 1 queue".
     checked: str
     sections: Sequence[Section] = ()
+    #: What it cannot check, such as "periodic tasks".
+    unchecked: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +95,8 @@ class LockNotes:
     links: Mapping[str, str] = field(default_factory=dict)
     sections: Sequence[Section] = ()
     buttons: Sequence[Button] = ()
+    #: If one of the buttons takes the place of "Break this lock": what it does, such as "free the key".
+    instead_of_break: str = ""
 
 
 class Plugin:
@@ -197,4 +201,6 @@ class Plugins:
         found = await asyncio.gather(*(plugin.lock(visit, path, labels) for plugin in self.all))
         links = {label: link for notes in found for label, link in notes.links.items()}
         sections = [each for notes in found for each in notes.sections]
-        return LockNotes(links, sections, [each for notes in found for each in notes.buttons])
+        buttons = [each for notes in found for each in notes.buttons]
+        instead_of_break = next(filter(None, (notes.instead_of_break for notes in found)), "")
+        return LockNotes(links, sections, buttons, instead_of_break=instead_of_break)

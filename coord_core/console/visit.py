@@ -26,6 +26,7 @@ from coord_core.console.login import CookieCipher, token_of
 from coord_core.console.masking import Mask
 from coord_core.console.menu import Menu, find_unused, menu_of
 from coord_core.console.plugins import Plugins
+from coord_core.console.receipts import clear_receipt, receipt_in
 from coord_core.console.rendering import link, render
 from coord_core.errors import (
     AuthenticationFailed,
@@ -254,7 +255,7 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
         except Busy as error:
             return PlainTextResponse(f"{error}\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
-        async def answer() -> Response:
+        async def answer(receipt: str = "") -> Response:
             try:
                 await visit.read_frame()
                 found = await describe(visit)
@@ -262,12 +263,15 @@ def page(describe: Callable[[Visit], Awaitable[Page | Response]]) -> Endpoint:
                 return _redirect_to_login(request, error, had_token=bool(token))
             except CoordError as error:
                 found = _error_page(error)
-            return found if isinstance(found, Response) else await _render_response(visit, found)
+            return found if isinstance(found, Response) else await _render_response(visit, found, receipt)
 
         if request.method != "GET":
             return await answer()
+        is_refresh = _REFRESH_HEADER in request.headers
+        if not is_refresh and (receipt := receipt_in(request)):
+            return await answer(receipt)
         recent: RecentPages = request.app.state.recent
-        return await recent.get((token, str(request.url), _REFRESH_HEADER in request.headers), answer)
+        return await recent.get((token, str(request.url), is_refresh), answer)
 
     return endpoint
 
@@ -294,7 +298,7 @@ class RecentPages:
         self._pages.clear()
 
 
-async def _render_response(visit: Visit, found: Page) -> Response:
+async def _render_response(visit: Visit, found: Page, receipt: str) -> Response:
     health, silence = None, ""
     try:
         health = await visit.health()
@@ -312,10 +316,14 @@ async def _render_response(visit: Visit, found: Page) -> Response:
         "logged_in": visit.is_logged_in,
         "menu": visit.menu,
         "field": visit.field,
+        "receipt": receipt,
     }
-    return HTMLResponse(
+    response = HTMLResponse(
         render(found.template, facts, visit.request.scope.get("root_path", ""), visit.link, visit.mask), found.status
     )
+    if receipt:
+        clear_receipt(visit.request, response)
+    return response
 
 
 def _error_page(error: CoordError) -> Page:

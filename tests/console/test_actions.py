@@ -156,3 +156,23 @@ async def test_operator_can_remove_a_node(nodes: Nodes, open_console):
             assert "no working majority" in answer.text
         while "The cluster has no member n3" not in (await open_console().get(url)).text:  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.05)
+
+
+async def test_next_page_says_once_what_was_done_and_only_to_that_visitor(browser: Browser, nodes: Nodes):
+    async with coord_core.connect_async(nodes.url()) as client:
+        grant = await client.lock("/<b>").acquire()
+        following = (await browser.post(f"/locks/break?name=/<b>&token={grant.token}", {"reason": "test"})).headers["location"]
+        done = "The lock /<b> was taken from"
+        assert done not in (await Browser(browser.app).get(following)).text
+        assert done not in (await browser.get(following, x_refresh="1")).text, "another tab"
+        assert done in (await browser.get(following)).text
+        assert done not in (await browser.get(following)).text
+
+
+async def test_action_that_goes_on_is_not_reported_as_done(browser: Browser, nodes: Nodes, monkeypatch):
+    may_end = asyncio.Event()
+    monkeypatch.setattr(actions, "ACTION_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(coord_core.AsyncParkingLot, "unpark", lambda *_: may_end.wait())
+    await browser.post("/work/drop?name=/lot&key=alice&id=one", {"reason": "test"})
+    assert "has not finished yet" in (await browser.get("/")).text
+    may_end.set()

@@ -139,6 +139,8 @@ async function refresh() {
     if (!answer.headers.get("content-type")?.startsWith("text/html")) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     decorate(page);
+    const receipt = document.getElementById("receipt"); // the server sends it only once
+    if (receipt) page.getElementById("offline").before(receipt.cloneNode(true), "\n");
     updateChildren(main, page.getElementById("main"));
     updateChildren(document.querySelector("footer p"), page.querySelector("footer p"));
     document.title = page.title;
@@ -159,7 +161,7 @@ function decorate(root) {
   localize(root);
   makeSortable(root);
   if (!navigator.clipboard) return; // only with HTTPS, or on this machine
-  for (const command of root.querySelectorAll(".command")) {
+  for (const command of root.querySelectorAll(".command:not(.incomplete)")) {
     const button = root.createElement("button");
     button.type = "button";
     button.className = "quiet copy";

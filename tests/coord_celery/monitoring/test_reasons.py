@@ -140,7 +140,8 @@ def test_why_reads_what_publishers_have_recorded(app, stage):
 def test_why_prints_json_and_fails_on_request(app, stage):
     assert invoke(app, "why", "--fail-on", "notice") == (
         0,
-        "no problem found in 1 worker, 1 queue, 0 kinds of tasks and 0 periodic tasks\n",
+        "no problem found in 1 worker, 1 queue and 0 kinds of tasks; "
+        "not checked: periodic tasks that coord's beat does not publish\n",
     )
     assert invoke(app, "why", "--json") == (0, "")
     stage.outcomes("failed", detail="OSError()")

@@ -8,6 +8,7 @@ Threads make the calls that may block.  The scheduler only reads local state, wh
     coord-beat-publishing lets another beat lead if a publish hangs
 """
 
+import asyncio
 import contextlib
 import logging
 import threading
@@ -16,7 +17,8 @@ from collections.abc import Callable, Iterator
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.project import Project
 from coord_celery.setting_names import with_real_names
-from coord_core import Candidacy, Client, errors
+from coord_core import AsyncClient, Candidacy, Client, errors
+from coord_core.client.for_plugins import gather
 from coord_core.protocol.base import Owner
 from coord_core.protocol.elections import Candidate
 from coord_core.system.clocks import clock
@@ -27,6 +29,10 @@ logger = logging.getLogger("coord.celery")
 _LABEL = "celery beat"
 #: Pause after a lost session or a failed call.
 _RETRY_S = 1.0
+#: For this many seconds after the leader has shut down, operators are told that it may be restarting.
+RESTART_S = 60.0
+#: How long a beat that shuts down tries to record that.
+_RECORD_TIMEOUT_S = 1.0
 
 
 class BeatElection:
@@ -91,10 +97,22 @@ class BeatElection:
     def close(self) -> None:
         """Resign: the next candidate leads at once."""
         self._closing.set()
+        with contextlib.suppress(errors.CoordError):
+            self._record_stop()
         try:
             self.client.close()
         except errors.CoordError as error:
             logger.warning("beat: could not resign; another beat takes over when this session has expired: %s", error)
+
+    def _record_stop(self) -> None:
+        """A beat that is killed needs no record: it counts as the leader until its session expires."""
+
+        async def record(client: AsyncClient) -> None:
+            async with asyncio.timeout(_RECORD_TIMEOUT_S):
+                await client.value(stopped_path(self._path)).set(b"", ttl=RESTART_S)
+
+        if self.lease_left_ms():
+            gather(self.client, lambda client: [record(client)])
 
     def _repeat_until_closed(self, act: Callable[[], None]) -> None:
         while not self._closing.is_set():
@@ -172,3 +190,8 @@ def _is_first_release(owner: Owner) -> bool:
 def changes_path(path: str) -> str:
     """Return the path of the value that is written after each change of the entries."""
     return f"{path}/news"
+
+
+def stopped_path(path: str) -> str:
+    """Return the path of the value that exists for `RESTART_S` after a leader has shut down."""
+    return f"{path}/stopped"

@@ -11,7 +11,7 @@ import time
 import msgspec
 
 from coord_celery.beat.election import changes_path
-from coord_core import AsyncClient, Versioned
+from coord_core import AsyncClient, Versioned, errors
 
 REQUEST_TTL_S = 60.0
 _REQUESTS_MAX = 100
@@ -28,11 +28,17 @@ def requests_in(value: Versioned | None) -> dict[str, int]:
         return {}
 
 
-async def request_run(client: AsyncClient, schedule: str, entry: str) -> int:
-    """Ask the leading beat to publish an entry, and return the number of the request.  Raises the errors of the client."""
+async def request_run(client: AsyncClient, schedule: str, entry: str, *, known_request: int | None = None) -> int:
+    """Ask the leading beat to publish an entry, and return the number of the request.  Raises the errors of the client.
+
+    `known_request`: the last request for the entry that the caller knows.  If there is another one, this raises `Busy`.
+    """
     value, number = client.value(requests_path(schedule)), time.time_ns() // 1_000_000
     while True:
         stored = await value.get()
+        last_request = requests_in(stored).get(entry, known_request)
+        if known_request is not None and last_request != known_request:
+            raise errors.Busy(f"A run of {entry} has just been requested, so no other one was started")
         others = list(requests_in(stored).items())[1 - _REQUESTS_MAX :]
         requests = {name: each for name, each in others if each > number - REQUEST_TTL_S * 1000} | {entry: number}
         if await value.compare_and_set(stored.version if stored else 0, msgspec.json.encode(requests), REQUEST_TTL_S):

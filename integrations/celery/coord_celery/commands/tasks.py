@@ -77,7 +77,7 @@ def workers(ctx: click.Context, as_json: bool) -> None:
     """List the workers whose session with the cluster lives."""
     rows = list[dict[str, object]]()
     for worker in (worker for each in _read_overview(ctx.obj.app).namespaces for worker in each.snapshot.workers):
-        info = {} if worker.info is None else msgspec.structs.asdict(worker.info) | {"long_task": _as_dict(worker.info.long_task)}
+        info = {} if worker.info is None else _as_dict(worker.info)
         rows.append({"app": worker.app, "host": worker.owner.host.partition(" ")[0], "pid": worker.owner.pid, **info})
     columns = ("name", "app", "host", "pid", "pool", "concurrency", "queues", "activity")
     cells = ([_cell(row.get(column)) for column in columns] for row in rows)
@@ -115,12 +115,18 @@ def why(ctx: click.Context, as_json: bool, fail_on: str) -> None:
         text = ". ".join([problem.statement, to_do, *problem.changes])
         click.echo(json.dumps(fields) if as_json else escaped(f"{problem.level}: {text}."))
     if not (overview.problems or as_json):
-        click.echo(f"no problem found in {overview.checked}")
+        unchecked = f"; not checked: {overview.unchecked}" if overview.unchecked else ""
+        click.echo(f"no problem found in {overview.checked}{unchecked}")
     ctx.exit(1 if any(LEVELS.index(problem.level) <= LEVELS.index(fail_on) for problem in overview.problems) else 0)
 
 
-def _as_dict(record: msgspec.Struct | None) -> dict[str, object] | None:
-    return None if record is None else msgspec.structs.asdict(record)
+def _as_dict(record: msgspec.Struct) -> dict[str, object]:
+    """Unlike `msgspec.to_builtins`, this keeps fields that have their default, and the field names of nested records."""
+    fields = msgspec.structs.asdict(record)
+    for name, value in fields.items():
+        if isinstance(value, msgspec.Struct):
+            fields[name] = _as_dict(value)
+    return fields
 
 
 def _format_row(task: TaskInfo) -> list[str]:

@@ -19,11 +19,11 @@ from coord_celery import paths
 from coord_celery.monitoring.history import TIMELINE_MAX, FullEvent, TaskRecord
 from coord_celery.monitoring.monitor import Monitor, Overview, matching
 from coord_celery.monitoring.namespace import Namespace
-from coord_celery.monitoring.problem import Problem
+from coord_celery.monitoring.problem import Kind, Problem
 from coord_celery.monitoring.projects import find_projects
 from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import Spread, Summary, grouped, over_time
-from coord_celery.monitoring.task_info import State, TaskInfo
+from coord_celery.monitoring.task_info import SCHEDULED, State, TaskInfo
 from coord_celery.monitoring.timeline import timeline_of
 from coord_core.console.answers import FIRST_FETCH_TIMEOUT_S
 from coord_core.console.curves import Curve, curve_of
@@ -40,9 +40,15 @@ PROJECTS = "celery projects"
 _CHART_POINTS = 48
 #: How long a page waits for the history while the console reads many events, in seconds.
 _HISTORY_TIMEOUT_S = 0.5
+#: The console does not know the module of an app, so the commands that it offers for copying have no `-A`.
+APP_NOTE = "Set `CELERY_APP` to the module of your app, or add your usual `-A` after `celery`."
+
+#: The values of `TaskInfo.shown_state`, in the order in which pages list them.
+_STATES = tuple(dict.fromkeys(map(str, (State.RUNNING, State.WAITING, State.QUEUED, SCHEDULED, *State))))
 
 _ORDERS: Mapping[str, Callable[[TaskInfo], Any]] = {
-    **{name: attrgetter(name) for name in ("name", "state", "worker", "waited", "runtime")},
+    **{name: attrgetter(name) for name in ("name", "worker", "waited", "runtime")},
+    "state": attrgetter("shown_state"),
     "age": lambda task: -task.since,
 }
 
@@ -59,7 +65,7 @@ def link_to(visit: Visit, problem: Problem) -> str:
 
 def shared_context(overview: Overview) -> dict[str, Any]:
     """Return the variables that all templates get."""
-    return {"overview": overview, "states": tuple(State), "now": time.time()}
+    return {"overview": overview, "states": _STATES, "now": time.time(), "app_note": APP_NOTE}
 
 
 class TaskPages:
@@ -90,8 +96,8 @@ class TaskPages:
             if wanted:
                 found = [task for task in found if getattr(task, field) == wanted]
         found = _in_period(matching(found, given["find"], visit.mask), given)
-        counts = Counter(task.state for task in found)
-        rows = _sorted([task for task in found if task.state == state] if state else found, given["sort"])
+        counts = Counter(task.shown_state for task in found)
+        rows = _sorted([task for task in found if task.shown_state == state] if state else found, given["sort"])
         start = int(skipped) if (skipped := visit.given("skip")).isdecimal() and len(skipped) < 10 else 0
         facts = {
             "given": given,
@@ -144,9 +150,12 @@ class TaskPages:
         """Show all tasks of one name."""
         overview, name, project = await self.overview(visit), visit.given("name"), visit.given("project")
         tasks = overview.by_name.get((project, name), ())
-        if (project, name) not in overview.summaries:
+        changes = [each for each in overview.changes if (each.namespace, each.task) == (project, name)]
+        problems = [each for each in overview.problems if (each.namespace, each.about, each.subject) == (project, "kind", name)]
+        is_known = (project, name) in overview.summaries
+        if not (is_known or changes or problems):
             return Page("celery/no_task", {"it": shared_context(overview) | {"id": name}}, status=HTTPStatus.NOT_FOUND)
-        found, summary = _find_namespace(overview, project), overview.summaries[project, name]
+        found, summary = _find_namespace(overview, project), overview.summaries.get((project, name), Summary.of(()))
         keys = {key: Summary.of(own) for key, own in grouped(tasks, attrgetter("key")).items() if key}
         failed = [task for task in tasks if task.state is State.FAILED]
         awaited = {task.path for task in tasks if task.state is State.WAITING}
@@ -154,6 +163,8 @@ class TaskPages:
             "project": project,
             "name": name,
             "summary": summary,
+            "changes": changes,
+            "problems": [each for each in problems if each.kind is not Kind.LOGGED],  # the changes have these
             "curves": _chart_curves(tasks, summary),
             "runs": overview.runs.get((project, name)),
             "limits": [

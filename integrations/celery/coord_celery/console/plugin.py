@@ -70,7 +70,7 @@ class CeleryPlugin(Plugin):
     async def home(self, visit: Visit) -> Home | None:
         overview = await self._pages.overview(visit)
         section = Section("celery/home", shared_context(overview) | {"rows": _HOME_ROWS})
-        return Home(overview.checked, [section]) if overview.namespaces else None
+        return Home(overview.checked, [section], unchecked=overview.unchecked) if overview.namespaces else None
 
     async def problems(self, visit: Visit) -> Sequence[WorkProblem]:
         overview, found = await self._pages.overview(visit), list[WorkProblem]()
@@ -124,12 +124,15 @@ class CeleryPlugin(Plugin):
             label: visit.link("/work/task", project=resource.namespace, id=label) for label in labels if label and " " not in label
         }
         repairs = [Repair("free", path, each.queued.task_id) for each in queued if each.resource.part == "queued"][:1]
+        instead_of_break = ""
         if resource.part == "lock" and (holder := await visit.ask(("holder", path), lambda client: client.lock(path).holder())):
             repairs = [Repair("free", path, holder.owner.label)]
+            instead_of_break = "free the key"
         buttons = list(filter(None, (button_for(visit, each) for each in repairs if resource.part == "lock")))
         if resource.part == "permits":
             buttons += (await self._notes_on_shared_limit(visit, path, ())).buttons
-        return LockNotes(links, [Section("celery/queued", {"keys": queued})] if queued else [], buttons)
+        sections = [Section("celery/queued", {"keys": queued})] if queued else []
+        return LockNotes(links, sections, buttons, instead_of_break=instead_of_break)
 
     async def _notes_on_shared_limit(self, visit: Visit, path: str, labels: Sequence[str]) -> LockNotes:
         """Any lock can be a `Limit`, which other programs take, too."""

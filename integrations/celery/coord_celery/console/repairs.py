@@ -10,9 +10,11 @@ from contextlib import suppress
 from starlette.routing import Route
 
 from coord_celery import paths
-from coord_celery.console.pages import TaskPages
+from coord_celery.beat.due_times import DUPLICATE
+from coord_celery.console.pages import APP_NOTE, TaskPages
 from coord_celery.monitoring.checks.waits import gate_text, resume_command
 from coord_celery.monitoring.limits import LimitState
+from coord_celery.monitoring.periodic import EntryState
 from coord_celery.monitoring.problem import Repair
 from coord_celery.monitoring.schedules import find_entry, run_now
 from coord_celery.monitoring.snapshot import Gate, clear_reservation, reserved_keys
@@ -20,7 +22,7 @@ from coord_core import errors
 from coord_core.client.for_plugins import AsyncDistributedLock, core_of, set_pause
 from coord_core.console.actions import Choice, Proposal, operator_route, visitor_as_owner
 from coord_core.console.plugins import Button
-from coord_core.console.rendering import plural
+from coord_core.console.rendering import duration, plural
 from coord_core.console.visit import Visit
 from coord_core.text import command_line, parse_duration
 
@@ -40,7 +42,7 @@ def button_for(visit: Visit, repair: Repair | None) -> Button | None:
 class Repairs:
     def __init__(self, pages: TaskPages) -> None:
         self._pages = pages
-        proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": _run_now}
+        proposals = {"pause": self._pause, "resume": self._resume, "free": _free_key, "run": self._run_now}
         self.routes: list[Route] = [operator_route(f"/work/{name}", propose) for name, propose in proposals.items()]
 
     async def _pause(self, visit: Visit) -> Proposal:
@@ -49,8 +51,10 @@ class Repairs:
         if (limit := next((limit for limit in limits if limit.info.is_shared), None)) is None:
             raise errors.NotFound(f"No worker has reported a `Limit` at {path}")
 
-        async def act(choices: Mapping[str, str], _reason: str) -> None:
-            await set_pause(visit.client, path, parse_duration(choices["duration"]), limit.info.fill_s)
+        async def act(choices: Mapping[str, str], _reason: str) -> str:
+            seconds = parse_duration(choices["duration"])
+            await set_pause(visit.client, path, seconds, limit.info.fill_s)
+            return f"The limit {limit.info.name} was paused for {duration(seconds)}."
 
         return Proposal(
             f"Pause the limit {limit.info.name}?",
@@ -59,23 +63,25 @@ class Repairs:
                 "New calls wait in the cluster, unless their options say otherwise. They start when the pause ends, or you resume.",
             ),
             "Pause the limit",
-            command_line("celery -A APP coord pause", limit.info.name, next(iter(_DURATIONS))),
+            command_line("celery coord pause", limit.info.name, next(iter(_DURATIONS))),
             visit.link("/"),
             act,
             "Pause",
             visit.client.namespace + path,
             (Choice("duration", "For", _DURATIONS),),
+            command_note=APP_NOTE,
         )
 
     async def _resume(self, visit: Visit) -> Proposal:
         path = visit.given("name")
         namespace, limit, gate, key, waiting = await self._find_paused(visit, path)
 
-        async def act(_choices: Mapping[str, str], _reason: str) -> None:
+        async def act(_choices: Mapping[str, str], _reason: str) -> str:
             if gate.paused_until is not None:
                 await set_pause(visit.client, path, None)
             if gate.is_stopped:
                 await visit.client.semaphore(path, 1).set_limit(None)
+            return f"The limit {gate_text(path, namespace)} was resumed."
 
         return Proposal(
             f"Resume {gate_text(path, namespace)}?",
@@ -86,11 +92,12 @@ class Repairs:
                 f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
             ),
             "Resume",
-            resume_command(limit, gate, key),
+            resume_command(limit, gate, key).replace("celery -A APP", "celery", 1),
             visit.link("/"),
             act,
             "SemaphoreSetLimit" if gate.is_stopped else "Pause",
             f"{visit.client.namespace}{path}, resumed",
+            command_note=APP_NOTE if limit.info.is_shared else "This is a line of Python.",
         )
 
     async def _find_paused(self, visit: Visit, path: str) -> tuple[str, LimitState, Gate, str, int]:
@@ -100,6 +107,45 @@ class Repairs:
                     if gate.path == path and gate in limit.paused:
                         return each.path, limit, gate, key, waiting
         raise errors.NotFound(f"{path} is not paused")
+
+    async def _run_now(self, visit: Visit) -> Proposal:
+        path, name = visit.given("name"), visit.given("entry")
+        await find_entry(visit.client, path, name)
+        state = await self._find_state(visit, path, name)
+        refusal = ""
+        if state.is_under_way:
+            refusal = f"A run of {name} is under way, so the console starts no other one. The command below does so anyway."
+
+        async def act(_choices: Mapping[str, str], _reason: str) -> str:
+            entry = await run_now(visit.client, path, name, known_request=state.entry.request)
+            if entry.unsent == DUPLICATE:
+                return f"Nothing was sent for {name}: a task with its key is queued or running already."
+            if entry.unsent:
+                raise errors.Unavailable(f"The beat could not send the task ({entry.unsent}): see its log")
+            return f"The beat has published {name}."
+
+        return Proposal(
+            question=f"Run {name} now?",
+            consequences=(
+                "The leading beat publishes its task once more. Its next due time stays the same.",
+                "If a singleton task with the same key is queued or running, nothing is sent.",
+            ),
+            button="Run it now",
+            command=command_line("celery coord beat run", name),
+            back=visit.link("/work/beat", name=path),
+            act=act,
+            request="RunNow",
+            about=f"{visit.client.namespace}{path}, entry {name}",
+            command_note=APP_NOTE,
+            refusal=refusal,
+        )
+
+    async def _find_state(self, visit: Visit, path: str, name: str) -> EntryState:
+        for each in (await self._pages.overview(visit)).namespaces:
+            for state in each.entries.get(path, ()):
+                if state.entry.name == name:
+                    return state
+        raise errors.NotFound(f"The console has not read the entry {name} yet")
 
 
 async def _free_key(visit: Visit) -> Proposal:
@@ -115,7 +161,7 @@ async def _free_key(visit: Visit) -> Proposal:
     if holder is None and not reserved:
         raise errors.NotFound(f"The task {task_id} does not have this key any more")
 
-    async def act(_choices: Mapping[str, str], reason: str) -> None:
+    async def act(_choices: Mapping[str, str], reason: str) -> str:
         if holder is not None:
             with suppress(errors.NotHolder):  # it has just ended
                 await AsyncDistributedLock(core_of(client), path, await visitor_as_owner(visit)).break_(
@@ -124,13 +170,14 @@ async def _free_key(visit: Visit) -> Proposal:
         for each in reserved:
             if not await clear_reservation(client, each) and holder is None:
                 raise errors.NotFound(f"The task {task_id} does not have this key any more")
+        return f"The task {task_id} no longer has the key of {gate_text(path, resource.namespace)}."
 
     if holder is None:
         consequences = (
             f"The task {task_id} is queued, so further calls with its key are not sent. Afterwards they are.",
             "Do this if its message is lost. If it is not, the task still runs, but never beside another one with its key.",
         )
-        command = command_line("celery -A APP coord queue clear", resource.task, resource.key or "*")
+        command = command_line("celery coord queue clear", resource.task, resource.key or "*")
     else:
         consequences = (
             f"The task {task_id} is stopped, as its option on_lost says, and fails. The next task with this key starts when it has "
@@ -148,27 +195,5 @@ async def _free_key(visit: Visit) -> Proposal:
         act,
         "ValueSet" if holder is None else "LockBreak",
         f"{client.namespace}{path}, task {task_id}",
-    )
-
-
-async def _run_now(visit: Visit) -> Proposal:
-    path, name = visit.given("name"), visit.given("entry")
-    await find_entry(visit.client, path, name)
-
-    async def act(_choices: Mapping[str, str], _reason: str) -> None:
-        await run_now(visit.client, path, name)
-
-    return Proposal(
-        f"Run {name} now?",
-        (
-            "The leading beat publishes its task once more. Its next due time stays the same.",
-            "If a singleton task with the same key is queued or running, nothing is sent. Any other task may run beside an earlier "
-            "run that has not ended.",
-        ),
-        "Run it now",
-        command_line("celery -A APP coord beat run", name),
-        visit.link("/work/beat", name=path),
-        act,
-        "RunNow",
-        f"{visit.client.namespace}{path}, entry {name}",
+        command_note=APP_NOTE if holder is None else "",
     )

@@ -2,9 +2,10 @@
 
 import asyncio
 import contextlib
-from collections import OrderedDict
+import time
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from operator import attrgetter
 
@@ -14,11 +15,13 @@ from coord_celery.monitoring.changes import Change, changes_of
 from coord_celery.monitoring.history import History
 from coord_celery.monitoring.limits import LimitState, read_limits
 from coord_celery.monitoring.namespace import Handlers, Namespace
+from coord_celery.monitoring.periodic import has_open_workflow
 from coord_celery.monitoring.problem import Problem, plural
 from coord_celery.monitoring.problems import problems_of
 from coord_celery.monitoring.projects import Projects
 from coord_celery.monitoring.schedules import read_schedules
-from coord_celery.monitoring.snapshot import take_snapshot
+from coord_celery.monitoring.snapshot import READ_MAX, take_snapshot
+from coord_celery.monitoring.states import RECENT_S
 from coord_celery.monitoring.statistics import Summary, grouped
 from coord_celery.monitoring.task_info import State, TaskInfo
 from coord_celery.monitoring.workflows import read_holders
@@ -53,9 +56,23 @@ class Overview:
     def by_state(self) -> Mapping[State, Sequence[TaskInfo]]:
         return grouped(self.tasks, attrgetter("state"))
 
-    @property
-    def counts(self) -> Mapping[State, int]:
-        return {state: len(tasks) for state, tasks in self.by_state.items()}
+    @cached_property
+    def counts(self) -> Mapping[str, int]:
+        """The numbers of tasks by `TaskInfo.shown_state`, with `reported_ends`."""
+        counts = Counter(task.shown_state for task in self.tasks)
+        for ends in self.reported_ends.values():
+            counts.update(ends)
+        return counts
+
+    @cached_property
+    def reported_ends(self) -> Mapping[tuple[str, str], Mapping[str, int]]:
+        """For each kind in a namespace without events: how many successes and failures workers have reported in all."""
+        with_events = {each.path for each in self.namespaces if each.histories or each.loading}
+        return {
+            (namespace, name): {state: runs.counts.get(state, 0) for state in (State.SUCCEEDED, State.FAILED)}
+            for (namespace, name), runs in self.runs.items()
+            if namespace not in with_events
+        }
 
     @cached_property
     def by_id(self) -> Mapping[tuple[str, str], TaskInfo]:
@@ -110,9 +127,19 @@ class Overview:
             plural(sum(len(app.workers) for app in apps), "worker", "workers"),
             plural(sum(queue.report is not None for app in apps for queue in app.queues), "queue", "queues"),
             plural(len(self.by_name.keys() | self.runs.keys()), "kind of task", "kinds of tasks"),
-            plural(sum(not state.entry.inactive for state in entries), "periodic task", "periodic tasks"),
         ]
+        if active := sum(not state.entry.inactive for state in entries):
+            parts.append(plural(active, "periodic task", "periodic tasks"))
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
+
+    @property
+    def unchecked(self) -> str:
+        """What could not be checked, although the apps may have it."""
+        has_other_beat = any(runs.other_beat > time.time() - RECENT_S for runs in self.runs.values())
+        all_have_a_beat = all(any(schedule.leader for schedule in each.schedules) for each in self.namespaces)
+        if all_have_a_beat and not has_other_beat:
+            return ""
+        return "periodic tasks that coord's beat does not publish"
 
     @cached_property
     def changes(self) -> Sequence[Change]:
@@ -137,6 +164,8 @@ def matching(tasks: Sequence[TaskInfo], text: str, mask: Callable[[str], str] = 
 
 def _text_of(task: TaskInfo, key: str) -> str:
     state = _STATE_SEARCH_TERMS.get(task.state, task.state)
+    if task.shown_state != task.state:
+        state += f" {task.shown_state}"
     return " ".join((task.id, task.name, key, task.arguments, task.worker, task.exception, task.entry, state)).casefold()
 
 
@@ -176,6 +205,9 @@ class Monitor:
         found.add_tasks()
         found.add_workflows(await read_holders(client, path, found.locks_of_workflows))
         found.limits = await read_limits(client, snapshot, [(gate, number) for gate, number, _ in found.waiting_by_gate()])
+        if has_open_workflow(snapshot):
+            holders = await _read_all_holders(client, path)
+            found.schedules = [replace(each, lock_holders=holders) for each in schedules]
         if schedules:
             await asyncio.to_thread(found.add_entries)  # as in `read_schedules`
         return found
@@ -201,6 +233,14 @@ class Monitor:
             found.loading[path] = part
         else:
             found.histories[path] = history
+
+
+async def _read_all_holders(client: AsyncClient, namespace: str) -> set[str] | None:
+    """Return the labels of all holders of locks; None if there are too many.  Only events have the path of a workflow's lock."""
+    listing = await client.list_locks(f"{namespace}/", limit=READ_MAX, kinds=("lock",))
+    if listing.next is not None:
+        return None
+    return {row.holder.owner.label for row in listing.rows if row.holder is not None}
 
 
 def _namespace_of(path: str, projects: Projects) -> str:

@@ -1,25 +1,34 @@
 """The one rule for periodic tasks: an entry is *missed* if it has had no success since it was due, for whatever reason.
 
-A failure counts at once.  Otherwise the task gets `LATE_S` to start, and twice its usual time to end.
+A failure counts at once.  Otherwise the task gets `LATE_S` to start, and twice its usual time to end.  A new run does not
+end a miss until it succeeds: it only changes the cause.  So the alert for an entry that fails each time keeps firing.
 """
 
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coord_celery.beat.due_times import DUPLICATE
+from coord_celery.beat.election import RESTART_S
 from coord_celery.monitoring.problem import LATE_S, Kind, Problem, Repair, ago, explain_error, first_names, plural, quoted
 from coord_celery.monitoring.schedules import Entry, Schedule
 from coord_celery.monitoring.snapshot import Snapshot
+from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.project import Project
 from coord_celery.reports.outcomes import Outcome, Run, Runs, entry_key, kind_key, shard_path
+from coord_celery.worker.membership import BUSY
 from coord_core.text import show_duration
 
 #: An entry that has never succeeded may take this many seconds, unless it is due again earlier.
 FIRST_RUN_S = 3600.0
 #: An entry that has left the schedule is reported until this many seconds after the first due time that it misses.
 REMOVAL_REPORTED_S = 86_400.0
+#: Due times that differ by less than this many seconds are the same.
+_SAME_DUE_S = 0.01
+
+#: The outcomes of a run that has not ended.
+_OPEN = (Outcome.STARTED, Outcome.WAITING, Outcome.DELAYED, Outcome.RETRIED)
 
 _FAILED = "it has failed"
 _OUTCOME_TEXTS: Mapping[str, str] = {
@@ -35,6 +44,8 @@ _OUTCOME_TEXTS: Mapping[str, str] = {
 _LOST, _NOT_PUBLISHED, _NOT_STARTED = "its worker is gone", "the beat has not published it", "no worker has started it"
 _UNSENDABLE, _DUPLICATE = "the beat could not send it", "an earlier task still has its key"
 _SKIPPED, _INTERNAL = "the beat has skipped it", "Celery could not store or pass on its result"
+_RUNS_AGAIN, _QUEUED_AGAIN = "it runs again", "it is queued again"
+_NO_RESULT = "it has ended, and its result is not known"
 
 _INACTIVE = {
     "removed": (
@@ -49,6 +60,7 @@ _ADVICE = {
     _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
     _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
     _LOST: "Check what it has done before you run it again",
+    _NO_RESULT: "The workflow's lock is gone, as after the loss of a worker. Check what it has done before you run it again",
     _NOT_PUBLISHED: "Check that the beat can reach the broker; its log says why it cannot publish",
     _NOT_STARTED: "Its queue has a backlog or no worker, a `rate_limit` holds it back, the beat uses another broker, or it is lost",
     _INTERNAL: "It may have done its work",
@@ -68,6 +80,11 @@ class EntryState:
     cause: str = ""
     run: Run | None = None
     is_missed: bool = False
+    #: Whether a run is requested, queued, waiting or running, so that another one would double it.
+    is_under_way: bool = False
+    #: Whether that run is within its usual time, and the failure that it follows.
+    is_in_time: bool = False
+    earlier_failure: Run | None = None
 
     @property
     def is_starving(self) -> bool:
@@ -80,33 +97,64 @@ class EntryState:
         return "it is about to start" if self.cause == _NOT_STARTED and not self.is_missed else self.cause
 
 
+def has_open_workflow(snapshot: Snapshot) -> bool:
+    """Return whether a periodic workflow has a run whose end is not reported."""
+    return any(runs.task == WORKFLOW_TASK and _open_run(runs) for runs in snapshot.outcomes.values())
+
+
 def entry_states(schedule: Schedule, snapshot: Snapshot) -> list[EntryState]:
     path, workers = schedule.path.removeprefix(snapshot.namespace), {each.info.id for each in snapshot.workers if each.info}
-    found, recorded_since = [], snapshot.recorded_since
+    found, recorded_since, backlog_since = [], snapshot.recorded_since, _backlog_since(snapshot)
+
+    def is_gone(runs: Runs) -> bool:
+        run = runs.other
+        if run is None or run.outcome != Outcome.STARTED:
+            return False
+        if run.worker:
+            return run.worker not in workers and not snapshot.has_more_workers
+        return schedule.lock_holders is not None and run.task_id not in schedule.lock_holders
+
     for entry in schedule.entries:
         key = entry_key(path, entry.name)
         runs = snapshot.outcomes.get(entry_key("", entry.name), Runs()).merged(snapshot.outcomes.get(key, Runs()))
         since = max(recorded_since, snapshot.outcomes_since.get(shard_path(key), 0))
-        is_gone = runs.other is not None and runs.other.worker not in ("", *workers) and not snapshot.has_more_workers
-        found.append(judge(entry, runs, since, is_worker_gone=is_gone))
+        found.append(judge(entry, runs, since, is_worker_gone=is_gone(runs), backlog_since=backlog_since))
     return found
 
 
-def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bool = False) -> EntryState:
-    """`recorded_since`: from when on a success would be known."""
-    due = None if entry.inactive else _first_open_due_time(entry, runs, recorded_since)
-    if due is None:
+def _backlog_since(snapshot: Snapshot) -> float:
+    """Return from when on a message may still wait for a worker.  Any queue counts, because that of an entry is not known."""
+    if not snapshot.workers:
+        return 0.0
+    times = [queue.filled_at for report in snapshot.reports.values() for queue in report.queues if queue.messages]
+    times += [each.info.activity_since for each in snapshot.workers if each.info and each.info.activity == BUSY]
+    return min(times, default=math.inf)
+
+
+def judge(
+    entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bool = False, backlog_since: float = math.inf
+) -> EntryState:
+    """`recorded_since`: from when on a success would be known.  `is_worker_gone`: for a workflow, whether its lock is."""
+    if entry.inactive:
         return EntryState(entry, runs)
+    current = None if is_worker_gone else _open_run(runs)
+    is_queued = _is_queued(entry, runs, backlog_since)
+    state = EntryState(entry, runs, is_under_way=is_queued or current is not None)
+    due = _first_open_due_time(entry, runs, recorded_since)
+    if due is None:
+        return state
     failure, other = (run if run is not None and run.due >= due - 1 else None for run in (runs.failure, runs.other))
     interval = (entry.next or math.inf) - (entry.last or 0)
     delay_s = next((run.delay for run in (other, runs.success) if run is not None and run.delay), 0)
     usual_s = LATE_S + delay_s + (2 * runs.longest if runs.success else min(interval, FIRST_RUN_S))
     if entry.is_overdue:
-        cause, run, allowed_s = _NOT_PUBLISHED, None, 0.0
-    elif failure is not None:
+        return replace(state, due=due, cause=_NOT_PUBLISHED, is_missed=True)
+    if failure is not None and _open_run(runs) is None:
         cause, run, allowed_s = _INTERNAL if failure.is_internal else _OUTCOME_TEXTS.get(failure.outcome, _FAILED), failure, 0.0
-    elif other is not None and other.outcome == Outcome.STARTED and is_worker_gone:
+    elif other is not None and is_worker_gone and other.worker:
         cause, run, allowed_s = _LOST, other, 0.0
+    elif other is not None and is_worker_gone:  # a workflow releases its lock before its success is stored
+        cause, run, allowed_s = _NO_RESULT, other, usual_s
     elif other is not None:
         cause, run = _OUTCOME_TEXTS.get(other.outcome, "it has not ended"), other
         allowed_s = 0.0 if other.outcome == Outcome.REVOKED else usual_s
@@ -116,7 +164,46 @@ def judge(entry: Entry, runs: Runs, recorded_since: float, *, is_worker_gone: bo
         cause, run, allowed_s = (_DUPLICATE, None, usual_s) if entry.unsent == DUPLICATE else (_UNSENDABLE, None, 0.0)
     else:
         cause, run, allowed_s = _NOT_STARTED, None, LATE_S + delay_s  # some brokers keep a message until its ETA
-    return EntryState(entry, runs, due, cause, run, not allowed_s or time.time() - due >= allowed_s)
+    is_late = not allowed_s or time.time() - due >= allowed_s
+    state = replace(state, due=due, cause=cause, run=run, is_missed=is_late or failure is not None)
+    if current is not None:
+        return _with_current_run(state, current, failure, usual_s)
+    if is_queued and run is not None:
+        return replace(state, cause=_QUEUED_AGAIN, run=None, is_in_time=True, earlier_failure=failure)
+    return state
+
+
+def _with_current_run(state: EntryState, current: Run, failure: Run | None, usual_s: float) -> EntryState:
+    if time.time() - current.due >= usual_s:
+        return state
+    if failure is not None and current.outcome == Outcome.STARTED:
+        state = replace(state, cause=_RUNS_AGAIN)
+    return replace(state, is_in_time=True, earlier_failure=failure)
+
+
+def _open_run(runs: Runs) -> Run | None:
+    """Return the latest run, if no end of it is reported."""
+    run = runs.other
+    if run is None or run.outcome not in _OPEN:
+        return None
+    for end in filter(None, (runs.success, runs.failure)):
+        is_own_end = (end.due, end.task_id) == (run.due, run.task_id)  # a workflow can end before its start is reported
+        if is_own_end or (end.due, end.at) >= (run.due, run.at):
+            return None
+    return run
+
+
+def _is_queued(entry: Entry, runs: Runs, backlog_since: float) -> bool:
+    """Return whether a run is on its way to a worker.  If it is late although nothing is in its way, its message counts as lost."""
+    if entry.is_publishing:
+        return True
+    if entry.last is None or entry.unsent:
+        return False
+    reported = list(filter(None, (runs.success, runs.failure, runs.other)))
+    if any(run.due > entry.last - _SAME_DUE_S for run in reported):
+        return False
+    delay_s = max((run.delay for run in reported), default=0)
+    return min(time.time(), backlog_since) < entry.last + delay_s + LATE_S
 
 
 def _first_open_due_time(entry: Entry, runs: Runs, recorded_since: float) -> float | None:
@@ -142,7 +229,12 @@ def check_schedule(schedule: Schedule, states: Sequence[EntryState], snapshot: S
     missed = sorted((state for state in active if state.is_missed), key=lambda state: state.due or 0)
     unpublished = [state for state in missed if state.cause == _NOT_PUBLISHED]
     late = f"{unpublished[0].entry.name} was due {ago(unpublished[0].entry.next or 0)} ago. " if unpublished else ""
-    if schedule.leader is None and active:
+    has_no_beat = schedule.leader is None and bool(active)
+    may_be_restarting = schedule.has_just_stopped and not unpublished
+    if has_no_beat and may_be_restarting:
+        to_do = f"It may be restarting. This becomes an error unless a beat runs within {show_duration(RESTART_S)}"
+        yield Problem("notice", Kind.NO_BEAT, "The beat has just shut down", to_do, namespace, "schedule", schedule.path)
+    elif has_no_beat:
         statement = f"No beat runs, so {plural(len(active), 'periodic task is', 'periodic tasks are')} not published"
         to_do = f"{late}Start one: `celery -A APP beat -S coord`"
         yield Problem("error", Kind.NO_BEAT, statement, to_do, namespace, "schedule", schedule.path)
@@ -197,17 +289,14 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
         facts[0] += f", and usually takes up to {show_duration(max(1.0, state.runs.longest))}"
     if detail := run.detail if run is not None else entry.unsent if state.cause == _UNSENDABLE else "":
         facts[0] += f": {quoted(detail)}"
-    holding = snapshot.holdings.get(run.task_id) if run is not None else None
-    if run is not None and holding is not None and holding.path.endswith("/lock"):
-        repair = Repair("free", holding.path, run.task_id)
-    else:
-        repair = Repair("run", schedule.path, entry.name)
-    # Another run is no help while one is under way, or if it would be dropped again, or would repeat the work.
-    is_pointless = state.cause in (_DUPLICATE, _INTERNAL) or (
-        run is not None and run.outcome in (Outcome.STARTED, Outcome.WAITING, Outcome.DELAYED)
-    )
-    meaning, advice = explain_error(detail) if state.cause == _FAILED else ("", _ADVICE.get(state.cause, ""))
-    what = f"has failed{meaning}" if state.cause == _FAILED else f"has not succeeded: {state.cause}"
+    what, advice = f"has not succeeded: {state.cause}", _ADVICE.get(state.cause, "")
+    if state.cause == _FAILED:
+        meaning, advice = explain_error(detail)
+        what = f"has failed{meaning}"
+    elif (failure := state.earlier_failure) is not None:
+        meaning, advice = explain_error(failure.detail)
+        what = f"{state.cause.removeprefix('it ')} after a failure{meaning}"
+        facts.append(f"It failed {ago(failure.at)} ago: {quoted(failure.detail or failure.outcome)}")
     return Problem(
         "warning",
         Kind.MISSED_RUN,
@@ -216,6 +305,20 @@ def _missed_run(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Pr
         snapshot.namespace,
         "schedule",
         schedule.path,
-        None if repair.action == "run" and is_pointless and state.cause != _LOST else repair,
+        _repair_for(schedule, state, snapshot),
         task=state.runs.task,
     )
+
+
+def _repair_for(schedule: Schedule, state: EntryState, snapshot: Snapshot) -> Repair | None:
+    if state.is_in_time:
+        return None
+    if state.run is not None:
+        holding = snapshot.holdings.get(state.run.task_id)
+        if holding is not None and holding.path.endswith("/lock"):
+            return Repair("free", holding.path, state.run.task_id)
+    if state.is_under_way or schedule.leader is None:
+        return None
+    if state.cause in (_DUPLICATE, _INTERNAL):  # another run would be dropped again, or would repeat the work
+        return None
+    return Repair("run", schedule.path, state.entry.name)

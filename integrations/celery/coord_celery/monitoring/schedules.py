@@ -8,14 +8,15 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import msgspec
 
 from coord_celery.beat.due_times import EntryProgress
+from coord_celery.beat.election import stopped_path
 from coord_celery.beat.rules import next_due_ms
-from coord_celery.beat.run_now import request_run
+from coord_celery.beat.run_now import request_run, requests_in, requests_path
 from coord_celery.beat.sharded_map import Row, rows_in
 from coord_celery.beat.stored_progress import supersedes
 from coord_celery.monitoring.snapshot import listed, values_at
@@ -53,6 +54,8 @@ class Entry:
     #: If it has not run since its schedule has changed: the former one as text, and when that was.
     former: str = ""
     changed_at: float = 0
+    #: Whether the beat has yet to publish a due time that it has taken, or a request to run now.
+    is_publishing: bool = False
 
     @property
     def text(self) -> str:
@@ -75,8 +78,12 @@ class Schedule:
     #: The beat process that is the current leader, if there is one.
     leader: Owner | None
     standing_by: int
-    #: The entries, ordered by their next due time.
+    #: The entries, ordered by name.
     entries: Sequence[Entry]
+    #: Whether a leader has shut down within `RESTART_S`.
+    has_just_stopped: bool = False
+    #: The labels of all holders of locks in its namespace, which show whether a workflow still runs.  None: they were not read.
+    lock_holders: Container[str] | None = None
 
 
 async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
@@ -90,17 +97,27 @@ async def read_schedules(client: AsyncClient, prefix: str) -> list[Schedule]:
     for path in sorted(entries.keys() | {path for path, row in rows.items() if row.kind == "election"}):
         row = rows.get(path)
         leader, standing_by = (None, 0) if row is None or row.holder is None else (row.holder.owner, row.waiters_total)
-        found.append(Schedule(path, leader, standing_by, entries.get(path, ())))
+        own = entries.get(path, [])
+        if requests_path(path) in rows:
+            requests = requests_in(await client.value(requests_path(path)).get())
+            own = [_with_request(entry, requests.get(entry.name)) for entry in own]
+        found.append(Schedule(path, leader, standing_by, own, has_just_stopped=stopped_path(path) in rows))
     return found
 
 
-async def run_now(client: AsyncClient, path: str, name: str) -> Entry:
-    """Let the leading beat publish an entry at once, and return the entry when it has done so.
+def _with_request(entry: Entry, request: int | None) -> Entry:
+    if request in (None, entry.request):
+        return entry
+    return replace(entry, is_publishing=True)
+
+
+async def run_now(client: AsyncClient, path: str, name: str, *, known_request: int | None = None) -> Entry:
+    """Let the leading beat publish an entry at once, and return the entry when it has done so.  `known_request`: see `request_run`.
 
     Raises `NotFound` if no beat would publish it, `OutcomeUnknown` if none has done so in time, and the errors of the client.
     """
     await find_entry(client, path, name)
-    request = await request_run(client, path, name)
+    request = await request_run(client, path, name, known_request=known_request)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(RUN_TIMEOUT_S):
             while (entry := await find_entry(client, path, name)).request < request:  # noqa: ASYNC110 - the beat has no event for it
@@ -139,7 +156,7 @@ def _entries_in(shards: Mapping[str, bytes]) -> dict[str, list[Entry]]:
     for (path, name), own in progress.items():
         entries.setdefault(path, []).append(_build_entry(name, own, is_enabled=(path, name) not in disabled))
     for each in entries.values():
-        each.sort(key=lambda entry: (entry.next is None, entry.next, entry.name))
+        each.sort(key=lambda entry: (entry.name.casefold(), entry.name))
     return entries
 
 
@@ -157,7 +174,17 @@ def _build_entry(name: str, progress: EntryProgress, *, is_enabled: bool) -> Ent
     last, following = (ms / 1000 if ms else None for ms in (progress.last_ms, next_ms))
     enabled_at = int(since_ms) / 1000 if since_ms.isdecimal() and len(since_ms) < 15 else 0
     more = rule, enabled_at, progress.unsent, 0 if progress.open_ms else progress.request, progress.skipped_ms / 1000 or None
-    entry = Entry(name, _format_rule(rule), progress.detail, progress.runs, last, following, inactive, *more)
+    entry = Entry(
+        name,
+        _format_rule(rule),
+        progress.detail,
+        progress.runs,
+        last,
+        following,
+        inactive,
+        *more,
+        is_publishing=bool(progress.open_ms),
+    )
     old_rule, old_zone, *_ = (*progress.former, "", "")
     former = f"{_format_rule(old_rule.rpartition(' since ')[0])} {old_zone}".strip()
     return replace(entry, former=former, changed_at=progress.until_ms / 1000) if former not in ("", entry.text) else entry

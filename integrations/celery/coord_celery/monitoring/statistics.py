@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from coord_celery.monitoring.task_info import PENDING, State, TaskInfo
+from coord_celery.monitoring.task_info import PENDING, SCHEDULED, State, TaskInfo
 
 _K = TypeVar("_K", bound=Hashable)
 _T = TypeVar("_T")
@@ -29,19 +29,20 @@ class Spread:
 class Summary:
     """The statistics of a set of tasks."""
 
-    states: Counter[State]
+    #: By `TaskInfo.shown_state`.
+    states: Counter[str]
     duration: Spread | None
     #: The time from the call or the ETA to the start.
     waiting: Spread | None
 
     @classmethod
     def of(cls, tasks: Sequence[TaskInfo]) -> "Summary":
-        states = Counter(task.state for task in tasks)
+        states = Counter(task.shown_state for task in tasks)
         return cls(states, Spread.of(task.runtime for task in tasks), Spread.of(task.waited for task in tasks))
 
     @property
     def pending(self) -> int:
-        return sum(self.states[state] for state in PENDING)
+        return sum(self.states[state] for state in (*PENDING, SCHEDULED))
 
     @property
     def runs(self) -> int:

@@ -1,5 +1,6 @@
 """The states of a task, and what is known of it.  `states.py` has the rules."""
 
+import time
 from enum import StrEnum
 
 import msgspec
@@ -22,6 +23,8 @@ class State(StrEnum):
 
 #: The states of tasks that have yet to run.
 PENDING = (State.WAITING, State.QUEUED, State.RETRYING)
+#: What pages call a queued task before its ETA.  It is in no queue's length.
+SCHEDULED = "scheduled"
 
 
 class TaskInfo(msgspec.Struct, gc=False):
@@ -59,3 +62,10 @@ class TaskInfo(msgspec.Struct, gc=False):
     entry: str = ""
     #: For a step of a workflow: the id of the workflow's call.
     workflow: str = ""
+
+    @property
+    def shown_state(self) -> str:
+        """The state by which pages count and list the task."""
+        if self.state is State.QUEUED and self.due > time.time():
+            return SCHEDULED
+        return self.state

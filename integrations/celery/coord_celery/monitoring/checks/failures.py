@@ -49,7 +49,8 @@ _COMPARE_WORKERS = "Check whether the two differ in their code, their settings o
 
 def check_failures(found: Namespace) -> Iterator[Problem]:
     kinds = found.snapshot.runs_by_kind
-    periodic = {state.run.task_id for states in found.entries.values() for state in states if state.is_missed and state.run}
+    missed = [state for states in found.entries.values() for state in states if state.is_missed]
+    periodic = {run.task_id for state in missed for run in (state.run, state.earlier_failure) if run}
     internal = dict[str, Run]()
     for name, runs in sorted(kinds.items(), key=lambda each: -getattr(each[1].failure, "at", 0)):
         failure = runs.failure
