@@ -173,7 +173,7 @@ def test_alerts_fire_in_their_incidents_and_end_after_the_repairs(site):
     (site.directory / "billing").touch()
     until(lambda: invoke(site.app, "beat", "run", "nightly")[0] == 0, "the beat leads")
     all_four = {"CoordTaskWaitsLong", "CoordPeriodicTaskMissed", "CoordQueueWithoutWorker", "CoordLimitPaused"}
-    until(lambda: firing() == all_four, "all four alerts fire", poll_s=0.5)
+    until(lambda: firing() == {*all_four, "CoordWorkProblem"}, "the alerts fire", poll_s=0.5)
 
     (site.directory / "billing").unlink()
     site.worker("mail@h2", "-Q", "mail")
