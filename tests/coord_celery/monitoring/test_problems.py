@@ -587,6 +587,16 @@ def test_disabled_entry_is_a_notice(stage, console):
     assert console.worst() == ("notice", "1 periodic task is disabled: nightly")
 
 
+@pytest.mark.parametrize(("acks_late", "level"), [(False, "warning"), (True, "notice")])
+def test_restart_of_a_worker_does_not_hide_the_tasks_that_it_has_lost(stage, console, monkeypatch, acks_late, level):
+    received, started = delivery("lost", "started", worker="dead")
+    stage.publish([received | {"coord": {"acks_late": acks_late}}, started])
+    stage.worker("successor", dispatches=False, name="celery@dead")
+    monkeypatch.setattr("coord_celery.monitoring.snapshot.Worker", lambda *fields: Worker(*fields[:3], time.time() + 60))
+    monkeypatch.setattr("coord_celery.monitoring.states.Liveness.is_alive", lambda _, worker: worker.id != "dead")
+    assert console.worst() == (level, "1 task was lost with the worker celery@dead")
+
+
 def test_worker_that_keeps_ending_is_reported(stage, console):
     ends = [{"type": "worker-offline", "hostname": "celery@w2", "worker_id": f"life {number}"} for number in range(3)]
     stage.publish(ends[:2])

@@ -29,7 +29,7 @@ PAUSE_S_MAX = 20.0
 #: The pause for each urgent write and each of its bytes, so that many failures or a large schedule do not flood the cluster.
 _WRITE_S, _WRITTEN_BYTE_S = 0.5, 1 / 50_000
 #: The same for polls.  A read also adds a pause for each worker of the namespace.
-_READ_S, _READ_BYTE_S, _READ_S_PER_WORKER = 0.2, 1 / 200_000, 0.01
+_READ_S, _READ_BYTE_S, _READ_S_PER_WORKER = 0.3, 1 / 200_000, 0.01
 _BACKOFF_S = 2.0
 #: How often the workers are counted, in seconds.
 _COUNT_S = 30.0

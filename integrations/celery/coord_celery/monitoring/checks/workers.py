@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from operator import attrgetter
 
 from coord_celery.monitoring.checks.keys import free_key_of, terminate_command
+from coord_celery.monitoring.history import TaskRecord
 from coord_celery.monitoring.namespace import Namespace
 from coord_celery.monitoring.problem import LATE_S, LONG_S, REPORTED_S, Kind, Level, Problem, ago, first_names, plural
 from coord_celery.monitoring.states import RECENT_S
@@ -136,7 +137,9 @@ def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
             each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last
         ]
         if not back or (back[0] or 0) > now - REPORTED_S:
-            yield Problem("notice" if back else "warning", Kind.LOST_TASKS, statement, to_do, found.path, "state", State.LOST)
+            all_come_again = all(_is_acknowledged_late(found.record_of(task.id)) for task in tasks)
+            level: Level = "notice" if back and all_come_again else "warning"
+            yield Problem(level, Kind.LOST_TASKS, statement, to_do, found.path, "state", State.LOST)
     named = {*lost, *(worker.info.name for worker in found.snapshot.workers if worker.info is not None)}
     replaced = min(now - REPORTED_S, max((worker.since or 0 for worker in found.snapshot.workers), default=0))
     for former in found.former_workers:
@@ -145,3 +148,7 @@ def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
             to_do = f"Its last event was {ago(former.last)} ago. Look at its log, and start it again"
             yield Problem("warning", Kind.WORKER_GONE, statement, to_do, found.path, "workers")
         named.add(former.name)
+
+
+def _is_acknowledged_late(record: TaskRecord | None) -> bool:
+    return record is not None and any(each.acks_late for each in record.deliveries)
