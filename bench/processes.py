@@ -1,4 +1,4 @@
-"""CPU time of processes, from /proc/PID/stat (proc(5)): user and system, all threads."""
+"""CPU time, memory and writes of processes, from /proc (proc(5)).  CPU time is user and system time of all threads."""
 
 import os
 from collections.abc import Iterable
@@ -33,6 +33,9 @@ def resident_mb(pid: int, field: str = "VmRSS") -> float:
 
 
 def written_bytes(pid: int) -> int:
-    """Return how many bytes a process has written to disks.  Files in memory, as on tmpfs, do not count."""
+    """Return how many bytes a process has written to files and sockets.
+
+    The kernel's count for disks alone, `write_bytes`, can differ by a factor of two between runs of the same work.
+    """
     counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-    return int(counters["write_bytes"])
+    return int(counters["wchar"])

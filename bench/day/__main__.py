@@ -1,6 +1,7 @@
 """Runs an ordinary day of a Celery application with each release, and prints one table.  bench/README.md explains its rows."""
 
 import argparse
+import os
 import signal
 import statistics
 import sys
@@ -50,6 +51,7 @@ def run_day(target: Path, *, folder: Path, broker: str, minutes: float) -> None:
             at_s=time.time(),
             log_entries=deployment.commit_index() - index_before,
             written_bytes=round(statistics.mean(bytes_after[pid] - bytes_before[pid] for pid in survivors)),
+            load=os.getloadavg()[1],
             waiting=waiting,
         )
         append(totals, journal_path)

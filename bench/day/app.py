@@ -83,7 +83,7 @@ limited_task(app, name="render_invoice", limit=plan.TENANT_PERMITS, key="{tenant
 
 repository = Limit("repository", limit=1, key="{repo}")
 limited_task(app, name="commit", limits=[repository], **_RETRY)(work_in_repository)
-limited_task(app, name="push", limits=[repository, Limit("git-server", limit=5)], **_RETRY)(work_in_repository)
+limited_task(app, name="push", limits=[repository, Limit("server", limit=5)], **_RETRY)(work_in_repository)
 
 
 def record_receipt(request: Any, **_: Any) -> None:

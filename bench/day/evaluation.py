@@ -15,8 +15,24 @@ def succeeded(journal: Journal) -> Counter[str]:
 
 
 def unfinished(journal: Journal) -> list[Call]:
-    successes = succeeded(journal)
-    return [call for call in journal.all(Call) if call.name not in successes]
+    served = succeeded(journal).keys() | _duplicates(journal)
+    return [call for call in journal.all(Call) if call.name not in served]
+
+
+def _duplicates(journal: Journal) -> set[str]:
+    """Return the singleton calls that an earlier call has served, which was queued or running when they were sent.
+
+    Most duplicates are never sent.  But after a failover, the publisher can leave it to a worker to skip one.
+    """
+    success_times = {run.name: run.end_s for run in journal.all(Ended) if not run.has_failed}
+    busy_until_s: dict[str, float] = defaultdict(float)
+    found = set()
+    for call in journal.calls("singleton"):
+        if call.name in success_times:
+            busy_until_s[call.lock] = success_times[call.name]
+        elif call.sent_s < busy_until_s[call.lock]:
+            found.add(call.name)
+    return found
 
 
 def lost(journal: Journal) -> set[str]:

@@ -88,6 +88,8 @@ class Totals(Entry, frozen=True):
     at_s: float
     log_entries: int
     written_bytes: int
+    #: The machine's load average over the last five minutes.
+    load: float
     #: The calls that were still waiting.
     waiting: frozenset[str]
 

@@ -57,6 +57,7 @@ def _column(journal: Journal) -> dict[str, str]:
         "green headlines": _share(len(green), of=ordinary),
         "green, and no warning below": _share(sum(not look.warnings for look in green), of=ordinary),
         "green in the deploy and the kill": _share(sum(look.is_green for look in disrupted), of=disrupted),
+        "load of the machine": f"{totals.load:.1f}",
     }
 
 
