@@ -235,7 +235,7 @@ groups:
           summary: "The workers of {{ $labels.app }} cannot reach their broker, so no task runs: check the broker"
 
       - alert: CoordWorkProblem
-        # Lost or repeated work, a blocked worker, or any error.  Lost tasks that the broker delivers again are only a notice.
+        # Lost or repeated work, a blocked worker, or any error.
         expr: >-
           max by (namespace, job, kind) (
           coord_work_problems{kind=~"lost_calls|lost_tasks|repeated|blocked_worker", level="warning"}

@@ -80,6 +80,18 @@ def test_run_now_is_not_offered_between_the_request_and_the_start(stage, console
     assert (is_offered(console), is_missed(console)) == (True, True), "its message is lost"
 
 
+def test_endless_backlog_does_not_hide_run_now_for_ever(stage, console):
+    stage.was_due(7_200)
+    stage.report(QueueReport("celery", 40, filled_at=time.time() - 86_400, moved_at=time.time(), left_at=0))
+    assert is_offered(console)
+
+
+@pytest.mark.parametrize("outcome", ["waiting", "delayed", "retried"])
+def test_run_that_does_not_go_on_names_the_command(stage, console, outcome):
+    stage.outcomes(outcome, entry="nightly", ago=7_200, due=stage.was_due(7_200))
+    assert "If its message is lost, run celery -A APP coord beat run" in console.get("/").text
+
+
 @pytest.mark.parametrize("outcome", ["failed", "succeeded"])
 def test_end_of_an_earlier_run_does_not_end_the_new_one(stage, console, outcome):
     stage.outcomes("started", entry="nightly", due=stage.was_due(100), worker="w1")

@@ -51,14 +51,16 @@ class Fleet:
 
 
 @pytest.mark.parametrize(
-    ("workers", "tasks_per_s", "writes_per_s"), [(10, 20, 3.5), more(100, 100, 11), slow(500, 20, 15), slow(500, 1_000, 15)]
+    ("workers", "tasks_per_s", "failing", "writes_per_s"),
+    [(10, 20, 0, 3.5), (10, 20, 0.02, 4.5), more(100, 100, 0, 11), slow(500, 20, 0, 15), slow(500, 100, 0.02, 20)],
 )
-def test_healthy_tasks_of_200_kinds_cause_few_writes(monkeypatch, workers, tasks_per_s, writes_per_s):
+def test_healthy_tasks_of_200_kinds_cause_few_writes(monkeypatch, workers, tasks_per_s, failing, writes_per_s):
     fleet, writes = Fleet(monkeypatch, workers), []
     seconds = pacing.round_s(workers)
     for _ in range(round((60 + seconds) / TICK_S)):
         for _ in range(round(tasks_per_s * TICK_S)):
-            fleet.run(fleet.random.randrange(workers), str(fleet.random.randrange(200)))
+            outcome = "failed" if fleet.random.random() < failing else "succeeded"
+            fleet.run(fleet.random.randrange(workers), str(fleet.random.randrange(200)), outcome)
         fleet.wait()
         writes.append(fleet.values.writes)
     assert (writes[-1] - writes[round(60 / TICK_S) - 1]) / seconds <= writes_per_s
@@ -144,6 +146,7 @@ def test_late_successes_do_not_hide_that_a_task_now_always_fails(fleet):
     for worker in (0, 1, 1):
         fleet.run(worker, "sync", "failed")
         fleet.wait()
+    fleet.batches[2].store(fleet.values)
     assert (fleet.row("sync").recent, fleet.row("sync").counts["succeeded"]) == ("s" * 47 + "fff", 181)
 
 

@@ -72,10 +72,11 @@ def test_report_follows_a_queue_that_fills_and_loses_its_worker(shop_app, names,
     ("lengths", "expected"),
     [
         ([10, 20, 30, 40, 38, 60, 59, 80, 50, 30, 0], "---xxxxxx--"),
+        ([10, 9, 50, 90, 89, 130, 170, 169, 210], "------xxx"),
         ([900, 800, 700, 600, 500], "-----"),
         ([9, 20, 30, 25, 0], "-----"),
     ],
-    ids=["grows with dips", "is worked off", "brief"],
+    ids=["grows, later with dips", "grows with dips", "is worked off", "brief"],
 )
 def test_queue_that_has_fallen_behind_stays_so_until_it_catches_up(shop_app, monkeypatch, lengths, expected):
     now, report, seen = [1_000], None, ""

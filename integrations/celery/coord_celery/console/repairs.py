@@ -92,7 +92,7 @@ class Repairs:
                 f"{plural(waiting, 'task waits', 'tasks wait')} for it. Tasks start as fast as their limits allow.",
             ),
             "Resume",
-            resume_command(limit, gate, key).replace("celery -A APP", "celery", 1),
+            resume_command(limit, gate, key, program="celery"),
             visit.link("/"),
             act,
             "SemaphoreSetLimit" if gate.is_stopped else "Pause",

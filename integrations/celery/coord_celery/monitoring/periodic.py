@@ -24,6 +24,8 @@ from coord_core.text import show_duration
 FIRST_RUN_S = 3600.0
 #: An entry that has left the schedule is reported until this many seconds after the first due time that it misses.
 REMOVAL_REPORTED_S = 86_400.0
+#: A run counts as queued for at most this many seconds: the backlog that seems to hold it up may be in another queue.
+_QUEUED_S_MAX = 3600.0
 #: Due times that differ by less than this many seconds are the same.
 _SAME_DUE_S = 0.01
 
@@ -56,7 +58,11 @@ _INACTIVE = {
     "disabled": ("periodic task is disabled", "periodic tasks are disabled", "run `celery -A APP coord beat enable NAME`"),
 }
 
+_IF_LOST = "If its message is lost, run `celery -A APP coord beat run NAME`"
 _ADVICE = {
+    _OUTCOME_TEXTS[Outcome.RETRIED]: _IF_LOST,
+    _OUTCOME_TEXTS[Outcome.WAITING]: _IF_LOST,
+    _OUTCOME_TEXTS[Outcome.DELAYED]: _IF_LOST,
     _OUTCOME_TEXTS[Outcome.EXPIRED]: "Give it a longer `expires`, or more workers",
     _OUTCOME_TEXTS[Outcome.STARTED]: "If it hangs, stop it",
     _LOST: "Check what it has done before you run it again",
@@ -150,20 +156,13 @@ def judge(
     if entry.is_overdue:
         return replace(state, due=due, cause=_NOT_PUBLISHED, is_missed=True)
     if failure is not None and _open_run(runs) is None:
-        cause, run, allowed_s = _INTERNAL if failure.is_internal else _OUTCOME_TEXTS.get(failure.outcome, _FAILED), failure, 0.0
-    elif other is not None and is_worker_gone and other.worker:
-        cause, run, allowed_s = _LOST, other, 0.0
-    elif other is not None and is_worker_gone:  # a workflow releases its lock before its success is stored
-        cause, run, allowed_s = _NO_RESULT, other, usual_s
+        run, cause, allowed_s = failure, _cause_of_failure(failure), 0.0
     elif other is not None:
-        cause, run = _OUTCOME_TEXTS.get(other.outcome, "it has not ended"), other
-        allowed_s = 0.0 if other.outcome == Outcome.REVOKED else usual_s
-    elif entry.skipped is not None:
-        cause, run, allowed_s = _SKIPPED, None, 0.0
-    elif entry.unsent:
-        cause, run, allowed_s = (_DUPLICATE, None, usual_s) if entry.unsent == DUPLICATE else (_UNSENDABLE, None, 0.0)
+        run = other
+        cause, allowed_s = _cause_of_other(other, usual_s, is_worker_gone=is_worker_gone)
     else:
-        cause, run, allowed_s = _NOT_STARTED, None, LATE_S + delay_s  # some brokers keep a message until its ETA
+        run = None
+        cause, allowed_s = _cause_without_run(entry, usual_s, delay_s)
     is_late = not allowed_s or time.time() - due >= allowed_s
     state = replace(state, due=due, cause=cause, run=run, is_missed=is_late or failure is not None)
     if current is not None:
@@ -171,6 +170,34 @@ def judge(
     if is_queued and run is not None:
         return replace(state, cause=_QUEUED_AGAIN, run=None, is_in_time=True, earlier_failure=failure)
     return state
+
+
+def _cause_of_failure(failure: Run) -> str:
+    if failure.is_internal:
+        return _INTERNAL
+    return _OUTCOME_TEXTS.get(failure.outcome, _FAILED)
+
+
+def _cause_of_other(run: Run, usual_s: float, *, is_worker_gone: bool) -> tuple[str, float]:
+    """Return why a run has not succeeded, and for how many seconds after the due time that is allowed."""
+    if is_worker_gone and run.worker:
+        return _LOST, 0.0
+    if is_worker_gone:
+        return _NO_RESULT, usual_s  # a workflow releases its lock before its success is stored
+    if run.outcome == Outcome.REVOKED:
+        return _OUTCOME_TEXTS[run.outcome], 0.0
+    return _OUTCOME_TEXTS.get(run.outcome, "it has not ended"), usual_s
+
+
+def _cause_without_run(entry: Entry, usual_s: float, delay_s: float) -> tuple[str, float]:
+    """As `_cause_of_other`, if no worker has reported a run."""
+    if entry.skipped is not None:
+        return _SKIPPED, 0.0
+    if entry.unsent == DUPLICATE:
+        return _DUPLICATE, usual_s
+    if entry.unsent:
+        return _UNSENDABLE, 0.0
+    return _NOT_STARTED, LATE_S + delay_s  # some brokers keep a message until its ETA
 
 
 def _with_current_run(state: EntryState, current: Run, failure: Run | None, usual_s: float) -> EntryState:
@@ -203,6 +230,8 @@ def _is_queued(entry: Entry, runs: Runs, backlog_since: float) -> bool:
     if any(run.due > entry.last - _SAME_DUE_S for run in reported):
         return False
     delay_s = max((run.delay for run in reported), default=0)
+    if time.time() > entry.last + delay_s + _QUEUED_S_MAX:
+        return False
     return min(time.time(), backlog_since) < entry.last + delay_s + LATE_S
 
 

@@ -29,6 +29,8 @@ SHARD_BYTES_MAX = 240 * 1024
 BATCH_ROWS_MAX = 20_000
 #: How many outcomes `Runs.recent` and `Runs.ends` have.
 RECENT_MAX = 50
+#: A kind fails often if a tenth of these outcomes are failures, and at least this many.
+_OFTEN_MIN = 3
 TEXT_MAX = 200
 
 #: With each success, `Runs.longest` shrinks by this factor, so that one slow run is forgotten after some dozens.
@@ -103,6 +105,10 @@ class Runs(msgspec.Struct, omit_defaults=True, gc=False):
     @property
     def latest(self) -> Run | None:
         return _newer(self.success, self.failure, self.other)
+
+    @property
+    def fails_often(self) -> bool:
+        return self.recent.count("f") >= max(_OFTEN_MIN, len(self.recent) / 10)
 
     @classmethod
     def of_kind(cls, run: Run) -> "Runs":

@@ -21,8 +21,6 @@ from coord_core import Client
 ROUND_S, ROUND_WRITES_PER_S = 50.0, 10.0
 #: A run is news if the stored one is this many seconds old.  That bounds its delay in a long round.
 STALE_S = 240.0
-#: Successes are news while a kind has this many recent failures.  Without them, the share of failures would seem too high.
-_FAILURES_MIN = 3
 
 #: The longest pause between urgent writes, and between polls.
 PAUSE_S_MAX = 20.0
@@ -49,8 +47,8 @@ def is_news(stored: Runs, own: Runs) -> bool:
         return True
     if own.success is None or stored.failure is None:
         return False
-    if stored.recent.count("f") >= _FAILURES_MIN:
-        return True
+    if stored.fails_often:
+        return True  # without these successes, its share of failures would seem too high
     seems_to_fail = time_of(stored.success) < stored.failure.at
     return seems_to_fail and own.success.at >= (stored.failing_since or stored.failure.at)
 

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -29,9 +30,13 @@ logger = logging.getLogger("coord.celery")
 MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 20.0, 5.0
 #: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
-#: A queue has fallen behind if it has not got shorter for this many seconds.  It has caught up when it is down to this share of
-#: the length that it had then: a queue that grows also gets a little shorter now and then.
-BEHIND_S, _CAUGHT_UP_SHARE = 60.0, 0.75
+#: A queue has fallen behind if it has not got shorter for this many seconds.
+BEHIND_S = 60.0
+#: A queue that grows also gets a little shorter now and then.  So its length is sampled, and it has also fallen behind if that has
+#: risen `_RISES` times in a row.  After the last sample, any backlog is a warning.
+_SAMPLE_S, _SAMPLES_MAX, _RISES = 30.0, 10, 4
+#: It has caught up when it is down to this share of the length at which it has fallen behind.
+_CAUGHT_UP_SHARE = 0.75
 _MISSING_S = 60.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
 
@@ -56,6 +61,8 @@ class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
     empty_at: Seconds = 0
     #: Its length when it has fallen behind (`BEHIND_S`); 0 if it has not, or has caught up.
     behind_from: Count = 0
+    #: Its lengths since `filled_at`, `_SAMPLE_S` apart.
+    samples: tuple[Count, ...] = ()
 
 
 class LimitReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -227,15 +234,26 @@ def _following(former: QueueReport, length: tuple[int, int] | None, now: float, 
     report = QueueReport(former.name, messages, consumers, left_at=left_at, is_measured=length is not None)
     if not messages:
         return report
-    moved_at = former.moved_at
-    if messages < former.messages or not moved_at:
+    filled_at, moved_at, samples = former.filled_at or now, former.moved_at or now, former.samples
+    if messages < former.messages:
         moved_at = now
+    is_behind = now - moved_at >= BEHIND_S
+    if len(samples) < _SAMPLES_MAX and now >= filled_at + len(samples) * _SAMPLE_S:
+        samples += (messages,)
+        is_behind |= _keeps_rising(samples)
     behind_from = former.behind_from
     if messages <= _CAUGHT_UP_SHARE * behind_from:
         behind_from = 0
-    elif not behind_from and now - moved_at >= BEHIND_S:
+    elif is_behind and not behind_from:
         behind_from = messages
-    return replace(report, filled_at=former.filled_at or now, moved_at=moved_at, empty_at=former.empty_at, behind_from=behind_from)
+    return replace(
+        report, filled_at=filled_at, moved_at=moved_at, empty_at=former.empty_at, behind_from=behind_from, samples=samples
+    )
+
+
+def _keeps_rising(samples: Sequence[int]) -> bool:
+    rises = [later > earlier for earlier, later in pairwise(samples)]
+    return sum(rises[-_RISES:]) == _RISES
 
 
 def _declared_queues(app: Celery) -> Iterator[str]:

@@ -123,7 +123,7 @@ def _describe_failures(runs: Runs, failed_at: float) -> str:
         return f"has failed {number} times in a row, last {ago(failed_at)} ago" if in_a_row > 1 else f"failed {ago(failed_at)} ago"
     # One outage that is over is no problem.  But a broken worker looks like one, because its failures are stored in batches.
     reported_s = RECENT_S if beginnings >= FAILURES else LATE_S
-    is_often = failed >= max(FAILURES, len(runs.recent) / 10) and failed_at > time.time() - reported_s
+    is_often = runs.fails_often and failed_at > time.time() - reported_s
     return f"has failed in {failed} of its last {len(runs.recent)} runs, last {ago(failed_at)} ago" if is_often else ""
 
 

@@ -114,11 +114,11 @@ def gate_text(path: str, namespace: str) -> str:
     return f"{resource.task} ({resource.key})" if resource.key else resource.task
 
 
-def resume_command(limit: LimitState, gate: Gate, key: str) -> str:
+def resume_command(limit: LimitState, gate: Gate, key: str, *, program: str = "celery -A APP") -> str:
     """Return the command that ends a pause; for a task's own limit, the line of Python."""
     if limit.info.is_shared:
         key_option = escaped_command(f" --key {shlex.quote(key)}") if key else ""
-        return command_line("celery -A APP coord resume", limit.info.name) + key_option
+        return command_line(f"{program} coord resume", limit.info.name) + key_option
     return _reset_command(gate)
 
 
