@@ -32,10 +32,11 @@ def resident_mb(pid: int, field: str = "VmRSS") -> float:
     return 0.0
 
 
-def written_bytes(pid: int) -> int:
+def written_bytes(pid: int, *, thread: int | None = None) -> int:
     """Return how many bytes a process has written to files and sockets.
 
     The kernel's count for disks alone, `write_bytes`, can differ by a factor of two between runs of the same work.
     """
-    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    folder = f"/proc/{pid}" if thread is None else f"/proc/{pid}/task/{thread}"
+    counters = dict(line.split(": ") for line in Path(folder, "io").read_text().splitlines())
     return int(counters["wchar"])
