@@ -603,6 +603,8 @@ def test_worker_that_keeps_ending_is_reported(stage, console):
     assert console.worst() == FINE
     stage.publish(ends[2:])
     assert console.worst()[1].startswith("The worker celery@w2 restarts again and again: it has shut down 3 times")
+    stage.publish([{"type": "worker-online", "hostname": "celery@w2", "worker_id": "killed"}])
+    assert "it has died or shut down 4 times" in console.worst()[1]
 
 
 # --- Why tasks wait ---------------------------------------------------------------------------------------------------------------

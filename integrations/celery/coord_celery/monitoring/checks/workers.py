@@ -114,7 +114,8 @@ def check_restarts(found: Namespace) -> Iterator[Problem]:
     ended = (each for each in found.former_workers if each.id and each.last > time.time() - LONG_S)
     for name, lives in grouped(ended, attrgetter("name")).items():
         if len(lives) >= RESTARTS:
-            how = "shut down" if lives[0].status == "worker-offline" else "died"
+            ways = {"shut down" if life.status == "worker-offline" else "died" for life in lives}
+            how = " or ".join(sorted(ways))
             statement = f"The worker {name} restarts again and again: it has {how} {len(lives)} times in {ago(lives[-1].last)}"
             to_do = "Look at the end of its log, at its use of memory, and at the health check of whatever starts it"
             yield Problem("warning", Kind.RESTARTS, statement, to_do, found.path, "workers")
@@ -129,9 +130,9 @@ def check_lost_tasks(found: Namespace) -> Iterator[Problem]:
         last = max(task.since for task in tasks)
         statement = f"{plural(len(tasks), 'task was', 'tasks were')} lost with the worker {worker}"
         to_do = (
-            f"Its last event was {ago(last)} ago. Tasks with `acks_late`, and those that it had prefetched, come again by "
-            "themselves, with Redis after its `visibility_timeout`. If it is dead, and not only frozen or cut off, check what the "
-            "others have done, and call them again"
+            f"It was running {first_names(sorted({task.name for task in tasks}))}, {ago(last)} ago. Tasks with `acks_late`, and "
+            "those that it had prefetched, come again by themselves, with Redis after its `visibility_timeout`. Check what the "
+            "other tasks have done, and call them again, unless the worker is only frozen or cut off"
         )
         back = [
             each.since for each in found.snapshot.workers if each.info and each.info.name == worker and (each.since or 0) > last
