@@ -597,13 +597,14 @@ def test_restart_of_a_worker_does_not_hide_the_tasks_that_it_has_lost(stage, con
     assert console.worst() == (level, "1 task was lost with the worker celery@dead")
 
 
-def test_worker_that_keeps_ending_is_reported(stage, console):
+def test_worker_that_keeps_ending_is_reported(stage, console, monkeypatch):
     ends = [{"type": "worker-offline", "hostname": "celery@w2", "worker_id": f"life {number}"} for number in range(3)]
     stage.publish(ends[:2])
     assert console.worst() == FINE
     stage.publish(ends[2:])
     assert console.worst()[1].startswith("The worker celery@w2 restarts again and again: it has shut down 3 times")
     stage.publish([{"type": "worker-online", "hostname": "celery@w2", "worker_id": "killed"}])
+    monkeypatch.setattr("coord_celery.monitoring.states.Liveness.is_alive", lambda _, worker: worker.id == "w1")
     assert "it has died or shut down 4 times" in console.worst()[1]
 
 

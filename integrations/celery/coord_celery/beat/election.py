@@ -29,7 +29,7 @@ logger = logging.getLogger("coord.celery")
 _LABEL = "celery beat"
 #: Pause after a lost session or a failed call.
 _RETRY_S = 1.0
-#: For this many seconds after the leader has shut down, operators are told that it may be restarting.
+#: For this many seconds after the leader has shut down, the console says that it may be restarting.
 RESTART_S = 60.0
 #: How long a beat that shuts down tries to record that.
 _RECORD_TIMEOUT_S = 1.0
