@@ -28,7 +28,7 @@ class Fleet:
         clock = SimpleNamespace(time=lambda: self.now, monotonic=lambda: self.now)
         monkeypatch.setattr(pacing, "time", clock)
         monkeypatch.setattr("coord_celery.events.observer.time", clock)
-        monkeypatch.setattr(pacing, "random", self.random)
+        monkeypatch.setattr(pacing, "SystemRandom", lambda: self.random)
         self.values = Values(listed or workers)
         self.batches = [Batch() for _ in range(workers)]
         self.pacers = [Pacer(batch) for batch in self.batches]
@@ -157,6 +157,13 @@ def test_successes_of_other_workers_count_when_a_task_fails_often(fleet):
         fleet.run(1, "sync")
     fleet.wait()
     assert fleet.row("sync").recent == "sfsfsfs" + "s" * 40
+
+
+def test_start_of_the_rounds_does_not_use_the_apps_random_numbers():
+    """If the app seeds them, all its workers would write the same shard at the same time."""
+    state = random.getstate()
+    Pacer(Batch())
+    assert random.getstate() == state
 
 
 def test_workers_of_all_apps_in_the_namespace_share_the_rounds(app, monkeypatch):

@@ -9,9 +9,9 @@ three reasons to write a shard:
    costs no log entry.
 """
 
-import random
 import time
 from collections.abc import Sequence
+from random import SystemRandom
 
 from coord_celery.paths import APPS
 from coord_celery.reports.outcomes import SHARD_PATHS, SHARDS, Attempt, Batch, Run, Runs, time_of
@@ -62,7 +62,7 @@ class Pacer:
         self._batch = batch
         self._workers = 1
         #: Counts the shards that have become due.  It starts anywhere, so that workers do not compete for the same shard.
-        self._position = random.uniform(0, SHARDS)
+        self._position = SystemRandom().uniform(0, SHARDS)
         self._advanced_s = time.monotonic()
         #: The shards that are due, and those to poll at the next call.  A shard stays here after a conflict or an error.
         self._due, self._to_poll = set[str](), set[str]()
