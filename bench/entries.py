@@ -18,7 +18,7 @@ from coord_core.protocol.groups import GroupJoin
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, Need, Pause, Recheck, Wait
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockRelease
-from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit
+from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, PieceName, Purge
 from coord_core.protocol.remote_calls import WorkSubmit
 from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreSetLimit
 from coord_core.protocol.streams import Subscribe
@@ -237,6 +237,22 @@ def _(cluster: Cluster) -> Command:
     for offset in range(0, cluster.machine.parking.lots["/p"].end, 1_000):
         cluster.do(session, ParkingCommit("/p", offset))
     return cluster.call(session, CallNext("/p", "/s"))
+
+
+def _purge_first(cluster: Cluster) -> Purge:
+    queues = cluster.machine.parking.lots["/p"].queues.values()
+    names = [PieceName(queue.key, job.id, job.position) for queue in queues for job in queue.waiting]
+    return Purge("/p", tuple(names[:100]))
+
+
+@case("the first 100 of 100,000 jobs of one key are purged")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 100_000, lambda _: (_LIMIT,)), _purge_first(cluster))
+
+
+@case("jobs with 128 needs each are purged")
+def _(cluster: Cluster) -> Command:
+    return cluster.call(_park_jobs(cluster, 1_000, _many_needs), _purge_first(cluster))
 
 
 def _entry_durations(cluster: Cluster, command: Command, duration_ms: int = 60_000) -> Iterator[float]:

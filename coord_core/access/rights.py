@@ -78,6 +78,8 @@ NEEDS: Final[dict[type, Need]] = {
     **_require_role(Role.READ, operations.Cancel, streams.Unsubscribe, paths=_no_paths),
     **_require_role(Role.READ, locks.LockRelease, semaphores.SemaphoreRelease, read_write.ReadWriteRelease),
     **_require_role(Role.READ, elections.ElectionResign, groups.GroupLeave, topics.TopicRelease, parking.ParkingRelease),
+    # Only a purge needs the messages of all waiting pieces.
+    **_require_role(Role.USE, parking.ParkedScan),
     # Operations that touch more than one path.
     **_require_role(Role.USE, operations.AcquireFor, paths=lambda it: (it.path, it.done, it.queued[0] if it.queued else "")),
     **_require_role(Role.USE, operations.ReleaseFor, paths=lambda it: (it.path, it.done)),
@@ -97,8 +99,8 @@ _is_client_path: Final = covering(())
 #: which processes authenticate on a message bus.  A "work" stream has the arguments of remote calls.
 _STREAMS_WITH_SECRETS: Final = ("group", "work")
 
-#: The request types that are written to the audit log.  `CallNext` needs only `use`, like `Unpark`: consumers skip lost pieces.
-PRIVILEGED: Final = frozenset(kind for kind, need in NEEDS.items() if need.role >= Role.OPERATE) | {parking.CallNext}
+#: The request types that are written to the audit log.  `CallNext` and `Purge` need only `use`, because `Unpark` can do as much.
+PRIVILEGED: Final = frozenset(kind for kind, need in NEEDS.items() if need.role >= Role.OPERATE) | {parking.CallNext, parking.Purge}
 
 
 def role_for(request: Request) -> Role:

@@ -5,7 +5,7 @@ Paths in and out are without the client's namespace.  The calls block, and raise
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -36,6 +36,7 @@ from coord_core.protocol.jobs import (
 )
 from coord_core.protocol.locks import LockRelease
 from coord_core.protocol.operations import ReleaseFor
+from coord_core.protocol.parking import Delivery, ParkedPage, ParkedScan, ParkingFetch, ParkingFetched, PieceName, Purge, ScanCursor
 from coord_core.protocol.semaphores import SemaphoreRelease
 from coord_core.types import FencingToken
 
@@ -202,6 +203,28 @@ class Jobs:
             while self._run(Expire(self._core.full_path(path), tuple(labels[start : start + LABELS_MAX]))).count:
                 pass
 
+    def waiting(self, path: str) -> Iterator[Delivery]:
+        """Yield the waiting jobs and other pieces of a lot, with their messages."""
+        start: ScanCursor | None = ScanCursor()
+        while start is not None:
+            page: ParkedPage = self._ask(ParkedScan(self._core.full_path(path), start))
+            yield from page.deliveries
+            start = page.next
+
+    def uncommitted(self, path: str) -> Iterator[Delivery]:
+        """Yield the deliveries of a lot that are not committed, without becoming its consumer."""
+        fetched: ParkingFetched = self._ask(ParkingFetch(self._core.full_path(path), 0))
+        yield from fetched.deliveries
+        end = fetched.end
+        while fetched.next < min(end, fetched.end):
+            fetched = self._ask(ParkingFetch(self._core.full_path(path), fetched.next))
+            yield from fetched.deliveries
+
+    def purge(self, path: str, pieces: Sequence[Delivery]) -> Sequence[bool]:
+        """Send one `Purge`, and return `Purged.removed`, which may cover only the first pieces."""
+        names = tuple(PieceName(piece.key, piece.id, piece.ticket) for piece in pieces)
+        return tuple(self._run(Purge(self._core.full_path(path), names)).removed)
+
     def pause(self, path: str, seconds: float | None, keep_s: float = 0) -> float:
         """Pause a path, or end its pause with None; return how many seconds are left of it, or were."""
         pause_ms = None if seconds is None else round(1000 * seconds)
@@ -209,11 +232,13 @@ class Jobs:
 
     def paused_s(self, path: str) -> float:
         """Return for how many seconds a path is still paused."""
+        return int(self._ask(PauseInfo(self._core.full_path(path))).left_ms) / 1000
 
-        async def ask() -> int:
-            return int((await self._core.driver().ask(PauseInfo(self._core.full_path(path)))).left_ms)
+    def _ask(self, query: PauseInfo | ParkedScan | ParkingFetch) -> Any:
+        async def ask() -> Any:
+            return await self._core.driver().ask(query)
 
-        return self._client.run(ask) / 1000
+        return self._client.run(ask)
 
-    def _run(self, operation: Recheck | Expire | Pause) -> Any:
+    def _run(self, operation: Recheck | Expire | Pause | Purge) -> Any:
         return self._client.run(lambda: self._core.driver().run(operation, operation.path))

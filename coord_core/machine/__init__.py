@@ -81,7 +81,7 @@ Other limits refuse no request, but drop or postpone something:
 - An entry changes about ENTRY_WORK_MAX (2,000) items besides those that its command names.  Later entries do the rest.
 - After OVERTAKEN_MAX (100) others, the waiter with an order that has waited longest is next (`sorted_waiters`).
 - One `Recheck` handles at most KEYS_RECHECKED_MAX (100) keys, and one command ends at most TURNS_ENDED_MAX (100) turns or waits of
-  jobs.  One `Expire` has at most LABELS_MAX (100) labels.
+  jobs.  One `Expire` has at most LABELS_MAX (100) labels, and one `Purge` at most PIECES_PURGED_MAX (100) pieces.
 - A job collects its needs after MOVES_MAX (2) moves between lines, for at most COLLECT_MS_MAX (3,600,000) ms (ADR 95).
 - A job gets firm claims after MISSES_MAX (2) turns in vain.
 - A route with late turns gets the next one after at most ROUTE_PAUSE_MS_MAX (30,000) ms.

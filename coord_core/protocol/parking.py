@@ -26,6 +26,8 @@ DELIVERIES_FETCHED_MAX = 100
 DELIVERIES_COMMITTED_MAX = 1_000
 #: Maximum number of parked messages, or of keys, that one response lists.
 PIECES_NAMED_MAX = 1_000
+#: Maximum number of pieces in one `Purge`.
+PIECES_PURGED_MAX = 100
 
 
 # --- operations ------------------------------------------------------------------------------------------------------------------
@@ -99,6 +101,24 @@ class CallNext(OperationStruct, frozen=True, tag=45):
     key: str
 
 
+class PieceName(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A piece as it was listed.  It keeps its `Delivery.ticket` if it returns to its position; a later one has another."""
+
+    key: str
+    id: str
+    ticket: LogIndex
+
+
+class Purge(OperationStruct, frozen=True, tag=55):
+    """Remove these pieces, unless a consumer may be working on them.  Answers `Purged`.
+
+    A piece that was delivered is removed only if that is not committed, and the lot has no consumer.
+    """
+
+    path: str
+    pieces: tuple[PieceName, ...]
+
+
 # --- results ---------------------------------------------------------------------------------------------------------------------
 
 
@@ -123,6 +143,11 @@ class CalledNext(ResultStruct, frozen=True, tag=43):
     #: The number of waiting messages that were delivered in place of the lost ones.  0: the lock is not available, or none was
     #: waiting.
     called: int
+
+
+class Purged(ResultStruct, frozen=True, tag=49):
+    #: For each piece, whether this request has removed it.  Shorter if the entry reaches its limit of work: send the rest again.
+    removed: tuple[bool, ...]
 
 
 class ParkingFull(ResultStruct, frozen=True, tag=42):
@@ -158,6 +183,20 @@ class ParkingFetch(QueryStruct, frozen=True, tag=42):
     deliveries_max: int = DELIVERIES_FETCHED_MAX
     #: Maximum size of the response.  If there are deliveries, the response has at least one, whatever its size.
     bytes_max: int = FETCH_BYTES_MAX
+
+
+class ScanCursor(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A place among the waiting pieces of a lot.  The default is the start."""
+
+    key: str = ""
+    order: tuple[int, int] = (0, 0)
+
+
+class ParkedScan(QueryStruct, frozen=True, tag=44):
+    """The waiting pieces of all keys, with their messages, one page at a time.  Answers `ParkedPage`."""
+
+    path: str
+    start: ScanCursor
 
 
 class ParkedKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -225,3 +264,10 @@ class ParkingFetched(AnswerStruct, frozen=True, tag=142):
     #: The offset at which the next fetch should start.
     next: int
     end: int
+
+
+class ParkedPage(AnswerStruct, frozen=True, tag=144):
+    #: The pieces as a consumer would get them.  Their offsets count from 0 in each page.  Even an empty page may not be the last.
+    deliveries: tuple[Delivery, ...]
+    #: Where the next page starts.  None: this is the last one.
+    next: ScanCursor | None

@@ -81,6 +81,7 @@ Operation: TypeAlias = (
     | parking.ParkingCommit
     | parking.ParkingRelease
     | parking.CallNext
+    | parking.Purge
     | jobs.AcquireAll
     | jobs.Recheck
     | jobs.Expire
@@ -117,6 +118,7 @@ Result: TypeAlias = (
     | parking.Unparked
     | parking.ParkingFull
     | parking.CalledNext
+    | parking.Purged
     | jobs.AllGranted
     | jobs.Blocked
     | jobs.Rechecked
@@ -155,6 +157,7 @@ Query: TypeAlias = (
     | parking.ParkingInfo
     | parking.ParkedList
     | parking.ParkingFetch
+    | parking.ParkedScan
     | jobs.PauseInfo
     | queries.PathInfo
     | queries.SessionInfo
@@ -180,6 +183,7 @@ Answer: TypeAlias = (
     | parking.ParkingState
     | parking.ParkedListing
     | parking.ParkingFetched
+    | parking.ParkedPage
     | jobs.PauseState
     | queries.PathState
     | queries.SessionState

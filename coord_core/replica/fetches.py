@@ -19,7 +19,7 @@ from coord_core.errors import START_ANEW, StorageCorrupt
 from coord_core.machine import Machine
 from coord_core.machine.parking.parking_queries import StoredDelivery
 from coord_core.protocol.messages import ServerMessage, Told
-from coord_core.protocol.parking import Delivery, ParkingFetch, ParkingFetched
+from coord_core.protocol.parking import Delivery, ParkedPage, ParkedScan, ParkingFetch, ParkingFetched
 from coord_core.protocol.results import Failed
 from coord_core.protocol.topics import FETCH_BYTES_MAX, FETCH_RECORDS_MAX, TopicFetch, TopicFetched, TopicRecord
 from coord_core.replica.pending_requests import Origin
@@ -32,6 +32,7 @@ from coord_core.types import TopicNumber
 FETCHES_MAX = 1_024
 
 RecordsCallback: TypeAlias = Callable[[list[TopicRecord]], None]
+_ParkingAnswer: TypeAlias = ParkingFetched | ParkedPage
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ _BUSY = Failed("Busy", f"{FETCHES_MAX} reads of messages are waiting for the dis
 class _ParkingFetchCollector:
     """Collects the messages of one fetch from a parking lot."""
 
-    def __init__(self, answer: ParkingFetched, placed: list[StoredDelivery], reply: Callable[[ParkingFetched], None]) -> None:
+    def __init__(self, answer: _ParkingAnswer, placed: list[StoredDelivery], reply: Callable[[_ParkingAnswer], None]) -> None:
         self._answer = answer
         self._reply = reply
         self._left = len(placed)
@@ -102,7 +103,7 @@ class Fetches:
         if not self._start_disk_read(placed.topic, placed.next, query.records_max, query.bytes_max, on_records, client=origin):
             self._reply(origin, _BUSY)
 
-    def fetch_deliveries(self, origin: Origin, query: ParkingFetch, machine: Machine) -> None:
+    def fetch_deliveries(self, origin: Origin, query: ParkingFetch | ParkedScan, machine: Machine) -> None:
         """Answer a confirmed fetch from a parking lot.  Reads each message separately, because they are in several segments."""
         found = machine.parking.locate(query)
         if isinstance(found, Failed):
@@ -218,6 +219,6 @@ class Fetches:
             self._work.add(Fetches)
         return True
 
-    def _reply(self, origin: Origin, answer: TopicFetched | ParkingFetched | Failed) -> None:
+    def _reply(self, origin: Origin, answer: TopicFetched | _ParkingAnswer | Failed) -> None:
         self.replies.append((origin[0], Told(origin[1], answer)))
         self._work.add(Fetches)

@@ -22,7 +22,7 @@ from coord_core.machine.base import failures
 from coord_core.protocol.commands import ExpireSession, SetMachineVersion, Tick
 from coord_core.protocol.locks import ListedSession, LockState, SessionRows
 from coord_core.protocol.messages import ATTACHED, KeptAlive, Reply, ServerMessage, Told, keep_alive_interval_ms
-from coord_core.protocol.parking import ParkingFetch
+from coord_core.protocol.parking import ParkedScan, ParkingFetch
 from coord_core.protocol.queries import SessionInfo, SessionState
 from coord_core.protocol.results import Failed
 from coord_core.protocol.revocations import EndRevocation
@@ -287,7 +287,7 @@ class LeaderState:
         query, before = item.query, len(fetches.replies)
         if type(query) is TopicFetch:
             fetches.fetch(item.origin, query, self._machine, self.stamp_ms(now_ms))
-        elif type(query) is ParkingFetch:
+        elif type(query) is ParkingFetch or type(query) is ParkedScan:
             fetches.fetch_deliveries(item.origin, query, self._machine)
         else:
             answer = self.with_leases(query, self._machine.query(query, self.stamp_ms(now_ms)), lease_ms)

@@ -23,7 +23,7 @@ from coord_core.access import FULL_RIGHTS, Rights
 from coord_core.protocol.counters import CounterGet
 from coord_core.protocol.locks import LockList, SessionList
 from coord_core.protocol.messages import ServerMessage
-from coord_core.protocol.parking import ParkedList, ParkingInfo
+from coord_core.protocol.parking import ParkedList, ParkedScan, ParkingInfo
 from coord_core.protocol.topics import TopicList
 from coord_core.protocol.unions import Query
 from coord_core.protocol.values import ValueGet
@@ -51,6 +51,7 @@ _QUERY_COSTS: dict[type, int] = {
     CounterGet: 1,
     LockList: 250,
     ParkedList: 250,
+    ParkedScan: 250,
     ParkingInfo: 250,
     SessionList: 250,
     TopicList: 250,

@@ -97,6 +97,8 @@ ROWS: dict[str, set[type]] = {
     "park work, and get it back": {
         parking.Park,
         parking.Unpark,
+        parking.ParkedScan,
+        parking.Purge,
         parking.ParkingClaim,
         parking.ParkingCommit,
         jobs.Recheck,

@@ -21,7 +21,7 @@ from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted
 from coord_core.protocol.limiters import RateAcquire
 from coord_core.protocol.locks import LockAcquire, LockBreak, LockRelease
 from coord_core.protocol.operations import AcquireFor, Cancel, LimitWait, ReleaseFor
-from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingRelease, Unpark
+from coord_core.protocol.parking import CallNext, Park, ParkingClaim, ParkingCommit, ParkingRelease, PieceName, Purge, Unpark
 from coord_core.protocol.read_write import ReadWriteAcquire, ReadWriteRelease
 from coord_core.protocol.remote_calls import WorkAwait, WorkBegin, WorkCancel, WorkFinish, WorkSubmit
 from coord_core.protocol.semaphores import SemaphoreAcquire, SemaphoreRelease, SemaphoreSetLimit
@@ -339,6 +339,13 @@ def _unpark(it: "Everything") -> GeneratedRequest:
     return it.anyone(), Unpark(parked.operation.path, parked.operation.key, parked.operation.id)
 
 
+def _purge(it: "Everything") -> GeneratedRequest:
+    kind = it.random.choice((Park, AcquireAll))
+    parked = [it.among(kind, lambda each: getattr(each.answer, "is_parked", kind is Park)) for _ in range(3)]
+    names = tuple(PieceName(each.operation.key, each.operation.id, each.index) for each in parked)
+    return it.anyone(), Purge(parked[0].operation.path, names)
+
+
 def _parking_claim(it: "Everything") -> GeneratedRequest:
     return it.anyone(), ParkingClaim(it.path("parking", 8), it.owner(), it.random.random() < 0.2)
 
@@ -474,6 +481,7 @@ OPERATIONS: dict[type, "Callable[[Everything], GeneratedRequest]"] = {
     TopicGroupDelete: _topic_group_delete,
     Park: _park,
     Unpark: _unpark,
+    Purge: _purge,
     ParkingClaim: _parking_claim,
     ParkingCommit: _parking_commit,
     ParkingRelease: _parking_release,

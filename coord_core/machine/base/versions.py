@@ -37,6 +37,8 @@ What each version added:
         an operator who ends a handed-off session waits for its work, as for any other (`detached_sessions`)
         a job takes several locks, permits and rates at once, or is parked until it can; paths can be paused (`admission`)
         the state has access tokens, and the credentials that nodes on a shared storage need (`access`)
+    6   the jobs of a lock keep their order across queues, and a turn can claim its rates for longer (`scheduler`)
+        a client says for how long a job can sleep before its start (`admission`)
 """
 
 from coord_core.errors import ReleaseTooOld
@@ -44,7 +46,7 @@ from coord_core.errors import ReleaseTooOld
 VERSION_FIRST = 1
 
 #: The newest version that this release knows.
-VERSION_MAX = 5
+VERSION_MAX = 6
 
 #: From this version on, one log entry changes at most ENTRY_WORK_MAX items.
 VERSION_SLICED = 2
@@ -94,6 +96,12 @@ VERSION_LIMITED_LEASES = 4
 
 #: From this version on, a handed-off session that an operator ends keeps what it holds until its work has stopped.
 VERSION_PROMISES = 5
+
+#: From this version on, the jobs that need one lock start in their order, even if they are in different queues.
+VERSION_LOCK_ORDER = 6
+
+#: From this version on, jobs with a rate have a lane of their own in each route, where turns may take longer.
+VERSION_RATE_LANES = 6
 
 
 def check_known(version: int, what: str) -> None:

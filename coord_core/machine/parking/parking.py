@@ -53,9 +53,11 @@ from coord_core.machine.parking.parking_queries import (
     check_same_lock,
     claim_of,
     info,
+    is_handed_out,
     listed,
     listing,
     locate,
+    scan,
     size_of,
 )
 from coord_core.machine.parking.parking_tables import ParkingTables
@@ -68,12 +70,15 @@ from coord_core.protocol.jobs import RATE
 from coord_core.protocol.locks import ListedLock
 from coord_core.protocol.parking import (
     DELIVERIES_COMMITTED_MAX,
+    PIECES_PURGED_MAX,
     CalledNext,
     CallNext,
     Park,
     Parked,
     ParkedList,
     ParkedListing,
+    ParkedPage,
+    ParkedScan,
     ParkingClaim,
     ParkingCommit,
     ParkingFetch,
@@ -82,6 +87,9 @@ from coord_core.protocol.parking import (
     ParkingInfo,
     ParkingRelease,
     ParkingState,
+    PieceName,
+    Purge,
+    Purged,
     Unpark,
     Unparked,
 )
@@ -117,6 +125,7 @@ class Parking:
         return {
             Park: self._park,
             Unpark: self._unpark,
+            Purge: self._purge,
             CallNext: self._deliver_next_message,
             ParkingClaim: self._register_consumer,
             ParkingCommit: self._commit_deliveries,
@@ -125,7 +134,7 @@ class Parking:
 
     @property
     def queries(self) -> Mapping[type[Any], QueryHandler]:
-        return {ParkingInfo: self._query_info, ParkedList: self._query_list, ParkingFetch: self._fetch}
+        return {ParkingInfo: self._query_info, ParkedList: self._query_list, ParkingFetch: self._fetch, ParkedScan: self._fetch}
 
     @property
     def watched(self) -> Mapping[str, StateOf]:
@@ -199,6 +208,34 @@ class Parking:
         self.go_on(lot, queue, probes=has_turn)
         self.tables.drop_if_empty(operation.path, lot)
         return Unparked("waiting" if piece.delivery is None else "called")
+
+    def _purge(self, attachment: Attachment, request: RequestNumber, operation: Purge) -> Result:
+        if len(operation.pieces) > PIECES_PURGED_MAX:
+            return failures.over_limit("pieces of a purge", PIECES_PURGED_MAX, len(operation.pieces))
+        lot = self._names.find(operation.path, Lot)
+        if isinstance(lot, Failed):
+            return lot
+        if lot is None:
+            return Purged((False,) * len(operation.pieces))
+        removed = []
+        for name in operation.pieces:
+            removed.append(self._purge_piece(lot, name))
+            if self._entry.work_left <= 0:
+                break
+        self.tables.drop_if_empty(operation.path, lot)
+        return Purged(tuple(removed))
+
+    def _purge_piece(self, lot: Lot, name: PieceName) -> bool:
+        queue = lot.queues.get(name.key)
+        if queue is None or name.id not in queue.pieces:
+            return False
+        piece = queue.pieces[name.id]
+        if piece.position != name.ticket or is_handed_out(lot, piece):
+            return False
+        has_turn = piece.id in queue.called
+        self.remove(lot, queue, piece)
+        self.go_on(lot, queue, probes=has_turn)
+        return True
 
     def remove(self, lot: Lot, queue: KeyQueue, piece: Piece) -> None:
         """Remove a piece or a job for good.  Call `go_on` afterwards."""
@@ -505,12 +542,15 @@ class Parking:
                 return "full", need.path
         return "route" if self.rooms.is_slow(job.route) else "turn", awaited[0].path if awaited else queue.lock_path
 
-    def locate(self, query: ParkingFetch) -> tuple[ParkingFetched, list[StoredDelivery]] | Failed:
+    def locate(self, query: ParkingFetch | ParkedScan) -> tuple[ParkingFetched | ParkedPage, list[StoredDelivery]] | Failed:
         """Return the answer to a fetch without its deliveries, and the deliveries without their messages."""
+        if isinstance(query, ParkedScan):
+            lot = self._names.find(query.path, Lot)
+            return lot if isinstance(lot, Failed) else scan(lot, query.start, self._entry.time_ms)
         lot = check_fetch(query) or self._names.find(query.path, Lot)
         return lot if isinstance(lot, Failed) else locate(lot, query, self._entry.time_ms)
 
-    def _fetch(self, query: ParkingFetch) -> ParkingFetched | Failed:
+    def _fetch(self, query: ParkingFetch | ParkedScan) -> ParkingFetched | ParkedPage | Failed:
         found = self.locate(query)
         return found if isinstance(found, Failed) else found[0]
 

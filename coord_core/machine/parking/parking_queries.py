@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from coord_core.machine.base import failures
 from coord_core.machine.base.bounds import PIECES_PER_LOT_MAX
+from coord_core.machine.parking.jobs import Job
 from coord_core.machine.parking.key_queues import KeyQueue, Lot, Piece
 from coord_core.machine.topics.consumer_groups import ConsumerClaim
 from coord_core.protocol.locks import ListedLock, LockParty
@@ -23,11 +24,13 @@ from coord_core.protocol.parking import (
     ParkedKey,
     ParkedList,
     ParkedListing,
+    ParkedPage,
     ParkingFetch,
     ParkingFetched,
     ParkingFull,
     ParkingInfo,
     ParkingState,
+    ScanCursor,
     WaitingPiece,
 )
 from coord_core.protocol.results import Failed
@@ -63,6 +66,30 @@ def locate(lot: Lot | None, query: ParkingFetch, now_ms: int) -> tuple[ParkingFe
         found.append(_locate_delivery(offset, queue, piece, now_ms))
     is_all = begin + len(found) == len(lot.offsets)
     return ParkingFetched(lot.number, (), lot.end if is_all else found[-1].delivery.offset + 1, lot.end), found
+
+
+def scan(lot: Lot | None, start: ScanCursor, now_ms: int) -> tuple[ParkedPage, list[StoredDelivery]]:
+    """Return a page without its pieces, and the pieces without their messages.  It has the bounds of a fetch."""
+    if lot is None:
+        return ParkedPage((), None), []
+    found, size = list[StoredDelivery](), 0
+    for keys_seen, (key,) in enumerate(lot.keys.since((start.key,))):
+        if keys_seen == PIECES_NAMED_MAX:
+            return ParkedPage((), ScanCursor(key)), found
+        queue = lot.queues[key]
+        first = bisect_left(queue.waiting, start.order, key=_order_of) if key == start.key else 0
+        for piece in queue.waiting[first : first + DELIVERIES_FETCHED_MAX + 1]:
+            size += piece.size
+            is_full = len(found) == DELIVERIES_FETCHED_MAX or size > FETCH_BYTES_MAX
+            if found and is_full:
+                return ParkedPage((), ScanCursor(key, _order_of(piece))), found
+            found.append(_locate_delivery(len(found), queue, piece, now_ms))
+    return ParkedPage((), None), found
+
+
+def _order_of(piece: Piece) -> tuple[int, int]:
+    """Return the sort key of a piece in its queue.  Only jobs can have equal positions."""
+    return piece.position, piece.number if isinstance(piece, Job) else 0
 
 
 def _locate_delivery(offset: int, queue: KeyQueue, piece: Piece, now_ms: int) -> StoredDelivery:
@@ -118,6 +145,13 @@ def claim_of(lot: Lot) -> ConsumerClaim | None:
     """Return the claim of the lot's consumer."""
     group = lot.groups.get(GROUP)
     return None if group is None else group.claim
+
+
+def is_handed_out(lot: Lot, piece: Piece) -> bool:
+    """Return whether a consumer has processed a piece, or may be doing that now."""
+    if piece.delivery is None:
+        return False
+    return piece.committed or claim_of(lot) is not None
 
 
 def size_of(id: str, message: bytes) -> int:

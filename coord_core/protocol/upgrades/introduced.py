@@ -241,10 +241,20 @@ RecordCredentials fingerprints needs_access_file
 Vitals access_revision has_access_file
 """
 
+_VERSION_6 = """
+Purge path pieces
+PieceName key id ticket
+Purged removed
+ParkedScan path start
+ScanCursor key order
+AcquireAll delay_ms_max
+"""
+
 INTRODUCED: Mapping[int, str] = {
     1: _VERSION_1,
     2: _VERSION_2,
     3: _VERSION_3,
     4: _VERSION_4,
     5: _VERSION_5,
+    6: _VERSION_6,
 }
