@@ -17,7 +17,7 @@ from coord_celery.reservations.reservation import (
     withdraw_task_later,
 )
 from coord_celery.running import replacing
-from coord_celery.running.decide import Do
+from coord_celery.running.decide import Action
 from coord_celery.running.run_state import Run
 
 PATH = "/sync/queued"
@@ -102,6 +102,6 @@ def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_fi
     def run():
         return Run(task, "old", ((), {}), reservation=Reservation(PATH, 1), number="7")
 
-    assert replacing.check(run()).do is Do.RETURN
+    assert replacing.check(run()).action is Action.RETURN
     values.value(run_record_path(task, "7")).compare_and_set(0, b"", ttl=600)
-    assert replacing.check(run()).do is Do.DROP
+    assert replacing.check(run()).action is Action.DROP

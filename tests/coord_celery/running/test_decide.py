@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from coord_celery import CoordUnavailable, Limit, LimitedOptions, SingletonConflict, SingletonOptions
 from coord_celery.definition.needs import Use, demand_of
-from coord_celery.running.decide import Do, Message, Seen, Whose, decide, requeue, when_queue_is_full
+from coord_celery.running.decide import Action, Blocker, BlockerKind, Message, decide, requeue, when_queue_is_full
 
 CRM = Limit("crm", limit=5)
 NEW = Message("me", "k", now=1000.0)
@@ -14,11 +14,11 @@ RETRY = replace(NEW, is_retry=True, may_be_copy=False)
 BACK = replace(NEW, has_waited=True)
 PACED = replace(NEW, has_rate=True)
 
-HELD = Seen("full", "/lock", Whose.KEY, "other")
-ITSELF, ENDING, TURN = replace(HELD, holder="me"), replace(HELD, is_ending=True), Seen("parked", "/lock", Whose.KEY)
+HELD = Blocker("full", "/lock", BlockerKind.KEY, "other")
+ITSELF, ENDING, TURN = replace(HELD, holder="me"), replace(HELD, is_ending=True), Blocker("parked", "/lock", BlockerKind.KEY)
 FOREIGN = replace(HELD, holder=None, is_foreign=True)
-FULL, SHARED = Seen("full", "/permits", Whose.OWN, "other"), Seen("full", "/crm", Whose.SHARED, "other")
-RATE, PAUSE = Seen("rate", "/rate", Whose.SHARED), Seen("paused", "/crm", Whose.SHARED)
+FULL, SHARED = Blocker("full", "/permits", BlockerKind.OWN, "other"), Blocker("full", "/crm", BlockerKind.SHARED, "other")
+RATE, PAUSE = Blocker("rate", "/rate", BlockerKind.SHARED), Blocker("paused", "/crm", BlockerKind.SHARED)
 
 
 def singleton(**options):
@@ -31,33 +31,51 @@ def limited(**options):
 
 #: The last column has the number of tasks that may wait already.
 TABLE = {
-    "a duplicate waits alone": (singleton(), NEW, HELD, Do.WAIT, 1),
-    "any number wait with scope running": (singleton(scope="running"), NEW, HELD, Do.WAIT, None),
-    "skip": (singleton(on_conflict="skip"), NEW, HELD, Do.RETURN, None),
-    "fail": (singleton(on_conflict="fail"), NEW, HELD, Do.FAIL, None),
-    "join": (singleton(on_conflict="join"), NEW, HELD, Do.JOIN, None),
-    "a call that was told to join does": (singleton(), replace(NEW, joins="other"), HELD, Do.JOIN, None),
-    "a retry always waits": (singleton(), RETRY, HELD, Do.WAIT, None),
-    "a retry waits for its last attempt": (singleton(on_conflict="skip"), RETRY, ITSELF, Do.WAIT, None),
-    "a resent task always waits": (singleton(), replace(NEW, is_resent=True), HELD, Do.WAIT, None),
-    "a copy waits for its original": (singleton(on_conflict="fail"), NEW, ITSELF, Do.WAIT_FOR_LOCK, None),
-    "a copy without a lock does, too": (limited(limits=[CRM]), NEW, Seen("copy", "/m", Whose.SHARED), Do.WAIT_FOR_LOCK, None),
-    "a copy that finds a permit goes back": (limited(), NEW, Seen("copy", "/permits", Whose.OWN, "me"), Do.REQUEUE, None),
-    "an ending holder is no conflict": (singleton(on_conflict="skip"), NEW, ENDING, Do.WAIT, 1),
-    "nor for a step of a chain": (singleton(on_conflict="skip"), replace(NEW, has_parent=True), ENDING, Do.WAIT, None),
-    "nor for a join": (singleton(on_conflict="join"), NEW, ENDING, Do.WAIT, None),
-    "another project's holder is none": (singleton(on_conflict="skip"), NEW, FOREIGN, Do.WAIT, 1),
-    "its tasks may be those that wait": (singleton(), NEW, replace(FOREIGN, shares_queue=True), Do.WAIT, None),
-    "a turn is no conflict": (singleton(on_conflict="fail"), NEW, TURN, Do.WAIT, None),
-    "a retry that has waited is not skipped": (singleton(on_conflict="skip"), replace(RETRY, has_waited=True), HELD, Do.WAIT, None),
-    "a stand-in joins": (singleton(on_conflict="skip"), replace(NEW, is_stand_in=True), HELD, Do.JOIN, None),
-    "a stand-in takes no place": (singleton(), replace(NEW, is_stand_in=True), TURN, Do.REQUEUE, None),
-    "a full limit": (limited(max_waiting=3), NEW, FULL, Do.WAIT, 3),
-    "a full shared limit": (limited(limits=[CRM], max_waiting=3), NEW, SHARED, Do.WAIT, 3),
-    "on_full": (limited(on_full="skip"), NEW, FULL, Do.RETURN, None),
-    "on_full at a shared limit": (limited(limits=[CRM], on_full="fail"), NEW, SHARED, Do.FAIL, None),
-    "a task that has waited goes on waiting": (limited(on_full="skip"), BACK, FULL, Do.WAIT, None),
-    "a step needs its workflow's lock": (limited(limits=[CRM]), replace(NEW, workflow="/crm"), SHARED, Do.FAIL, None),
+    "a duplicate waits alone": (singleton(), NEW, HELD, Action.WAIT, 1),
+    "any number wait with scope running": (singleton(scope="running"), NEW, HELD, Action.WAIT, None),
+    "skip": (singleton(on_conflict="skip"), NEW, HELD, Action.RETURN, None),
+    "fail": (singleton(on_conflict="fail"), NEW, HELD, Action.FAIL, None),
+    "join": (singleton(on_conflict="join"), NEW, HELD, Action.JOIN, None),
+    "a call that was told to join does": (singleton(), replace(NEW, joins="other"), HELD, Action.JOIN, None),
+    "a retry always waits": (singleton(), RETRY, HELD, Action.WAIT, None),
+    "a retry waits for its last attempt": (singleton(on_conflict="skip"), RETRY, ITSELF, Action.WAIT, None),
+    "a resent task always waits": (singleton(), replace(NEW, is_resent=True), HELD, Action.WAIT, None),
+    "a copy waits for its original": (singleton(on_conflict="fail"), NEW, ITSELF, Action.WAIT_FOR_LOCK, None),
+    "a copy without a lock does, too": (
+        limited(limits=[CRM]),
+        NEW,
+        Blocker("copy", "/m", BlockerKind.SHARED),
+        Action.WAIT_FOR_LOCK,
+        None,
+    ),
+    "a copy that finds a permit goes back": (
+        limited(),
+        NEW,
+        Blocker("copy", "/permits", BlockerKind.OWN, "me"),
+        Action.REQUEUE,
+        None,
+    ),
+    "an ending holder is no conflict": (singleton(on_conflict="skip"), NEW, ENDING, Action.WAIT, 1),
+    "nor for a step of a chain": (singleton(on_conflict="skip"), replace(NEW, has_parent=True), ENDING, Action.WAIT, None),
+    "nor for a join": (singleton(on_conflict="join"), NEW, ENDING, Action.WAIT, None),
+    "another project's holder is none": (singleton(on_conflict="skip"), NEW, FOREIGN, Action.WAIT, 1),
+    "its tasks may be those that wait": (singleton(), NEW, replace(FOREIGN, shares_queue=True), Action.WAIT, None),
+    "a turn is no conflict": (singleton(on_conflict="fail"), NEW, TURN, Action.WAIT, None),
+    "a retry that has waited is not skipped": (
+        singleton(on_conflict="skip"),
+        replace(RETRY, has_waited=True),
+        HELD,
+        Action.WAIT,
+        None,
+    ),
+    "a stand-in joins": (singleton(on_conflict="skip"), replace(NEW, is_stand_in=True), HELD, Action.JOIN, None),
+    "a stand-in takes no place": (singleton(), replace(NEW, is_stand_in=True), TURN, Action.REQUEUE, None),
+    "a full limit": (limited(max_waiting=3), NEW, FULL, Action.WAIT, 3),
+    "a full shared limit": (limited(limits=[CRM], max_waiting=3), NEW, SHARED, Action.WAIT, 3),
+    "on_full": (limited(on_full="skip"), NEW, FULL, Action.RETURN, None),
+    "on_full at a shared limit": (limited(limits=[CRM], on_full="fail"), NEW, SHARED, Action.FAIL, None),
+    "a task that has waited goes on waiting": (limited(on_full="skip"), BACK, FULL, Action.WAIT, None),
+    "a step needs its workflow's lock": (limited(limits=[CRM]), replace(NEW, workflow="/crm"), SHARED, Action.FAIL, None),
 }
 
 ALL_OPTIONS = [
@@ -68,42 +86,42 @@ ALL_OPTIONS = [
 
 @pytest.mark.parametrize("case", TABLE)
 def test_outcome(case):
-    options, message, seen, do, waiting_max = TABLE[case]
-    outcome = decide(options, message, seen)
-    assert (outcome.do, outcome.waiting_max) == (do, waiting_max)
+    options, message, blocker, action, waiting_max = TABLE[case]
+    outcome = decide(options, message, blocker)
+    assert (outcome.action, outcome.waiting_max) == (action, waiting_max)
 
 
 def test_rates_and_pauses_never_skip_a_call():
-    behind = [replace(RATE, reason="parked"), Seen("parked", "/permits", Whose.OWN)]
-    for options, (message, seen) in itertools.product(ALL_OPTIONS, [(PACED, RATE), (NEW, PAUSE), *((PACED, b) for b in behind)]):
-        outcome = decide(options, message, seen)
-        assert (outcome.do, outcome.waiting_max) == (Do.WAIT, None), (options, seen)
+    behind = [replace(RATE, reason="parked"), Blocker("parked", "/permits", BlockerKind.OWN)]
+    for options, (message, blocker) in itertools.product(ALL_OPTIONS, [(PACED, RATE), (NEW, PAUSE), *((PACED, b) for b in behind)]):
+        outcome = decide(options, message, blocker)
+        assert (outcome.action, outcome.waiting_max) == (Action.WAIT, None), (options, blocker)
 
 
 def test_singletons_always_wait_for_shared_limits():
     for options in ALL_OPTIONS[:4]:
         outcome = decide(options, NEW, SHARED)
-        assert (outcome.do, outcome.waiting_max) == (Do.WAIT, None), options
+        assert (outcome.action, outcome.waiting_max) == (Action.WAIT, None), options
 
 
-@pytest.mark.parametrize("seen", [HELD, TURN, FULL, SHARED, RATE, PAUSE])
-def test_wait_timeout_counts_for_every_kind_of_wait_and_for_all_together(seen):
+@pytest.mark.parametrize("blocker", [HELD, TURN, FULL, SHARED, RATE, PAUSE])
+def test_wait_timeout_counts_for_every_kind_of_wait_and_for_all_together(blocker):
     options = singleton(wait_timeout=60)
-    first = decide(options, NEW, seen)
+    first = decide(options, NEW, blocker)
     assert (first.timeout, first.deadline) == (60, 1060)
-    assert decide(options, replace(BACK, now=1050, deadline=1060), seen).timeout == 10
-    assert isinstance(decide(options, replace(BACK, now=1060, deadline=1060), seen).error, SingletonConflict)
+    assert decide(options, replace(BACK, now=1050, deadline=1060), blocker).timeout == 10
+    assert isinstance(decide(options, replace(BACK, now=1060, deadline=1060), blocker).error, SingletonConflict)
 
 
-@pytest.mark.parametrize(("how", "do"), [("wait", Do.RETURN), ("skip", Do.RETURN), ("fail", Do.FAIL)])
-def test_task_that_finds_the_queue_full_is_skipped_or_fails(how, do):
+@pytest.mark.parametrize(("how", "action"), [("wait", Action.RETURN), ("skip", Action.RETURN), ("fail", Action.FAIL)])
+def test_task_that_finds_the_queue_full_is_skipped_or_fails(how, action):
     options = singleton(on_conflict=how)
-    assert when_queue_is_full(options, "k", decide(options, NEW, ENDING)).do is do
+    assert when_queue_is_full(options, "k", decide(options, NEW, ENDING)).action is action
 
 
 def test_only_an_outage_fails_a_task_with_on_unavailable():
     options = singleton(on_unavailable=("raise", "fail"))
-    assert [requeue(options, error("k")).do for error in (CoordUnavailable, SingletonConflict)] == [Do.FAIL, Do.REQUEUE]
+    assert [requeue(options, error("k")).action for error in (CoordUnavailable, SingletonConflict)] == [Action.FAIL, Action.REQUEUE]
 
 
 # --- needs and queues ------------------------------------------------------------------------------------------------------------

@@ -48,27 +48,76 @@ class Demand:
 
 def demand_of(options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str) -> Demand:
     """`name`, `key`, `limit`: those of the task and its call.  `route`: the broker's queue."""
-    path, rate = options._gate_path(name, key), options._starts_a_second
-    own = Need(PERMITS, path, 1, int(limit)) if limit is not None else Need(LOCK, path) if options._locks else None
-    ranked = [(_OWN_LIMIT, own)] if own else []
-    ranked += [(_KEYED_RATE, rate_need(rate_path(name, key), rate, options._starts_at_once))] if rate else []
-    ranked += [each for use in uses for each in _needs_of(use)]
-    needs = tuple(need for _, need in sorted(ranked, key=lambda each: (each[0], each[1].path)))
-    # The widest limit with a key stands for the tenant.
-    keyed = [(use.limit.limit or math.inf, shared_path(use.limit.name, use.key)) for use in uses if use.key is not None]
-    keyed += [(limit or math.inf, path)] if (limit or rate) and (options.key or options._key_names != ()) else []
-    group = max(keyed, default=(0, ""))[1]
+    path = options._gate_path(name, key)
+    own = _own_need(options, path, limit)
+    rate = options._starts_a_second
+    own_rate = None
+    if rate:
+        own_rate = rate_need(rate_path(name, key), rate, options._starts_at_once)
+    needs = _in_claim_order(own, own_rate, uses)
+    group = _tenant_of(options, path, limit, rate, uses)
+    route_id = _digest(route)
+
+    # With a lock of its own, all calls of the key wait in one queue.
     if own is not None and own.limit == 1:
-        grace_ms = GRACE_MS_MAX if options._keeps_order and not uses else GRACE_MS_DEFAULT
-        return Demand(needs, queue_key(path), True, grace_ms, _digest(route) if len(needs) > 1 else "", group)
-    has_lock = any(need.kind == LOCK for need in needs)
-    digest = _digest(route, "" if has_lock else name, *(need.path for need in needs))
-    grace_ms = GRACE_MS_DEFAULT if has_lock else _UNORDERED_GRACE_MS
-    return Demand(needs, queue_key(needs[0].path if needs else path, digest), has_lock, grace_ms, _digest(route), group)
+        grace_ms = GRACE_MS_DEFAULT
+        if options._keeps_order and not uses:
+            grace_ms = GRACE_MS_MAX
+        if len(needs) == 1:
+            route_id = ""
+        return Demand(needs, key=queue_key(path), ordered=True, grace_ms=grace_ms, route=route_id, group=group)
+
+    # Otherwise, calls with the same needs and route wait together: those of all tasks at a shared lock, and else those of one task.
+    paths = [need.path for need in needs]
+    first_path = paths[0] if paths else path
+    if any(need.kind == LOCK for need in needs):
+        queue = queue_key(first_path, _digest(route, "", *paths))
+        return Demand(needs, key=queue, ordered=True, grace_ms=GRACE_MS_DEFAULT, route=route_id, group=group)
+    queue = queue_key(first_path, _digest(route, name, *paths))
+    return Demand(needs, key=queue, ordered=False, grace_ms=_UNORDERED_GRACE_MS, route=route_id, group=group)
+
+
+def _own_need(options: GuardOptions, path: str, limit: int | None) -> Need | None:
+    """Return the permit or the lock of the call's own key."""
+    if limit is not None:
+        return Need(PERMITS, path, amount=1, limit=int(limit))
+    if options._locks:
+        return Need(LOCK, path)
+    return None
+
+
+def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use]) -> tuple[Need, ...]:
+    ranked = []
+    if own is not None:
+        ranked.append((_OWN_LIMIT, own))
+    if own_rate is not None:
+        ranked.append((_KEYED_RATE, own_rate))
+    for use in uses:
+        ranked.extend(_needs_of(use))
+    ranked.sort(key=lambda each: (each[0], each[1].path))
+    return tuple(need for _, need in ranked)
+
+
+def _tenant_of(options: GuardOptions, path: str, limit: int | None, rate: float, uses: Sequence[Use]) -> str:
+    """Return the path of the widest limit with a key, which stands for the tenant; empty if there is none."""
+    keyed = []
+    for use in uses:
+        if use.key is not None:
+            keyed.append((use.limit.limit or math.inf, shared_path(use.limit.name, use.key)))
+    is_limited = limit or rate
+    has_key = options.key or options._key_names != ()
+    if is_limited and has_key:
+        keyed.append((limit or math.inf, path))
+    if not keyed:
+        return ""
+    _, widest = max(keyed)
+    return widest
 
 
 def _needs_of(use: Use) -> list[tuple[int, Need]]:
-    limit, pauses, is_keyed = use.limit, use.limit._pause_paths(use.key), use.key is not None
+    limit = use.limit
+    pauses = use.limit._pause_paths(use.key)
+    is_keyed = use.key is not None
     found = []
     if limit.limit is not None:
         size = int(limit.limit)  # it may be an integer of a library

@@ -296,25 +296,25 @@ def _reserve_or_find(
     running = None if task.singleton._is_free_while_running else lock
     needs_reply = replies.are_forwarded(task) and not (options.get("ignore_result") or wanted.is_retry)
     deadline_s, pause_s = time.monotonic() + RELEASE_S, _PAUSE_S
-    despite: set[str] = set()
+    ignored_ids: set[str] = set()
     ended = subscribed = None
     # This call comes from a hook, such as `on_success`, of a run that has the same lock.
     if (run := task._own_run) is not None and run.has_returned and run.lock_path == lock:
         ending.mark(run)
-        despite.add(run.task_id)
+        ignored_ids.add(run.task_id)
     if shared is not None:
         read_first.forget(path)
         return shared
     reads = read_first.reads_for(client, path, running)
-    while isinstance(found := reserve(client, path, wanted, lock=running, despite=despite, reads=reads), KeyTaken):
+    while isinstance(found := reserve(client, path, wanted, lock=running, ignored_ids=ignored_ids, reads=reads), KeyTaken):
         if found.queued is None and (found.task_id == ended or has_ended(task, found.task_id)):
             ended = found.task_id
             if time.monotonic() >= deadline_s:
-                despite.add(ended)
+                ignored_ids.add(ended)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         elif _will_not_serve(task, found, reads) or cannot_send_again(found, options):
-            despite.add(found.task_id)
+            ignored_ids.add(found.task_id)
         elif found.silent is not None and not wanted.is_retry:
             wanted, running = replace(wanted, stands_in_for=found.silent), None
         elif not needs_reply or found.task_id == subscribed:
@@ -323,7 +323,7 @@ def _reserve_or_find(
         elif replies.subscribe(task, found.task_id):
             subscribed = found.task_id  # the next iteration checks that the task has not ended meanwhile
         else:
-            despite.add(found.task_id)
+            ignored_ids.add(found.task_id)
         reads = read_first.Reads(client)  # the next iteration needs fresh reads
     return found
 

@@ -22,7 +22,7 @@ from coord_celery.paths import project_path
 from coord_celery.project import Project
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
-from coord_core import Client, errors
+from coord_core import Client, Owner, errors
 from coord_core.protocol.locks import LockState
 
 _QUEUED = "QUEUED"
@@ -142,11 +142,13 @@ class QueuedTask:
         """Return the content of the value; None if it is damaged, or was cleared: then it reserves nothing."""
         try:
             facts = json.loads(value)
-            task_id, others = facts["task_id"], facts.get("instead_of", [])
+            task_id = facts["task_id"]
+            others = facts.get("instead_of", [])
             since, due, until = (float(facts.get(name, 0)) for name in ("since", "due", "until"))
             project = Project.parse(facts.get("project"))
             number = str(facts.get("number", ""))
-            is_replaceable, is_retry = bool(facts.get("replaceable")), bool(facts.get("retry"))
+            is_replaceable = bool(facts.get("replaceable"))
+            is_retry = bool(facts.get("retry"))
             found = cls(task_id, project, since, due, until, tuple(others), number, is_replaceable, is_retry)
             found = replace(found, expires=float(facts.get("expires", 0)), is_abandoned=bool(facts.get("abandoned")))
             found = replace(found, oldest=int(facts.get("oldest", 0)), turn=int(facts.get("turn", 0)))
@@ -187,7 +189,7 @@ def reserve(
     wanted: QueuedTask,
     *,
     lock: str | None = None,
-    despite: Collection[str] = (),
+    ignored_ids: Collection[str] = (),
     reads: Reads | None = None,
 ) -> KeyReserved | KeyTaken:
     """Reserve the key for a task, unless another one has reserved it or runs under `lock`.
@@ -196,38 +198,94 @@ def reserve(
     (`runner.py`), so there is no moment at which the key looks free.
 
     Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.  Nor do
-    the tasks whose ids are in `despite`.
+    the tasks whose ids are in `ignored_ids`.
 
     If `reads` has prefetched the reservation, that is checked before anything is written.
     """
-    expected, replaced, reads = 0, None, reads or Reads(client)
+    reads = reads or Reads(client)
+    expected = 0
+    replaced = None
     while True:
-        is_early = reads.has(path)
-        if not is_early and (version := write(client.value(path), expected, wanted.instead(replaced), lock)) is not None:
-            return KeyReserved(Reservation(path, version), replaced, wanted.stands_in_for)
-        present, replaced = reads.value(path), None
-        queued = None if present is None else QueuedTask.decode(present.value)
-        if queued is not None and wanted.project.is_other(queued.project):
-            path, expected = project_path(path, wanted.project.name), 0
-            continue
-        expected = 0 if present is None else present.version
-        state = reads.lock(lock) if lock is not None and queued is not None and queued.stands_in_for else None
-        if queued is not None and not queued.is_of(wanted.task_id, wanted.number):
-            takes_place = wanted.takes_place_of(queued)
-            is_alike = wanted.stands_in_for is not None and wanted.stands_in_for == queued.stands_in_for
-            will_serve = not queued.has_ended() if is_alike else queued.will_run(state)
-            if will_serve and not (takes_place or queued.task_id in despite):
+        is_prefetched = reads.has(path)
+        if not is_prefetched:
+            version = write(client.value(path), expected, wanted.instead(replaced), lock)
+            if version is not None:
+                return KeyReserved(Reservation(path, version), replaced, wanted.stands_in_for)
+
+        # A queued task may have the key.
+        expected, queued = _read_reservation(reads, path)
+        replaced = None
+        state = None
+        if queued is not None:
+            if wanted.project.is_other(queued.project):
+                path = project_path(path, wanted.project.name)
+                expected = 0
+                continue
+            if queued.stands_in_for:
+                state = _read_lock(reads, lock)
+            if _is_duplicate_of_queued(wanted, queued, state, ignored_ids):
                 return KeyTaken(queued.task_id, Reservation(path, expected), queued)
-            if takes_place or wanted.is_replaceable:
-                replaced = replace(queued, oldest=queued.oldest or expected) if queued.is_replaceable else queued
-        if state is None and lock is not None and (reads.has(lock) or not is_early):
-            state = reads.lock(lock)  # otherwise the conditional write shows whether it is held
-        if state is not None and (running := state.holder) is not None:
-            counts = running.owner.label not in (wanted.task_id, *despite)
-            if counts and not wanted.project.is_other(Project.of_owner(running.owner)):
-                silent = SilentHolder(running.token, running.owner.label) if state.silent else None
-                return KeyTaken(running.owner.label, silent=silent)
-            lock = None  # Ignore this holder from now on.  It may be this task itself, which is publishing its own retry.
+            replaced = _replaced_task(wanted, queued, expected)
+
+        # A running task may have it.  Before the first write, that is worth no round trip: the write fails if the lock is held.
+        if state is None:
+            state = _read_lock(reads, lock, only_prefetched=is_prefetched)
+        if state is None or state.holder is None:
+            continue
+        if _is_duplicate_of_holder(wanted, state.holder.owner, ignored_ids):
+            return KeyTaken(state.holder.owner.label, silent=_silent_holder(state))
+        lock = None  # ignore this holder from now on
+
+
+def _read_reservation(reads: Reads, path: str) -> tuple[int, QueuedTask | None]:
+    """Return the version of the value, which is 0 if there is none, and the task in it."""
+    present = reads.value(path)
+    if present is None:
+        return 0, None
+    return present.version, QueuedTask.decode(present.value)
+
+
+def _read_lock(reads: Reads, lock: str | None, *, only_prefetched: bool = False) -> LockState | None:
+    if lock is None:
+        return None
+    if only_prefetched and not reads.has(lock):
+        return None
+    return reads.lock(lock)
+
+
+def _is_duplicate_of_queued(wanted: QueuedTask, queued: QueuedTask, lock: LockState | None, ignored_ids: Collection[str]) -> bool:
+    if queued.is_of(wanted.task_id, wanted.number) or queued.task_id in ignored_ids:
+        return False
+    if wanted.takes_place_of(queued):
+        return False
+    if wanted.stands_in_for is not None and wanted.stands_in_for == queued.stands_in_for:
+        return not queued.has_ended()  # both would run only if the same holder is dead
+    return queued.will_run(lock)
+
+
+def _is_duplicate_of_holder(wanted: QueuedTask, holder: Owner, ignored_ids: Collection[str]) -> bool:
+    if holder.label == wanted.task_id:  # the task is publishing its own retry
+        return False
+    if holder.label in ignored_ids:
+        return False
+    return not wanted.project.is_other(Project.of_owner(holder))
+
+
+def _replaced_task(wanted: QueuedTask, queued: QueuedTask, version: int) -> QueuedTask | None:
+    """Return what to remember of a queued task whose reservation is overwritten; None if `wanted` does not replace that task."""
+    if queued.is_of(wanted.task_id, wanted.number):
+        return None
+    if not (wanted.is_replaceable or wanted.takes_place_of(queued)):
+        return None
+    if queued.is_replaceable and not queued.oldest:
+        return replace(queued, oldest=version)
+    return queued
+
+
+def _silent_holder(state: LockState) -> SilentHolder | None:
+    if state.holder is None or not state.silent:
+        return None
+    return SilentHolder(state.holder.token, state.holder.owner.label)
 
 
 def write(value: Any, expected: int, queued: QueuedTask, lock: str | None) -> Any:
@@ -243,7 +301,8 @@ def confirm(link: AppLink, reserved: KeyReserved, wanted: QueuedTask) -> None:
 
 def restore(link: AppLink, reserved: KeyReserved) -> None:
     """Undo a reservation: abandon it, or give it back to the task that it has replaced."""
-    replaced, left = reserved.replaced, 0.0
+    replaced = reserved.replaced
+    left = 0.0
     if replaced is not None:
         # A restored reservation has a new version.  Only replaceable and resent tasks still recognize it as their own.  Any other
         # task would not delete the reservation, so let it expire at that task's ETA.

@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import cast
 
 from coord_celery.copies import is_redelivered, run_record_path
 from coord_celery.errors import CoordUnavailable, SingletonConflict
@@ -32,11 +33,12 @@ from coord_celery.revoked import is_revoked
 from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in
 from coord_celery.running.decide import (
     RUN,
-    Do,
+    Action,
+    Blocker,
+    BlockerKind,
     Message,
     Outcome,
-    Seen,
-    Whose,
+    Reason,
     decide,
     requeue,
     skip,
@@ -46,9 +48,9 @@ from coord_celery.running.decide import (
 from coord_celery.running.run_state import Run
 from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.waiting import parking
-from coord_core import errors
+from coord_core import Owner, errors
 from coord_core.client.jobs import NO_OWNER, Jobs
-from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, AcquireAll, Blocked, Wait
+from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, AcquireAll, Blocked, Need, Wait
 
 logger = logging.getLogger("coord.celery")
 
@@ -56,6 +58,8 @@ logger = logging.getLogger("coord.celery")
 _ATTEMPTS = 7
 #: Before a task is skipped because other tasks already wait, at most this many of the waiting tasks are checked for revocation.
 _REVOKED_CHECKS_MAX = 100
+#: At most this many holders of a full limit are read, to see whether one of them has finished its work.
+_HOLDERS_READ_MAX = 100
 #: A duplicate that should copy another task's result can arrive before that task has run.  It is requeued at most this many times,
 #: and then runs its own body.
 _EARLY_REQUEUES_MAX = 5
@@ -63,7 +67,8 @@ _EARLY_REQUEUES_MAX = 5
 _REQUEUES_BEHIND_MAX = 3
 
 #: If this many tasks waited for a key this many seconds ago, the next one will wait, too.  So its first request has the message.
-BACKLOG_MIN, BACKLOG_S = 5, 0.5
+BACKLOG_MIN = 5
+BACKLOG_S = 0.5
 #: When this process has last parked a task behind a backlog, and the answer, by the app's link and the key.
 _backlogs: dict[tuple[object, str], tuple[float, Blocked]] = {}
 _BACKLOGS_MAX = 1_000
@@ -104,7 +109,8 @@ def _check_message(run: Run) -> Outcome | None:
 
 def _check_turn(run: Run) -> Outcome | None:
     """Return the outcome of a task that has waited for `wait_timeout`, or has joined another one that has left a result."""
-    parked_header, joined = run.parked_header, None if STAND_IN_HEADER in run.headers else run.headers.get(JOINED_HEADER)
+    parked_header = run.parked_header
+    joined = None if STAND_IN_HEADER in run.headers else run.headers.get(JOINED_HEADER)
     if parked_header is not None and parked_header.expired and run.options.wait_timeout is not None:
         return run.check_copies() or timed_out(run.options, run.key)
     if joined is None:
@@ -117,35 +123,78 @@ def _check_turn(run: Run) -> Outcome | None:
 
 
 def _acquire(run: Run) -> Outcome:
-    """Take all needs, or park the message with them, unless the decision is another."""
-    message, turn, backlog = _message_of(run), _use_turn(run), (run.task._coord_link, run.demand.key)
-    seen_s, answer = _backlogs.get(backlog, (0.0, None))
-    waiting, seen, idle = None, None, 0
-    if answer is not None and time.monotonic() < seen_s + BACKLOG_S and _always_waits(run, message):
-        waiting = decide(run.options, message, _look_at(run, answer))
+    """Take all needs, or park the message with them, unless the decision is another.
+
+    The first request only tries to take the needs.  Once the decision is to wait, each request also has the message to park.
+    """
+    message = _message_of(run)
+    turn = _use_turn(run)
+    decision = _decide_from_backlog(run, message)
+    blocker = None
+    idle = 0  # how many of the waiting tasks will not run
     for _ in range(_ATTEMPTS):
-        if waiting is not None and waiting.do is not Do.WAIT:
-            return waiting
-        answer = _ask(run, turn, None if waiting is None else _prepare_wait(run, waiting, idle))
+        if decision is None:
+            answer = _ask(run, turn, None)
+        elif decision.action is Action.WAIT:
+            answer = _ask(run, turn, _prepare_wait(run, decision, idle))
+        else:
+            return decision
+
         if answer is None:
             return RUN
         if answer.reason == "done":
-            waiting, message = run.check_copies(), _message_of(run)
-        elif waiting is None or answer.reason == "copy":
-            waiting = decide(run.options, message, seen := _look_at(run, answer))
+            decision = run.check_copies()
+            message = _message_of(run)
+        elif decision is None or answer.reason == "copy":
+            blocker = _find_blocker(run, answer)
+            decision = decide(run.options, message, blocker)
         elif answer.is_parked:
-            if len(_backlogs) >= _BACKLOGS_MAX:
-                _backlogs.clear()
-            if answer.waiting >= BACKLOG_MIN:
-                _backlogs[backlog] = time.monotonic(), answer
-            return waiting
-        elif waiting.waiting_max is not None:
-            known, (idle, ahead) = idle, _count_waiting(run)
-            if ahead and (len(ahead) >= waiting.waiting_max or (len(ahead) + idle == _REVOKED_CHECKS_MAX and idle == known)):
-                if run.options._merges_waiting and seen is not None and not seen.is_foreign:
-                    _ask(run, "", parking.spare_wait(run.task, run.demand, ahead[0]))
-                return when_queue_is_full(run.options, run.key, waiting)
+            _remember_backlog(run, answer)
+            return decision
+        elif decision.waiting_max is not None:  # too many tasks wait, but some of them may be revoked
+            idle_before = idle
+            idle, ahead = _count_waiting(run)
+            if _is_queue_full(decision.waiting_max, ahead=len(ahead), idle=idle, idle_before=idle_before):
+                _leave_spare(run, blocker, ahead[0])
+                return when_queue_is_full(run.options, run.key, decision)
     return requeue(run.options, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
+
+
+def _decide_from_backlog(run: Run, message: Message) -> Outcome | None:
+    """Decide without a request if this process has just parked a task with the same key behind a backlog."""
+    backlog = _backlogs.get((run.task._coord_link, run.demand.key))
+    if backlog is None:
+        return None
+    parked_s, answer = backlog
+    is_recent = time.monotonic() < parked_s + BACKLOG_S
+    if is_recent and _always_waits(run, message):
+        return decide(run.options, message, _find_blocker(run, answer))
+    return None
+
+
+def _remember_backlog(run: Run, answer: Blocked) -> None:
+    if len(_backlogs) >= _BACKLOGS_MAX:
+        _backlogs.clear()
+    if answer.waiting >= BACKLOG_MIN:
+        _backlogs[run.task._coord_link, run.demand.key] = time.monotonic(), answer
+
+
+def _is_queue_full(waiting_max: int, *, ahead: int, idle: int, idle_before: int) -> bool:
+    """`ahead`, `idle`: how many of the checked tasks will run, and will not.  `idle_before`: what the refused request assumed."""
+    if ahead == 0:
+        return False
+    if ahead >= waiting_max:
+        return True
+    # Only the first tasks were checked.  If the request has allowed for all idle ones among them, the cluster's refusal stands.
+    return ahead + idle == _REVOKED_CHECKS_MAX and idle == idle_before
+
+
+def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
+    """Park a spare if the skipped call relies on the waiting task with this id."""
+    if blocker is None or blocker.is_foreign:
+        return
+    if run.options._merges_waiting:
+        _ask(run, "", parking.spare_wait(run.task, run.demand, waiting_id))
 
 
 def _always_waits(run: Run, message: Message) -> bool:
@@ -156,7 +205,8 @@ def _always_waits(run: Run, message: Message) -> bool:
 
 def _overtakes(run: Run) -> bool:
     """Whether the message takes free room although other tasks wait for it."""
-    options, headers = run.options, run.headers
+    options = run.options
+    headers = run.headers
     # It has replaced those tasks, or they are no conflict for it.
     has_no_queue = (CONDITION_HEADER in headers or options._conflict != "wait") and not (options.limits or run.demand.has_rate)
     return STAND_IN_HEADER not in headers and (has_no_queue or headers.get(ATTEMPT_HEADER, 0) >= _REQUEUES_BEHIND_MAX)
@@ -176,7 +226,10 @@ def _use_turn(run: Run) -> str:
 
 def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `parked`: the id and the message with which to park it."""
-    task, demand, reservation, number = run.task, run.demand, run.reservation, run.checked_number
+    task = run.task
+    demand = run.demand
+    reservation = run.reservation
+    number = run.checked_number
     own_lock = run.lock_path if run.takes_lock and not run.options._locks else ""
     if not (demand.needs or own_lock or reservation):
         return None
@@ -233,9 +286,12 @@ def _count_waiting(run: Run) -> tuple[int, list[str]]:
 
 
 def _message_of(run: Run) -> Message:
-    request, has_waited = run.request, run.parked_header is not None
-    deadline, stamp = run.headers.get(DEADLINE_HEADER), stamp_in(vars(request))
-    is_resent, workflow = is_second_number(run.number), WorkflowRun.parse(stamp).path if stamp else ""
+    request = run.request
+    has_waited = run.parked_header is not None
+    deadline = run.headers.get(DEADLINE_HEADER)
+    stamp = stamp_in(vars(request))
+    is_resent = is_second_number(run.number)
+    workflow = WorkflowRun.parse(stamp).path if stamp else ""
     return Message(
         run.task_id,
         run.key,
@@ -254,26 +310,63 @@ def _message_of(run: Run) -> Message:
     )
 
 
-def _look_at(run: Run, answer: Blocked) -> Seen:
+def _find_blocker(run: Run, answer: Blocked) -> Blocker:
     """Return what is in the way.  Reads more than the answer has only if the decision depends on it."""
-    options, path, project = run.options, answer.path, run.task._coord_link.settings.project
-    need = next((need for need in run.demand.needs if need.path == path), None)
-    is_own = options._locks and path == run.lock_path and need is not None
-    whose = Whose.SHARED if need is None or not is_own else Whose.KEY if need.kind == LOCK else Whose.OWN
-    seen = Seen(answer.reason, path, whose, None if answer.holder is None else answer.holder.label)
-    if answer.holder is None or seen.holder == run.task_id or need is None:
-        return seen
-    owners, matters = [answer.holder], ending.needs_marker(run) if is_own else options._when_limit_is_full != "wait"
-    if matters and need.limit > 1:
-        owners = [party.owner for party in run.task._coord_link.client().semaphore(path, 1).state(100, 0).holders]
-    if is_own and (other := next(filter(project.is_other, map(Project.of_owner, owners)), None)):
-        return replace(seen, holder=None, is_foreign=True, shares_queue=other.app == project.app)
-    if not matters:
-        return seen
+    need = next((need for need in run.demand.needs if need.path == answer.path), None)
+    blocker = Blocker(reason=cast(Reason, answer.reason), path=answer.path, kind=_blocker_kind(run, need))
+    if answer.holder is None:
+        return blocker
+    blocker = replace(blocker, holder=answer.holder.label)
+    if need is None or blocker.holder == run.task_id:
+        return blocker
+    if blocker.kind is BlockerKind.SHARED:
+        return _check_shared_holders(run, blocker, need, answer.holder)
+    return _check_own_holders(run, blocker, need, answer.holder)
+
+
+def _blocker_kind(run: Run, need: Need | None) -> BlockerKind:
+    if need is None or not run.is_own(need):
+        return BlockerKind.SHARED
+    if need.kind == LOCK:
+        return BlockerKind.KEY
+    return BlockerKind.OWN
+
+
+def _check_shared_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) -> Blocker:
+    """Add to the blocker whether a holder of the shared limit has finished its work."""
+    if run.options._when_limit_is_full == "wait":
+        return blocker
+    holders = [owner.label for owner in _read_holders(run, need, oldest)]
+    if not holders or run.task_id in holders:
+        return replace(blocker, is_ending=True)
+    if run.headers.get(FOLLOWS_HEADER) in holders:
+        return replace(blocker, is_ending=True)
+    return replace(blocker, is_ending=ending.has_any_ended(run, holders))
+
+
+def _check_own_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) -> Blocker:
+    """Add to the blocker whether a holder of the task's own key belongs to another project, or has finished its work."""
+    checks_ending = ending.needs_marker(run)
+    owners = _read_holders(run, need, oldest) if checks_ending else [oldest]
+    project = run.task._coord_link.settings.project
+    for owner in owners:
+        other = Project.of_owner(owner)
+        if project.is_other(other):
+            return replace(blocker, holder=None, is_foreign=True, shares_queue=other.app == project.app)
+    if not checks_ending:
+        return blocker
     holders = [owner.label for owner in owners]
-    if not holders or run.task_id in holders or (not is_own and run.headers.get(FOLLOWS_HEADER) in holders):
-        return replace(seen, is_ending=True)
-    return replace(seen, is_ending=ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders))
+    if not holders or run.task_id in holders:
+        return replace(blocker, is_ending=True)
+    return replace(blocker, is_ending=ending.is_any_ending(run, holders))
+
+
+def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
+    """`oldest`: the holder that the cluster has named in its answer."""
+    if need.limit <= 1:
+        return [oldest]
+    state = run.task._coord_link.client().semaphore(need.path, 1).state(_HOLDERS_READ_MAX, 0)
+    return [party.owner for party in state.holders]
 
 
 def _check_under_lock(run: Run) -> Outcome:

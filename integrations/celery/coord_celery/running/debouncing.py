@@ -19,7 +19,7 @@ from coord_celery.errors import SingletonConflict
 from coord_celery.messages import WindowHeader, number_of
 from coord_celery.reservations import windows
 from coord_celery.reservations.windows import Window, Windows
-from coord_celery.running.decide import Do, Outcome, fail, skip
+from coord_celery.running.decide import Action, Outcome, fail, skip
 from coord_celery.running.results import is_readable, result_of, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
@@ -27,7 +27,8 @@ from coord_celery.waiting.parking import WAITING
 
 def check(run: Run) -> Outcome | None:
     """Return the outcome if a later call has replaced the message."""
-    header, link = run.window, run.task._coord_link
+    header = run.window
+    link = run.task._coord_link
     if header is None:
         return None
     run.connection = link.connection()
@@ -108,4 +109,4 @@ def _take_over_result(run: Run, task_id: str) -> Outcome:
 
 def _drop_message(run: Run) -> Outcome:
     run.window = None
-    return Outcome(Do.DROP, other=run.task_id, reason="a later call has replaced it")
+    return Outcome(Action.DROP, other=run.task_id, reason="a later call has replaced it")

@@ -15,17 +15,20 @@ first one has ended, and runs if the first one's process dies.
 import math
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 from celery.exceptions import Ignore
 
 from coord_celery.definition.options import GuardOptions
 from coord_celery.errors import CoordUnavailable, SingletonConflict, SingletonError
 
-_REASONS = {"rate": "rate_limit is reached", "paused": "its limit is paused"}
+#: The values of `Blocked.reason`, which explains them.  "done" is not among them: it needs no decision.
+Reason: TypeAlias = Literal["copy", "full", "parked", "paused", "rate"]
+
+_DESCRIPTIONS: dict[Reason, str] = {"rate": "rate_limit is reached", "paused": "its limit is paused"}
 
 
-class Do(Enum):
+class Action(Enum):
     RUN = auto()
     #: Park the message until it can have all its needs.
     WAIT = auto()
@@ -45,7 +48,7 @@ class Do(Enum):
 class Outcome:
     """What happens to a message."""
 
-    do: Do
+    action: Action
     value: Any = None
     error: Exception | None = None
     #: For logs, events and the state WAITING: what is in the way, which task, and why the message does not run.
@@ -60,31 +63,31 @@ class Outcome:
 
     @property
     def comes_again(self) -> bool:
-        return self.do in (Do.WAIT, Do.WAIT_FOR_LOCK, Do.JOIN, Do.REQUEUE)
+        return self.action in (Action.WAIT, Action.WAIT_FOR_LOCK, Action.JOIN, Action.REQUEUE)
 
     def get(self) -> Any:
         """Return or raise what Celery gets instead of the body's result.  Never `Retry`, which monitors count as a failure."""
-        if self.do is Do.RETURN:
+        if self.action is Action.RETURN:
             return self.value
         raise self.error or Ignore(self.reason or f"it waits for {self.path}")
 
 
-RUN = Outcome(Do.RUN)
+RUN = Outcome(Action.RUN)
 
 
 def skip(reason: str, path: str = "", other: str | None = None) -> Outcome:
-    return Outcome(Do.RETURN, path=path, other=other, reason=reason)
+    return Outcome(Action.RETURN, path=path, other=other, reason=reason)
 
 
 def fail(error: Exception, path: str = "", other: str | None = None) -> Outcome:
-    return Outcome(Do.FAIL, error=error, path=path, other=other)
+    return Outcome(Action.FAIL, error=error, path=path, other=other)
 
 
 def requeue(options: GuardOptions, why: SingletonError) -> Outcome:
     """Return the outcome of a message that cannot wait in the cluster."""
     if isinstance(why, CoordUnavailable) and options.on_unavailable[1] == "fail":
         return fail(why)
-    return Outcome(Do.REQUEUE, value=why, other=why.holder_task_id, reason=why.reason or str(why))
+    return Outcome(Action.REQUEUE, value=why, other=why.holder_task_id, reason=why.reason or str(why))
 
 
 def timed_out(options: GuardOptions, key: str) -> Outcome:
@@ -116,7 +119,7 @@ class Message:
     workflow: str = ""
 
 
-class Whose(Enum):
+class BlockerKind(Enum):
     #: The lock of a singleton task's key.
     KEY = auto()
     #: The permits of a limited task that has no `limits`.
@@ -126,13 +129,12 @@ class Whose(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Blocker:
     """What is in the way of a message."""
 
-    #: As in `Blocked`.
-    reason: str
+    reason: Reason
     path: str
-    whose: Whose
+    kind: BlockerKind
     holder: str | None = None
     #: Whether a holder has finished its work.
     is_ending: bool = False
@@ -141,71 +143,133 @@ class Seen:
     shares_queue: bool = False
 
 
-def decide(options: GuardOptions, message: Message, seen: Seen) -> Outcome:
-    how = options._when_limit_is_full if seen.whose is Whose.SHARED else options._conflict
-    if seen.reason == "copy" and seen.whose is Whose.OWN:
+def decide(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome:
+    """Return the outcome of a message that the cluster has refused."""
+    if blocker.reason == "copy" and blocker.kind is BlockerKind.OWN:
         return requeue(options, SingletonConflict(message.key, message.task_id, "the broker has delivered it twice"))
-    if seen.reason == "copy" or (seen.holder == message.task_id and message.may_be_copy and seen.whose is not Whose.SHARED):
-        return Outcome(Do.WAIT_FOR_LOCK, path=seen.path, other=message.task_id)
+    if _is_copy(message, blocker):
+        return Outcome(Action.WAIT_FOR_LOCK, path=blocker.path, other=message.task_id)
     if message.workflow:
         why = "the task is a step of the workflow that has this lock, and would wait for itself"
         return fail(SingletonConflict(message.workflow, None, why))
-    if seen.whose is Whose.KEY and seen.holder != message.task_id:
-        if message.is_stand_in and seen.holder is None:
-            return requeue(options, SingletonConflict(message.key, None, "a task that has waited goes first"))
+
+    policy = _conflict_policy(options, blocker)
+    if blocker.kind is BlockerKind.KEY and blocker.holder != message.task_id:
         if message.is_stand_in:
-            return Outcome(Do.JOIN, path=seen.path, other=seen.holder)
-        if seen.holder is not None and (seen.holder == message.joins or (how == "join" and _is_conflict(message, seen))):
-            return Outcome(Do.JOIN, path=seen.path, other=seen.holder, timeout=options.wait_timeout)
-    if how in ("skip", "fail") and _is_conflict(message, seen):
-        if seen.whose is Whose.SHARED:
-            why, error = f"the limit {seen.path} is reached", SingletonConflict(seen.path, seen.holder, "the limit is reached")
-        else:
-            why, error = (
-                f"task {seen.holder} has the lock, or its cooldown is not over",
-                SingletonConflict(message.key, seen.holder),
-            )
-        return skip(why, seen.path, seen.holder) if how == "skip" else fail(error, seen.path, seen.holder)
-    return _wait(options, message, seen, _waiting_max(options, message, seen, how))
+            return _decide_stand_in(options, message, blocker)
+        if _joins_holder(message, blocker, policy):
+            return Outcome(Action.JOIN, path=blocker.path, other=blocker.holder, timeout=options.wait_timeout)
+    if policy in ("skip", "fail") and _is_conflict(message, blocker):
+        return _skip_or_fail(message, blocker, policy)
+    return _wait(options, message, blocker, _waiting_max(options, message, blocker, policy))
 
 
-def _is_conflict(message: Message, seen: Seen) -> bool:
-    """A task that has waited for a limit may have waited for a rate, and a retry for its last attempt.  Both go on waiting."""
-    is_another = seen.reason == "full" and seen.holder not in (None, message.task_id) and not seen.is_ending
-    return is_another and not (message.has_waited and (message.is_retry or seen.whose is not Whose.KEY))
+def _conflict_policy(options: GuardOptions, blocker: Blocker) -> str:
+    """Return what the options say for a conflict with this blocker: wait, join, skip or fail."""
+    if blocker.kind is BlockerKind.SHARED:
+        return options._when_limit_is_full
+    return options._conflict
 
 
-def _wait(options: GuardOptions, message: Message, seen: Seen, waiting_max: int | None) -> Outcome:
+def _is_copy(message: Message, blocker: Blocker) -> bool:
+    """Whether another delivery of this message is running."""
+    if blocker.reason == "copy":
+        return True
+    if blocker.kind is BlockerKind.SHARED:
+        return False
+    return blocker.holder == message.task_id and message.may_be_copy
+
+
+def _decide_stand_in(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome:
+    if blocker.holder is None:
+        return requeue(options, SingletonConflict(message.key, None, "a task that has waited goes first"))
+    return Outcome(Action.JOIN, path=blocker.path, other=blocker.holder)
+
+
+def _joins_holder(message: Message, blocker: Blocker, policy: str) -> bool:
+    if blocker.holder is None:
+        return False
+    if blocker.holder == message.joins:
+        return True
+    return policy == "join" and _is_conflict(message, blocker)
+
+
+def _skip_or_fail(message: Message, blocker: Blocker, policy: str) -> Outcome:
+    if blocker.kind is BlockerKind.SHARED:
+        why = f"the limit {blocker.path} is reached"
+        error = SingletonConflict(blocker.path, blocker.holder, "the limit is reached")
+    else:
+        why = f"task {blocker.holder} has the lock, or its cooldown is not over"
+        error = SingletonConflict(message.key, blocker.holder)
+    if policy == "skip":
+        return skip(why, blocker.path, blocker.holder)
+    return fail(error, blocker.path, blocker.holder)
+
+
+def _is_conflict(message: Message, blocker: Blocker) -> bool:
+    """Whether another task that is still working has the lock, or fills the limit."""
+    if blocker.reason != "full" or blocker.is_ending:
+        return False
+    if blocker.holder in (None, message.task_id):
+        return False
+    if not message.has_waited:
+        return True
+    # A task that has waited for a limit may have waited for a rate, and a retry for its last attempt.  Both go on waiting.
+    return blocker.kind is BlockerKind.KEY and not message.is_retry
+
+
+def _wait(options: GuardOptions, message: Message, blocker: Blocker, waiting_max: int | None) -> Outcome:
     """`wait_timeout` counts for all waits of a message together."""
-    timeout, deadline = options.wait_timeout, None
-    if (seen.is_ending or seen.is_foreign) and message.has_one_need:
+    timeout = options.wait_timeout
+    deadline = None
+    if (blocker.is_ending or blocker.is_foreign) and message.has_one_need:
         timeout = None
     elif timeout is None:
-        timeout = None if seen.whose is Whose.SHARED else options._parked_s  # at its timeout, a task loses its place in the queue
+        if blocker.kind is not BlockerKind.SHARED:  # at its timeout, a task loses its place in the queue
+            timeout = options._parked_s
     elif message.deadline is None:
         deadline = math.ceil(message.now + timeout)
     elif message.deadline <= message.now:
         return timed_out(options, message.key)
     else:
         timeout = min(timeout, message.deadline - message.now)
-    reason = _REASONS.get(seen.reason, "")
-    return Outcome(Do.WAIT, None, None, seen.path, seen.holder, reason, timeout, deadline, waiting_max)
+    return Outcome(
+        Action.WAIT,
+        path=blocker.path,
+        other=blocker.holder,
+        reason=_DESCRIPTIONS.get(blocker.reason, ""),
+        timeout=timeout,
+        deadline=deadline,
+        waiting_max=waiting_max,
+    )
 
 
-def _waiting_max(options: GuardOptions, message: Message, seen: Seen, how: str) -> int | None:
+def _waiting_max(options: GuardOptions, message: Message, blocker: Blocker, policy: str) -> int | None:
     """Return how many tasks may wait already; None: any number."""
-    # The task that waits may be the first message of a task that was sent again, or belong to the other project.
-    if message.is_retry or message.has_waited or message.is_resent or seen.shares_queue:
+    if _is_never_skipped(message, blocker, policy):
         return None
-    is_behind_rate = message.has_rate and seen.whose is not Whose.KEY
-    if seen.reason in _REASONS or (seen.reason == "parked" and (how != "wait" or is_behind_rate)):
-        return None
-    if seen.whose is Whose.SHARED:
-        return options._waiting_at_limit_max if how == "wait" else None
-    if how == "wait" or (how == "join" and not seen.is_ending):
+    if blocker.kind is BlockerKind.SHARED:
+        return options._waiting_at_limit_max if policy == "wait" else None
+    if policy == "wait":
         return options._waiting_max
-    # One task waits, and does the work of further ones that a conflict would skip.  A step of a chain has its own work.
-    return None if seen.is_ending and (message.has_parent or how == "join") else 1
+    if policy == "join":
+        return None if blocker.is_ending else options._waiting_max
+    if blocker.is_ending and message.has_parent:
+        return None  # a step of a chain has its own work
+    return 1  # one task waits, and does the work of further ones that a conflict would skip
+
+
+def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
+    """Whether the message waits, however many other tasks wait already."""
+    if message.is_retry or message.has_waited:
+        return True
+    # The task that waits may be the first message of a task that was sent again, or belong to the other project.
+    if message.is_resent or blocker.shares_queue:
+        return True
+    if blocker.reason == "parked":
+        is_behind_rate = message.has_rate and blocker.kind is not BlockerKind.KEY
+        return is_behind_rate or policy != "wait"
+    return blocker.reason in ("rate", "paused")
 
 
 def when_queue_is_full(options: GuardOptions, key: str, waiting: Outcome) -> Outcome:

@@ -45,7 +45,8 @@ def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
 
 
 def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
-    jobs, paths = Jobs(run.task._coord_link.client()), {path for need in run.demand.needs for path in need.pauses}
+    jobs = Jobs(run.task._coord_link.client())
+    paths = {path for need in run.demand.needs for path in need.pauses}
     with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
         while left_s := max(map(jobs.paused_s, paths), default=0):
             if time.monotonic() >= deadline:
@@ -54,13 +55,9 @@ def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
     return None
 
 
-def _is_own(run: Run, need: Need) -> bool:
-    return run.options._locks and need.path == run.lock_path
-
-
 def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
     for caller in callers:
-        may_borrow = not _is_own(run, need) or run.options._conflict in ("wait", "join") or caller.phase is Phase.ENDING
+        may_borrow = not run.is_own(need) or run.options._conflict in ("wait", "join") or caller.phase is Phase.ENDING
         if may_borrow and (part := next((part for part in caller.held if part.grant.path == need.path), None)):
             run.borrowed.append(part)
             return True
@@ -69,7 +66,9 @@ def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
 
 def _take(run: Run, need: Need) -> Outcome | None:
     """Take one lock or limit, or return the outcome of a conflict."""
-    options, client, is_own = run.options, run.task._coord_link.client(), _is_own(run, need)
+    options = run.options
+    client = run.task._coord_link.client()
+    is_own = run.is_own(need)
     how = options._conflict if is_own else options._when_limit_is_full
     if need.kind == LOCK:
         lock: RunLock = key_lock(client, need.path, run.task_id, after_parked=False)

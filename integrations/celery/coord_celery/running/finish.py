@@ -32,7 +32,7 @@ from coord_celery.pool.deferred_acks import is_unacknowledged
 from coord_celery.reservations import replies, windows
 from coord_celery.reservations.reservation import abandon, now_or_later, withdraw, withdraw_number
 from coord_celery.running import results
-from coord_celery.running.decide import Do, Outcome, fail, requeue
+from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting import parking
 from coord_core import errors
@@ -49,7 +49,7 @@ REQUEUE_S_MAX = 40.0
 def carry_out(run: Run, outcome: Outcome) -> None:
     """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
     run.outcome = outcome
-    if outcome.do is Do.RUN:
+    if outcome.action is Action.RUN:
         run.has_started = True
         withdraw_reservation(run)
         acknowledge(run)
@@ -62,9 +62,9 @@ def carry_out(run: Run, outcome: Outcome) -> None:
     if outcome.comes_again:
         release_locks(run)
         run.outcome = outcome = _pass_on(run, outcome)
-    if outcome.do is Do.RETURN and outcome.reason:
+    if outcome.action is Action.RETURN and outcome.reason:
         logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, outcome.reason)
-    elif outcome.do is Do.DROP:
+    elif outcome.action is Action.DROP:
         logger.info("Task %s[%s] does not run: %s", run.task.name, run.task_id, outcome.reason)
     # Free the key before the result is stored, so that a call made after the result is not treated as a duplicate.
     abandon_reservation(run)
@@ -83,17 +83,19 @@ def _pass_on(run: Run, outcome: Outcome) -> Outcome:
     task = run.task
     if run.is_call:
         return fail(outcome.value)
-    if outcome.do in (Do.JOIN, Do.WAIT_FOR_LOCK):
+    if outcome.action in (Action.JOIN, Action.WAIT_FOR_LOCK):
         results.store_waiting(run, outcome)
         try:
             # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
             for key in turn_keys(run.headers) - {outcome.path}:
                 parking.unpark(task, key)
-            parking.park(task, outcome.path, timeout=outcome.timeout, joins=outcome.other if outcome.do is Do.JOIN else None)
+            parking.park(
+                task, outcome.path, timeout=outcome.timeout, joins=outcome.other if outcome.action is Action.JOIN else None
+            )
         except errors.CoordError as error:
             kind = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
             outcome = requeue(run.options, kind(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
-    if outcome.do is Do.REQUEUE:
+    if outcome.action is Action.REQUEUE:
         outcome = _send_back(run, outcome)
     elif outcome.comes_again:
         logger.info("Task %s[%s] waits for key %r", task.name, run.task_id, run.name_of(outcome.path))
@@ -104,7 +106,8 @@ def _pass_on(run: Run, outcome: Outcome) -> Outcome:
 
 def _send_back(run: Run, outcome: Outcome) -> Outcome:
     """If the broker does not accept the message, but still has the original one, let it deliver that again."""
-    task, attempt = run.task, int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
+    task = run.task
+    attempt = int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
     results.store_waiting(run, outcome)
     if outcome.other not in (None, run.task_id):  # the task that it waits for may itself be waiting for this turn to end
         with suppress(errors.CoordError):
@@ -121,29 +124,58 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
 
 
 def end(run: Run, state: str | None, result: Any = None) -> None:
-    """Release everything.  The locks are released even if the rest is interrupted, for example by a soft time limit."""
-    task = run.task
-    # No state means that the process is exiting.  The broker delivers the message again unless it is acknowledged.
-    is_interrupted = state is None and not run.is_call
-    is_redelivered = state == states.REJECTED or (is_interrupted and (task.acks_late or not run.has_started))
+    """Release everything.  The locks are released even if the rest is interrupted, for example by a soft time limit.
+
+    `state`: None for a direct call, and if the process is exiting.
+    """
+    is_redelivered = _will_be_redelivered(run, state)
     is_finished = not (is_redelivered or run.outcome.comes_again)
-    # A retry must not wait for the cooldown.
-    has_run = run.has_started and not is_interrupted and state not in (states.RETRY, states.REJECTED)
     run.ended_with = run.token
     number = _number_to_record(run) if is_finished else None
-    of_release = number if run.lock in run.held else None
-    is_reported = not run.request.get(UNREPORTED_END) or replies.are_forwarded(task)
+    number_in_release = None
+    if run.lock in run.held:  # its release records the number, which saves a request
+        number_in_release = number
+        number = None
+    cooldown = _cooldown_after(run, state)
+    waits_for_release = _is_end_reported(run) or number_in_release is not None
     try:
         abandon_reservation(run)  # only a run that never started still has a reservation
         if is_finished:
-            _prevent_copies(run, None if of_release else number)
+            _prevent_copies(run, number)
     finally:
-        release_locks(run, of_release, cooldown=run.options._cooldown_s * has_run, wait=is_reported or of_release is not None)
+        release_locks(run, number_in_release, cooldown=cooldown, wait=waits_for_release)
         arrival_order.finish(run.request)
     if not is_redelivered:
         acknowledge(run)
-    if state is not None and state in states.READY_STATES and not run.is_call:
-        replies.forward(task, run.task_id, state, result, run.request.reply_to)
+    if state is None or run.is_call:
+        return
+    if state in states.READY_STATES:
+        replies.forward(run.task, run.task_id, state, result, run.request.reply_to)
+
+
+def _is_exiting(run: Run, state: str | None) -> bool:
+    """Whether the run ends because its process is exiting."""
+    return state is None and not run.is_call
+
+
+def _will_be_redelivered(run: Run, state: str | None) -> bool:
+    if _is_exiting(run, state):  # the broker delivers the message again unless it is acknowledged
+        return run.task.acks_late or not run.has_started
+    return bool(state == states.REJECTED)
+
+
+def _cooldown_after(run: Run, state: str | None) -> float:
+    """Return for how many seconds the run's lock stays closed."""
+    if not run.has_started or _is_exiting(run, state):
+        return 0
+    if state in (states.RETRY, states.REJECTED):  # the next attempt must not wait for the cooldown
+        return 0
+    return run.options._cooldown_s
+
+
+def _is_end_reported(run: Run) -> bool:
+    """Whether another process learns that the run has ended, and may then expect its lock to be free."""
+    return not run.request.get(UNREPORTED_END) or replies.are_forwarded(run.task)
 
 
 def acknowledge(run: Run) -> None:
@@ -163,7 +195,8 @@ def withdraw_reservation(run: Run) -> None:
 
 def abandon_reservation(run: Run) -> None:
     """Give up the reservation, or the window, of a message that does not run."""
-    reservation, window, run.reservation, run.window = run.reservation, run.window, None, None
+    reservation, run.reservation = run.reservation, None
+    window, run.window = run.window, None
     if window is not None:
         now_or_later(window.path, partial(windows.close, run.task._coord_link, window, run.task_id, number_of(run.request)))
     if reservation is not None:
@@ -199,7 +232,11 @@ def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, w
     except errors.CoordError as error:
         logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
     # Only now, so that an interrupted release can be repeated.
-    run.held, run.borrowed = (shared, run.borrowed) if only_own else ([], [])
+    if only_own:
+        run.held = shared
+    else:
+        run.held = []
+        run.borrowed = []
 
 
 def _number_to_record(run: Run) -> str | None:
@@ -226,12 +263,21 @@ def _prevent_copies(run: Run, number: str | None) -> None:
         if number is not None:
             record_run(run.task, run.task._coord_link.client(), number)
         if may_wait and not run.is_call:
-            # A copy waits for the run's own lock.  Without that, it waits like a new call.
-            is_unlocked = run.has_started and run.lock is None and bool(run.demand.needs)
-            of_copies = [run.lock_path] * run.takes_lock + [run.demand.key] * is_unlocked
-            for key in of_copies if parked_header is None else turn_keys(run.headers):
+            keys = _keys_of_copies(run) if parked_header is None else turn_keys(run.headers)
+            for key in keys:
                 parking.unpark(run.task, key)
         if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
             withdraw_number(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)
+
+
+def _keys_of_copies(run: Run) -> list[str]:
+    """Return the keys under which a copy of the message may wait."""
+    keys = []
+    if run.takes_lock:
+        keys.append(run.lock_path)
+    is_unlocked = run.has_started and run.lock is None
+    if is_unlocked and run.demand.needs:  # with no lock to wait for, a copy waits like a new call
+        keys.append(run.demand.key)
+    return keys

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 from coord_celery.messages import Condition, number_of
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.running import finish
-from coord_celery.running.decide import Do, Outcome
+from coord_celery.running.decide import Action, Outcome
 from coord_celery.running.run_state import Phase, Run
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE
 
@@ -21,7 +21,7 @@ class AlternativeResult(NamedTuple):
     error: Exception | None
 
     def get(self) -> Any:
-        return Outcome(Do.RETURN if self.error is None else Do.FAIL, self.value, self.error).get()
+        return Outcome(Action.RETURN if self.error is None else Action.FAIL, self.value, self.error).get()
 
 
 class RunState(Run):
@@ -43,11 +43,11 @@ class RunState(Run):
 
     @property
     def alternative(self) -> AlternativeResult | None:
-        return None if self.outcome.do is Do.RUN else AlternativeResult(self.outcome.value, self.outcome.error)
+        return None if self.outcome.action is Action.RUN else AlternativeResult(self.outcome.value, self.outcome.error)
 
     @property
     def gates(self) -> list[Gate]:
-        needs = self.demand.needs[self.options._locks :]
+        needs = self.demand.needs[1:] if self.options._locks else self.demand.needs
         return sorted(Gate(need.limit, need.kind == LOCK, need.path) for need in needs if need.kind != RATE)
 
     def abandon_reservation(self) -> None:

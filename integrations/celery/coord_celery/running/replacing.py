@@ -20,7 +20,7 @@ from coord_celery.definition.run_lock import key_lock
 from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, number_of
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
-from coord_celery.running.decide import Do, Outcome, skip
+from coord_celery.running.decide import Action, Outcome, skip
 from coord_celery.running.run_state import Run
 
 
@@ -30,7 +30,8 @@ def check(run: Run) -> Outcome | None:
     If the reservation is missing, another task may have started in its place.  But this very message may have started, too, and its
     worker was killed.  So if the broker or a worker has sent it before, it runs: better twice than not at all.
     """
-    condition, own = Condition.from_headers(run.headers), run.reservation
+    condition = Condition.from_headers(run.headers)
+    own = run.reservation
     if condition is None or own is None:
         return None
     present = run.task._coord_link.client().value(own.path).get()
@@ -96,9 +97,10 @@ def _write_reservation(run: Run, place: Reservation, queued: QueuedTask) -> bool
 
 
 def _drop_message(run: Run, newest_task_id: str | None = None) -> Outcome:
-    run.reservation, why = None, "a newer call has replaced it"
+    run.reservation = None
+    why = "a newer call has replaced it"
     if (dropped := run.check_copies()) is not None:  # a task that has waited may be delivered twice; keep the first run's result
         return dropped
     if newest_task_id == run.task_id or (run.grant is None and run.task_id in _holder_task_ids(run)):
-        return Outcome(Do.DROP, reason=why)  # the result belongs to a copy that runs, a retry or a newer call
+        return Outcome(Action.DROP, reason=why)  # the result belongs to a copy that runs, a retry or a newer call
     return skip(why, other=newest_task_id)

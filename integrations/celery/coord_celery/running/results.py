@@ -20,7 +20,7 @@ from coord_celery.errors import SingletonConflict
 from coord_celery.messages import may_share_id
 from coord_celery.paths import reservation_path
 from coord_celery.reservations.reservation import QueuedTask
-from coord_celery.running.decide import Do, Outcome, fail, requeue
+from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
 
@@ -53,7 +53,8 @@ def has_followers(request: Any) -> bool:
 
 def store_started(run: Run) -> None:
     """Store STARTED if Celery would do that."""
-    task, request = run.task, run.request
+    task = run.task
+    request = run.request
     if not task.tracks_started or run.is_call:
         return
     if not ignores_result(task, request):
@@ -68,7 +69,7 @@ def store_waiting(run: Run, outcome: Outcome) -> None:
         return
     if stored_state(task, run.task_id) not in _NOT_RUN_STATES:
         return
-    key = outcome.value.key or run.key if outcome.do is Do.REQUEUE else run.name_of(outcome.path)
+    key = outcome.value.key or run.key if outcome.action is Action.REQUEUE else run.name_of(outcome.path)
     meta = {"key": key, "holder_task_id": outcome.other} | ({"reason": outcome.reason} if outcome.reason else {})
     try:
         task.update_state(state=WAITING, meta=meta)
@@ -78,11 +79,13 @@ def store_waiting(run: Run, outcome: Outcome) -> None:
 
 def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
     """Return the outcome of a message that does not run, or drop it if Celery would store that over a real state."""
-    if run.is_call or outcome.do not in (Do.RETURN, Do.FAIL):
+    if run.is_call or outcome.action not in (Action.RETURN, Action.FAIL):
         return outcome
-    if may_share_id(run.headers) and (outcome.do is Do.FAIL or has_followers(run.request)):
+    if may_share_id(run.headers) and (outcome.action is Action.FAIL or has_followers(run.request)):
         return outcome  # This is a separate call with the same task id, and its caller or its chain needs the outcome.
-    return replace(outcome, do=Do.DROP, error=None) if stored_state(run.task, run.task_id) in states.READY_STATES else outcome
+    return (
+        replace(outcome, action=Action.DROP, error=None) if stored_state(run.task, run.task_id) in states.READY_STATES else outcome
+    )
 
 
 def is_queued(run: Run, task_id: str) -> bool:
@@ -96,9 +99,10 @@ def result_of(run: Run, task_id: str) -> Outcome | None:
     if isinstance(run.task.backend, DisabledBackend):
         return None
     result = run.task.AsyncResult(task_id)
-    state, value = result.state, result.result
+    state = result.state
+    value = result.result
     if state == states.SUCCESS:
-        return Outcome(Do.RETURN, value, other=task_id)
+        return Outcome(Action.RETURN, value, other=task_id)
     if state in states.EXCEPTION_STATES and isinstance(value, Exception) and state != states.RETRY:
         return fail(value, other=task_id)
     if state in (states.RETRY, WAITING):

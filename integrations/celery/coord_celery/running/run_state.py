@@ -20,11 +20,11 @@ from coord_celery.link import AppLink, ProcessConnection
 from coord_celery.messages import ParkedHeader, Reservation, WindowHeader, number_of, queue_of
 from coord_celery.paths import KEY_BYTES_MAX, is_lock_of, parked_id
 from coord_celery.pool.shared_state import LeaseFence
-from coord_celery.running.decide import RUN, Do, Outcome
+from coord_celery.running.decide import RUN, Action, Outcome
 from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_core import Grant, errors
 from coord_core.client.jobs import Part
-from coord_core.protocol.jobs import RATE
+from coord_core.protocol.jobs import RATE, Need
 from coord_core.protocol.locks import LockBroken
 
 logger = logging.getLogger("coord.celery")
@@ -129,7 +129,8 @@ class Run:
         """Return the run of the task's current request, with all that its message has in the cluster."""
         run = cls(task, task_id, ((), {}))
         if not run.is_call:
-            run.reservation, run.parked_header = Reservation.from_headers(run.headers), ParkedHeader.from_headers(run.headers)
+            run.reservation = Reservation.from_headers(run.headers)
+            run.parked_header = ParkedHeader.from_headers(run.headers)
             run.window = WindowHeader.from_headers(run.headers)
             run.number = number_of(run.request) if can_have_copies(task) else None
         return run
@@ -137,10 +138,13 @@ class Run:
     def identify(self) -> None:
         """Calculate the key and the needs, once.  Raises what the task's functions raise."""
         if self.demand is _UNKNOWN:
-            task, options, place = self.task, self.options, self.request.delivery_info or {}
+            task = self.task
+            options = self.options
+            place = self.request.delivery_info or {}
             call = arguments_for_key(task, *self.call, self.request)
             self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
-            uses, route = [self._use_of(each) for each in options.limits], queue_of(task.app, place) or place.get("routing_key")
+            uses = [self._use_of(each) for each in options.limits]
+            route = queue_of(task.app, place) or place.get("routing_key")
             self.demand = demand_of(options, task.name, self.key, options._limit_of(self.call), uses, str(route))
 
     def _use_of(self, limit: Limit) -> Use:
@@ -172,7 +176,7 @@ class Run:
     @property
     def calls_hooks(self) -> bool:
         """Whether Celery's hooks after the body are called.  Arguments that do not fit the signature fail as in a plain task."""
-        has_no_key = self.outcome.do is Do.FAIL and self.demand is _UNKNOWN and self.connection is None
+        has_no_key = self.outcome.action is Action.FAIL and self.demand is _UNKNOWN and self.connection is None
         return self.has_started or (has_no_key and not self.task._coord_class.has_functions)
 
     @property
@@ -217,6 +221,10 @@ class Run:
         """The greatest fencing token.  Each later holder of one of the run's locks has a greater one."""
         return max((grant.token for grant in self.grants), default=self.ended_with)
 
+    def is_own(self, need: Need) -> bool:
+        """Whether the need is the lock or the permit of the run's own key, and not a shared limit."""
+        return self.options._locks and need.path == self.lock_path
+
     def name_of(self, path: str) -> str:
         """Return what people call the lock or limit at a path: the run's key if it is the task's own."""
         return self.key if not path or path == self.lock_path or is_lock_of(self.task.name, path) else path
@@ -240,7 +248,7 @@ class Run:
         number = None if former is None else number_to_run(self.task, self.task._coord_link.client(), former)
         if number != former:
             self.number = number  # if it is None, the copy that ran has already recorded the message as done
-        return Outcome(Do.DROP, reason="a copy of its message has run") if former is not None and number is None else None
+        return Outcome(Action.DROP, reason="a copy of its message has run") if former is not None and number is None else None
 
     def check(self) -> None:
         """Check with the cluster.  Raises `LockLost` if the lock is not held, and `CoordUnavailable` if there is no response."""

@@ -38,7 +38,7 @@ from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.watchdog import LOST_SIGNAL
 from coord_celery.running import admission, ending, finish
-from coord_celery.running.decide import Do, fail
+from coord_celery.running.decide import Action, fail
 from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
 from coord_celery.setting_names import with_real_names
@@ -109,7 +109,8 @@ def trace(tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any) ->
             late_ends.callback(_traced.remove, task_id)
             outcome = tracer(task_id, args, kwargs, request)
     finally:
-        found, _runs.details, _runs.late_ends = _runs.details, None, None
+        found, _runs.details = _runs.details, None
+        _runs.late_ends = None
     if _runs.is_ignored:
         drop_traceback_of_ignore(outcome)
     return outcome if found is None else attach(outcome, found)
@@ -117,7 +118,8 @@ def trace(tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any) ->
 
 def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object]) -> None:
     """Call `hook` as soon as the message is admitted, and not at all otherwise."""
-    request, run = task.request, current(task)
+    request = task.request
+    run = current(task)
     if task_id in _traced and _runs.late_ends is None:  # `trace` is in another thread, which would not find the run to end it
         raise _unknown_way(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
     if request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
@@ -130,7 +132,7 @@ def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object])
     run.call = request.args, request.kwargs
     if task._coord_class.starts_before_call and not _needs_context(run):
         _start_run(run)
-        if run.outcome.do not in (Do.RUN, Do.RETURN):
+        if run.outcome.action not in (Action.RUN, Action.RETURN):
             run.outcome.get()
 
 
@@ -145,30 +147,14 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
         return _start_in_context(run, kwargs, inner)
     if run is None and _is_called_by_own_strategy(task):
         raise _unknown_way(task, "its own Strategy calls it without Celery's tracer")
-    if not task.request.called_directly:
-        if not _takes_lock(task):
-            return inner(task)
-        run = current(task)
-        if run is None or run.task_id != str(task.request.id):
-            run = _new_run(task, task.request.id)
-        return _call_guarded(run, args, kwargs, inner, is_body=is_body)
-    if (
-        is_body
-        and run is None
-        and _may_be_helper_thread(task)
-        and any(each.task.name == task.name for each in list(_runs_awaiting_body))
-    ):
-        raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
-    if (is_body and current(task) is not None) or not _takes_lock_directly(task):
+    if task.request.called_directly:
+        return _call_directly(task, args, kwargs, inner, is_body=is_body)
+    if not _takes_lock(task):
         return inner(task)
-    has_more_keys = any(limit.key for limit in task.coord_options.limits)
-    if run is not None and run.lock in run.held and not has_more_keys and run.key == key_of_call(task, PassedOn(args), kwargs):
-        return inner(task)  # the task calls itself, and would wait for its own lock
-    run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
-    try:
-        return _call_guarded(run, args, kwargs, inner, is_body=is_body)
-    finally:
-        _end_run(run, None)  # a direct call gets no `task_postrun`
+    run = current(task)
+    if run is None or run.task_id != str(task.request.id):
+        run = _new_run(task, task.request.id)
+    return _call_guarded(run, args, kwargs, inner, is_body=is_body)
 
 
 def calls_hooks(task: Guarded) -> bool:
@@ -211,6 +197,42 @@ def _new_run(task: Guarded, task_id: str) -> Run:
     return run
 
 
+def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
+    """Like `call`, for a task that is called as a function."""
+    if is_body and _is_awaited_in_other_thread(task):
+        raise errors.InvalidRequest(f"{task.name} cannot take its lock: its __call__ calls a wrapper of the body in another thread")
+    if is_body and current(task) is not None:
+        return inner(task)
+    if not _takes_lock_directly(task):
+        return inner(task)
+    if _holds_lock_of_call(task, args, kwargs):
+        return inner(task)  # the task calls itself, and would wait for its own lock
+    run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
+    try:
+        return _call_guarded(run, args, kwargs, inner, is_body=is_body)
+    finally:
+        _end_run(run, None)  # a direct call gets no `task_postrun`
+
+
+def _is_awaited_in_other_thread(task: Guarded) -> bool:
+    """Whether a run that takes its lock only when the body is called may have started this thread."""
+    if task._own_run is not None:
+        return False
+    if not _may_be_helper_thread(task):
+        return False
+    return any(run.task.name == task.name for run in list(_runs_awaiting_body))
+
+
+def _holds_lock_of_call(task: Guarded, args: Any, kwargs: Any) -> bool:
+    """Whether the task's present run holds all that a call with these arguments needs."""
+    run = task._own_run
+    if run is None or run.lock not in run.held:
+        return False
+    if any(limit.key for limit in task.coord_options.limits):
+        return False
+    return run.key == key_of_call(task, PassedOn(args), kwargs)
+
+
 def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], Any], *, is_body: bool) -> Any:
     is_last_attempt = True
     run.depth += 1
@@ -220,7 +242,7 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
             if not is_body and _needs_context(run):
                 return _enter_context(run, inner)
             _start_run_and_update_kwargs(run, kwargs)
-        return inner(run.task) if run.outcome.do is Do.RUN else run.outcome.get()
+        return inner(run.task) if run.outcome.action is Action.RUN else run.outcome.get()
     except (Retry, Reject):
         is_last_attempt = False
         raise
@@ -263,7 +285,7 @@ def _start_in_context(run: Run, kwargs: dict[str, Any], body: Callable[[Guarded]
     if run.phase is Phase.NEW:
         with _in_this_thread(run):
             _start_run_and_update_kwargs(run, kwargs)
-    if run.outcome.do is not Do.RUN:
+    if run.outcome.action is not Action.RUN:
         raise _NotStarted
     _runs_awaiting_body.discard(run)
     return body(run.task._of_run(run))
@@ -300,7 +322,7 @@ def _start_run(run: Run) -> None:
             run.outcome = fail(error)
         else:
             finish.carry_out(run, fail(error))
-    _runs.is_ignored = run.outcome.do not in (Do.RUN, Do.RETURN) and run.outcome.error is None
+    _runs.is_ignored = run.outcome.action not in (Action.RUN, Action.RETURN) and run.outcome.error is None
 
 
 def _end_run(run: Run, state: str | None, result: Any = None) -> None:

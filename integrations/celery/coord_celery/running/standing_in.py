@@ -16,7 +16,7 @@ from coord_celery.errors import DuplicateTask, SingletonConflict
 from coord_celery.messages import STAND_IN_HEADER
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
-from coord_celery.running.decide import Do, Outcome, fail, requeue, skip
+from coord_celery.running.decide import Action, Outcome, fail, requeue, skip
 from coord_celery.running.results import is_queued, is_readable, result_of, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
@@ -39,12 +39,13 @@ def check(run: Run) -> Outcome | None:
     state = reads.lock(run.lock_path)
     if state.holder is not None:
         holder = state.holder.owner.label
-        return None if holder == run.task_id else Outcome(Do.JOIN, path=run.lock_path, other=holder)
+        return None if holder == run.task_id else Outcome(Action.JOIN, path=run.lock_path, other=holder)
     if silent.is_lost(state, run.task_id):
         return None
     last = silent.last_hold(state)
     other = silent.task_id if last is None else last.owner.label
-    has_retry, stored = is_queued(run, other), stored_state(run.task, other)
+    has_retry = is_queued(run, other)
+    stored = stored_state(run.task, other)
     # A retry that has started between the reads is no longer queued.
     again = reads.lock(run.lock_path)
     if has_retry or again.holder is not None or (again.last and again.last.token) != (state.last and state.last.token):
@@ -55,7 +56,8 @@ def check(run: Run) -> Outcome | None:
 
 
 def _end_as_duplicate(run: Run, other_task_id: str) -> Outcome:
-    task, request = run.task, run.request
+    task = run.task
+    request = run.request
     request.callbacks = request.errbacks = None
     why = f"it is a duplicate of task {other_task_id}, whose worker seemed to be dead"
     on_duplicate = getattr(run.options, "on_duplicate", "return")

@@ -13,7 +13,7 @@ from celery.exceptions import Ignore
 from coord_celery.errors import SingletonConflict
 from coord_celery.pool import arrival_order
 from coord_celery.running import finish
-from coord_celery.running.decide import Do, Outcome, requeue
+from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.running.unstarted import abandon
 from coord_celery.workflows import pending
@@ -39,7 +39,7 @@ def wait(holding: Holding, task: Task) -> NoReturn:
     try:
         # If the step's worker is dead, the step's lock is only free when that worker's session has expired.
         pending.keep_lock(link.client(), run, link.settings.cluster.ttl_ms / 1000)
-        outcome = Outcome(Do.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.number), other=holding.task_id)
+        outcome = Outcome(Action.WAIT_FOR_LOCK, path=pending.lock_path(run, holding.number), other=holding.task_id)
     except errors.CoordError:
         outcome = requeue(task.coord_options, SingletonConflict(run.path, holding.task_id, "it is running"))
     logger.info("Task %s[%s] waits: the broker has delivered it twice, and the other delivery is running", task.name, request.id)

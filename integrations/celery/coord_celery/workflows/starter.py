@@ -23,7 +23,7 @@ from coord_celery.errors import CoordUnavailable
 from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, SCHEDULE_HEADER, new_number
 from coord_celery.paths import WORKFLOW_TASK
 from coord_celery.running import finish
-from coord_celery.running.decide import Do, Outcome, requeue
+from coord_celery.running.decide import Action, Outcome, requeue
 from coord_celery.running.results import has_followers
 from coord_celery.running.run_state import Run
 from coord_celery.stamps import WorkflowRun, give_arguments, last_of, mark, plain_copy, stamp_in, tasks_of
@@ -211,12 +211,12 @@ def _enter_run(run: Run, path: str, on_conflict: str, hold_s: float, taken: list
             holder = link.client().lock(path)
             found = holder.holder() or holder.closure()
             label = None if found is None else found.owner.label
-            run.outcome = Outcome(Do.RUN, path=path, other=label, reason="its lock is held")
+            run.outcome = Outcome(Action.RUN, path=path, other=label, reason="its lock is held")
             # Never skip a redelivered message: its first delivery may have published none of the workflow's tasks.
             if waits or not is_new or label == run.task_id:
                 logger.info("Workflow %s[%s] waits for its lock", path, run.task_id)
                 run.key = path  # the task's last event shows this key
-                finish.pass_on(run, Outcome(Do.WAIT_FOR_LOCK, path=path, other=label))
+                finish.pass_on(run, Outcome(Action.WAIT_FOR_LOCK, path=path, other=label))
         else:
             (holding,) = taken
             holding.enter()
