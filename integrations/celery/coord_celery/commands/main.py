@@ -13,6 +13,7 @@ from coord_celery.app import init_app
 from coord_celery.commands.beat import beat
 from coord_celery.commands.events import events
 from coord_celery.commands.pause import pause, resume
+from coord_celery.commands.purge import purge
 from coord_celery.commands.queue import queue
 from coord_celery.commands.refused import refused
 from coord_celery.commands.tasks import tasks, why, workers
@@ -64,6 +65,7 @@ def coord() -> None:
       celery -A shop coord locks ls                 locks, and which task has each
       celery -A shop coord parking ls               tasks that wait for a lock
       celery -A shop coord pause crm 10m            start no task with this limit
+      celery -A shop coord purge shop.send_mail     delete waiting calls
       celery -A shop coord queue ls                 queued singleton tasks
       celery -A shop coord refused ls               waiting tasks that must not run
       celery -A shop coord beat ls                  periodic tasks
@@ -74,6 +76,7 @@ def coord() -> None:
 coord.add_command(beat)
 coord.add_command(events)
 coord.add_command(pause)
+coord.add_command(purge)
 coord.add_command(queue)
 coord.add_command(refused)
 coord.add_command(resume)

@@ -12,7 +12,7 @@ _name = click.argument("name")
 _key = click.option("--key", help="Only this key of a limit that has keys.")
 
 
-def _find_limit(app: Celery, name: str, key: str | None) -> Limit:
+def find_limit(app: Celery, name: str, key: str | None) -> Limit:
     app.finalize(auto=True)
     limits = limits_of(app)
     if (limit := limits.get(shared_path(name, None))) is None:
@@ -50,7 +50,7 @@ def pause(ctx: click.Context, name: str, duration: float, key: str | None) -> No
     Example:
       celery -A shop coord pause crm 10m
     """
-    left_s = _find_limit(ctx.obj.app, name, key).pause(duration, key, ctx.obj.app)
+    left_s = find_limit(ctx.obj.app, name, key).pause(duration, key, ctx.obj.app)
     click.echo(f"{_describe(name, key)} is paused for {show_duration(left_s)}")
 
 
@@ -63,7 +63,7 @@ def resume(ctx: click.Context, name: str, key: str | None) -> None:
 
     The pause of a whole limit and those of its keys are separate: each needs its own resume.
     """
-    limit = _find_limit(ctx.obj.app, name, key)
+    limit = find_limit(ctx.obj.app, name, key)
     was_paused, was_stopped = limit.resume(key, ctx.obj.app), _remove_limit_of_0(ctx.obj.app, limit, key)
     if was_paused or was_stopped:
         click.echo(f"the pause of {_describe(name, key)} is over")

@@ -1,0 +1,166 @@
+"""`celery coord purge`: deletes waiting calls.  `waiting/purge.py` finds them, and `purged_calls.py` deletes and ends them.
+
+Rule: if a call is deleted and cannot be ended, the command prints its id and fails.
+"""
+
+import signal
+import threading
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from difflib import get_close_matches
+from itertools import takewhile
+
+import click
+from celery import Celery
+
+from coord_celery.commands.pause import find_limit
+from coord_celery.commands.purged_calls import Purger
+from coord_celery.commands.table import table
+from coord_celery.monitoring.problem import plural
+from coord_celery.reports.queues import _declared_queues
+from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
+from coord_core import errors
+from coord_core.protocol.parking import PIECES_PURGED_MAX
+from coord_core.text import escaped
+
+_AGAIN = "run the command again for the remaining calls"
+
+
+@click.command()
+@click.argument("task", required=False)
+@click.option("--limit", metavar="NAME", help="Only calls of the tasks that have this Limit.")
+@click.option("-Q", "--queue", "queues", metavar="NAMES", multiple=True, help="Only calls for these queues, separated by commas.")
+@click.option("-f", "--force", is_flag=True, help="Do not ask for a confirmation.")
+@click.pass_context
+def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple[str, ...], force: bool) -> None:
+    """Delete the calls that wait in the cluster: all of the app, or those of TASK.
+
+    They end as REVOKED.  This needs no worker, and cannot be undone.  Running tasks go on.  Messages in the broker stay: `celery
+    purge` deletes those.
+
+    \b
+    Example:
+      celery -A shop coord purge shop.send_mail
+    """
+    app = ctx.obj.app
+    selection = Selection(tasks=_selected_tasks(app, task, limit), queues=_selected_queues(queues))
+    backlog = Backlog(app, selection)
+    try:
+        backlog.read()
+        _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})
+        _check_names("queue", selection.queues, known={*_declared_queues(app), *backlog.queues})
+        if backlog.calls:
+            if not force:
+                _confirm(backlog.calls)
+            _delete(app, backlog.calls)
+        elif not backlog.refused:
+            click.echo("nothing to do: no such call waits")
+    except errors.UnsupportedVersion as error:
+        raise click.ClickException("the cluster cannot purge yet: upgrade the nodes first, and remove any hold_version") from error
+    _report_remaining(backlog)
+
+
+def _selected_tasks(app: Celery, task: str | None, limit: str | None) -> frozenset[str] | None:
+    if limit is None:
+        return None if task is None else frozenset({task})
+    root = find_limit(app, limit, key=None)._root
+    names = frozenset(name for name, roots in limits_by_task(app).items() if root in roots)
+    if task is None:
+        return names
+    if task not in names:
+        raise click.ClickException(escaped(f"the limit {limit!r} belongs to {', '.join(sorted(names))}, and not to {task!r}"))
+    return frozenset({task})
+
+
+def _selected_queues(options: Sequence[str]) -> frozenset[str] | None:
+    if not options:
+        return None
+    return frozenset(name.strip() for option in options for name in option.split(","))
+
+
+def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) -> None:
+    if names is None or names <= known:
+        return
+    name = min(names - known)
+    text = f"the app has no {kind} {name!r}, and no waiting call names it"
+    similar = [each for each in sorted(known) if each.endswith(f".{name}")] + get_close_matches(name, known)
+    if similar:
+        text += f"; did you mean {similar[0]!r}?"
+    raise click.ClickException(escaped(text))
+
+
+def _confirm(calls: Sequence[WaitingCall]) -> None:
+    counts = Counter(call.task for call in calls)
+    for line in table(("task", "waiting"), ([escaped(name), f"{count:,}"] for name, count in counts.most_common())):
+        click.echo(line)
+    click.confirm(f"Delete {_waiting_calls(len(calls))}? This cannot be undone", abort=True)
+
+
+def _delete(app: Celery, calls: Sequence[WaitingCall]) -> None:
+    purger, done = Purger(app), 0
+    try:
+        with _deferred_signals() as received:
+            while done < len(calls) and not received:
+                done += purger.purge(_next_batch(calls, done))
+    except errors.UnsupportedVersion:
+        raise
+    except Exception as error:  # each result backend has its own
+        raise click.ClickException(escaped(f"{type(error).__name__}: {error}; when that is fixed, {_AGAIN}")) from error
+    finally:
+        _report_deleted(purger)
+    if done < len(calls):
+        raise click.ClickException(f"interrupted; {_AGAIN}")
+
+
+def _next_batch(calls: Sequence[WaitingCall], start: int) -> list[WaitingCall]:
+    return list(takewhile(lambda call: call.lot == calls[start].lot, calls[start : start + PIECES_PURGED_MAX]))
+
+
+@contextmanager
+def _deferred_signals() -> Iterator[list[int]]:
+    """Add the first signal to a list, so that the batch can end.  A second one raises `KeyboardInterrupt`."""
+    received: list[int] = []
+
+    def defer(number: int, _frame: object) -> None:
+        if received:
+            raise KeyboardInterrupt
+        received.append(number)
+
+    former = {}
+    if threading.current_thread() is threading.main_thread():
+        for number in (each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP")):
+            if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+                former[number] = signal.signal(number, defer)
+    try:
+        yield received
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler)
+
+
+def _report_deleted(purger: Purger) -> None:
+    click.echo(f"purged {_waiting_calls(purger.deleted)}")
+    if purger.missed:
+        click.echo(f"{plural(purger.missed, 'call', 'calls')} stopped waiting in the meantime, and may have run")
+    if purger.recording_error is not None:
+        click.echo(escaped(f"the console may not show the calls as revoked: {purger.recording_error}"), err=True)
+    if purger.unfinished:
+        click.echo("these calls may be deleted, but still be WAITING; end each with app.backend.mark_as_revoked(ID):", err=True)
+    for call in purger.unfinished:
+        click.echo(escaped(f"{call.task_id} {call.task}"), err=True)
+
+
+def _report_remaining(backlog: Backlog) -> None:
+    count, is_exact = backlog.count_turns()
+    if count:
+        bound = "" if is_exact else "up to "
+        click.echo(f"{bound}{plural(count, 'call', 'calls')} already went to the broker, and can still run")
+    if backlog.refused:
+        ((reason, _),) = backlog.refused.most_common(1)
+        advice = "Use the workers' coord_signing_key, or let them refuse the calls: see `refused ls`"
+        raise click.ClickException(escaped(f"{_waiting_calls(backlog.refused.total())} cannot be purged ({reason}). {advice}"))
+
+
+def _waiting_calls(count: int) -> str:
+    return plural(count, "waiting call", "waiting calls")

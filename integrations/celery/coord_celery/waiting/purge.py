@@ -1,0 +1,220 @@
+"""Finds the waiting calls that a purge deletes (`commands/purge.py`).  Changes nothing.
+
+Tasks of several names and projects can wait under one key, so only a message tells whether it is selected.  The purge acts on what
+a message says, so it trusts only those that the dispatcher would send, and decodes only the bodies that a worker would.
+"""
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+from celery import Celery
+from celery.app.task import Context
+from kombu import compression, serialization
+
+from coord_celery.messages import COMPRESSION_HEADER, PROJECT_HEADER, TaskMessage, own_headers, queue_of
+from coord_celery.paths import WORKFLOW_TASK, is_lock_of, limit_of_rate, project_path
+from coord_celery.project import Project
+from coord_celery.signing import Keyring
+from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
+from coord_core import Client, errors
+from coord_core.client.jobs import Jobs
+from coord_core.protocol.parking import PIECES_NAMED_MAX, Delivery
+
+#: What `paths.queue_key` appends to a path.
+_KEY_SUFFIX = re.compile(r" (next|[0-9a-f]{12})$")
+_HOLDERS_MAX = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The names of the selected tasks and queues.  None: all."""
+
+    tasks: frozenset[str] | None = None
+    queues: frozenset[str] | None = None
+
+    def has_task(self, name: str) -> bool:
+        return self.tasks is None or name in self.tasks
+
+    def has_queue(self, name: str) -> bool:
+        return self.queues is None or name in self.queues
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingCall:
+    """A selected call."""
+
+    lot: str
+    piece: Delivery
+    task: str
+    task_id: str
+    #: The path of the first lock or limit that it needs.
+    gate: str
+    has_turn: bool
+
+
+class Holders:
+    """Tells which tasks hold a lock or permits.  Reads each path once."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._labels: dict[str, set[str]] = {}
+
+    def is_running(self, call: WaitingCall) -> bool:
+        """Return whether a task with the id of a call has what that call waits for."""
+        if call.gate not in self._labels:
+            self._labels[call.gate] = self._read(call.gate)
+        return call.task_id in self._labels[call.gate]
+
+    def _read(self, path: str) -> set[str]:
+        try:
+            holder = self._client.lock(path).holder()
+        except errors.WrongType as error:
+            if error.details.get("type") != "semaphore":
+                return set()
+            return {party.owner.label for party in self._client.semaphore(path, 1).holders(_HOLDERS_MAX)}
+        return set() if holder is None else {holder.owner.label}
+
+
+class Backlog:
+    """The waiting calls of an app's project.  Calls raise `CoordError`."""
+
+    def __init__(self, app: Celery, selection: Selection) -> None:
+        self._app = app
+        self._selection = selection
+        self._client: Client = app.coord_link.client()
+        self._project: Project = app.coord_link.settings.project
+        self._keyring = Keyring.read(app)
+        self._holders = Holders(self._client)
+        self._has_other_project = False
+        #: The selected calls, the newest first.  If they are deleted in this order, none moves up and gets a turn.
+        self.calls: list[WaitingCall] = []
+        #: The numbers of messages that may be selected but cannot be trusted, by the reason.
+        self.refused = Counter[str]()
+        #: The names in all waiting calls, selected or not.
+        self.tasks = set[str]()
+        self.queues = set[str]()
+
+    def read(self) -> None:
+        """Read the app's lot, and the calls that the dispatcher of another project has put aside (`KeptTasks`)."""
+        lot = parking_path(self._app)
+        for piece, has_turn in self._pieces_of(lot):
+            self._add(lot, piece, key=piece.key, has_turn=has_turn)
+        kept = project_path(lot, self._project.name)
+        for piece, has_turn in self._pieces_of(kept):
+            self._add(kept, piece, key=piece.key.partition(" ")[2], has_turn=has_turn)
+        self.calls.sort(key=lambda call: call.piece.ticket, reverse=True)
+
+    def _pieces_of(self, lot: str) -> list[tuple[Delivery, bool]]:
+        """Return each piece, and whether it has a turn.  Turns are read last, or a piece that gets one could be missed."""
+        jobs = Jobs(self._client)
+        pieces = {(piece.key, piece.id): (piece, False) for piece in jobs.waiting(lot)}
+        pieces |= {(piece.key, piece.id): (piece, True) for piece in jobs.uncommitted(lot)}
+        return list(pieces.values())
+
+    def _add(self, lot: str, piece: Delivery, *, key: str, has_turn: bool) -> None:
+        try:
+            message = decode_message(piece.message)
+            if self._project.differs_from(Project.parse(message.headers.get(PROJECT_HEADER))):
+                self._has_other_project = True
+                return
+            check_signature(piece.message, self._keyring, location_of(self._app, key, piece.id))
+            names = message.headers if "task" in message.headers else _read_old_body(self._app, message)
+        except TaskRefused as error:
+            if self._may_be_selected(key):
+                self.refused[str(error)] += 1
+            return
+        gate = _KEY_SUFFIX.sub("", key.removesuffix(f" {piece.id}"))
+        call = WaitingCall(lot=lot, piece=piece, task=str(names["task"]), task_id=str(names["id"]), gate=gate, has_turn=has_turn)
+        queue = queue_of(self._app, message.options) or str(message.options.get("routing_key"))
+        self.tasks.add(call.task)
+        self.queues.add(queue)
+        if not (self._selection.has_task(call.task) and self._selection.has_queue(queue)):
+            return
+        if key == gate and self._holders.is_running(call):
+            return  # a copy of a running message, which is the only one left if that worker dies
+        self.calls.append(call)
+
+    def count_turns(self) -> tuple[int, bool]:
+        """Return how many turns of selected calls have not reached a worker, and whether that is exact or an upper bound.
+
+        The cluster has only the key of a turn that was sent.
+        """
+        lot = self._client.parking(parking_path(self._app))
+        selected = {call.piece.id for call in self.calls}
+        unsent = (piece for piece in Jobs(self._client).uncommitted(lot.path) if not piece.expired)
+        of_others = Counter(piece.key for piece in unsent if piece.id not in selected)
+        count, after = 0, ""
+        is_exact = self._selection.queues is None and not self._has_other_project
+        while (status := lot.info(PIECES_NAMED_MAX, after)) is not None and status.keys:
+            for each in status.keys:
+                turns = each.called - of_others[each.key]
+                if turns > 0 and self._may_be_selected(each.key):
+                    count += turns
+                    is_exact &= all(map(self._selection.has_task, self._tasks_under(each.key)))
+            after = status.keys[-1].key
+        return count, is_exact
+
+    def _may_be_selected(self, key: str) -> bool:
+        if self._selection.tasks is None:
+            return True
+        return not self._selection.tasks.isdisjoint(self._tasks_under(key))
+
+    def _tasks_under(self, key: str) -> list[str]:
+        """Return the names of the tasks whose calls can wait under a key."""
+        if owners := [name for name in {*self._app.tasks, *self.tasks} if is_lock_of(name, key)]:
+            return owners
+        path = _KEY_SUFFIX.sub("", key)
+        if path == key:
+            owners.append(WORKFLOW_TASK)
+        path = limit_of_rate(path) or path
+        for name, roots in limits_by_task(self._app).items():
+            if any(f"{path}/".startswith(f"{root}/") for root in roots):
+                owners.append(name)
+        return owners
+
+
+def limits_by_task(app: Celery) -> dict[str, list[str]]:
+    """Return the paths of the shared limits of each singleton or limited task."""
+    guarded = (task for task in app.tasks.values() if hasattr(task, "coord_options"))
+    return {task.name: [limit._root for limit in task.coord_options.limits] for task in guarded}
+
+
+def request_of(app: Celery, call: WaitingCall) -> Context:
+    """Return the request that a worker would make.  It has no arguments, chain or chord if the body cannot be decoded."""
+    message = decode_message(call.piece.message)
+    facts = dict(message.headers)
+    match _read_body(app, message):
+        case [args, kwargs, dict(followers)]:
+            facts.update(followers, args=args, kwargs=kwargs)
+        case dict(old_body):
+            facts.update(old_body, group=old_body.get("group") or old_body.get("taskset"))
+    facts.update(
+        id=call.task_id,
+        headers=own_headers(message.headers),
+        reply_to=message.options.get("reply_to"),
+        correlation_id=message.options.get("correlation_id"),
+        delivery_info={name: message.options.get(name) for name in ("exchange", "routing_key")},
+    )
+    return Context(facts)
+
+
+def _read_old_body(app: Celery, message: TaskMessage) -> dict[str, Any]:
+    """With `task_protocol = 1`, only the body has the task's name and id.  Raises `TaskRefused`."""
+    body = _read_body(app, message)
+    if isinstance(body, dict) and body.keys() >= {"task", "id"}:
+        return body
+    raise TaskRefused("it cannot be read: its body is damaged, or accept_content does not allow it")
+
+
+def _read_body(app: Celery, message: TaskMessage) -> Any:
+    """Return None if the body is damaged, or the app does not accept its content type."""
+    body, options = message.body, message.options
+    accept = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
+    try:
+        if method := message.headers.get(COMPRESSION_HEADER):
+            body = compression.decompress(body, method)  # type: ignore[no-untyped-call]
+        return serialization.loads(body, options.get("content_type"), options.get("content_encoding"), accept=accept)  # type: ignore[no-untyped-call]
+    except Exception:  # noqa: BLE001 - each serializer and compression has its own
+        return None
