@@ -131,7 +131,7 @@ TEAM, REPOSITORY = Limit("team", limit=50, key="{team}"), Limit("repository", li
 
 def demand(*uses, name="task", route="celery", key="*", options=None):
     options = options or LimitedOptions(limits=[use.limit for use in uses])
-    return demand_of(options, name, key, getattr(options, "limit", None), uses, route)
+    return demand_of(options, name, key, getattr(options, "limit", None), uses, route, rate=options._starts_a_second)
 
 
 def test_task_claims_what_others_share_last():

@@ -30,6 +30,7 @@ def digests():
         digest_of(limit=2, key="{host}"),
         digest_of(limit=lambda host: 2),
         digest_of(rate_limit="1/h"),
+        digest_of(rate_limit=lambda host: "1/h"),
         digest_of(rate_limit="1/h", burst=2),
         digest_of(limits=[Limit("crm", limit=2)]),
         digest_of(limits=[Limit("crm", limit=2, cost=2)]),

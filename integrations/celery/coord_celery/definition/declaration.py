@@ -91,6 +91,10 @@ def _has_limit(value: Any) -> bool:
 
 
 def _check_with_app(kind: Any, options: GuardOptions) -> None:
+    if callable(kind.rate_limit):  # Celery's worker would not start
+        raise TypeError(
+            f"the task {kind.name} has a function as Celery's own rate_limit: give it to @limited_task(...) or LimitedOptions(...)"
+        )
     register_limits(kind.app, kind.name, options.limits)
     if isinstance(options, SingletonOptions) and options.debounce and kind.expires is not None:
         raise ValueError(f"the task {kind.name} cannot have debounce and expires: one old call would revoke all of its window")
@@ -109,7 +113,7 @@ def _warn_of_rate_limit(kind: Any, options: GuardOptions) -> None:
         return
     if isinstance(options, SingletonOptions):
         remedy = "use @limited_task(rate_limit=...), or a cooldown for each key"
-    elif options._starts_a_second:
+    elif isinstance(options, LimitedOptions) and options.rate_limit is not None:
         return  # no warning is needed: the task also has coord's cluster-wide rate limit
     else:
         remedy = "give it to @limited_task(...) or LimitedOptions(...)"

@@ -32,6 +32,7 @@ from coord_core.text import parse_duration
 
 #: The periods of a `rate_limit` by their units.
 _PERIODS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_RATE_FORMS = 'a number of starts a second, or text such as "100/m" or "500/d"'
 #: Allowed delay between the rate limiter's permission and the start of the task, in seconds.
 _START_JITTER_S = 0.05
 #: The longest pause, and the longest time for which the cluster remembers its end, in seconds.
@@ -62,7 +63,7 @@ class Limit:
     _: KW_ONLY
     #: How many tasks run at a time.  None: any number.
     limit: int | None = None
-    #: How often tasks may start, as in `LimitedOptions`.
+    #: How often tasks may start, as in `LimitedOptions`, but not a function.
     rate_limit: str | float | None = None
     #: How many tasks may start at the same time after an idle time.
     burst: int = 1
@@ -219,6 +220,27 @@ def starts_a_second(rate_limit: str | float | None) -> float:
     return per_s * longest_s / (longest_s + _START_JITTER_S)
 
 
+def returned_rate(value: Any) -> float:
+    """Like `starts_a_second`, for what a function as `rate_limit` has returned.  Raises `ValueError` if that sets no limit."""
+    if isinstance(value, bool) or not _is_rate(value) or math.isinf(starts_a_second(value)):
+        raise ValueError(f"the function for rate_limit must return {_RATE_FORMS}, not {value!r}")
+    return starts_a_second(value)
+
+
+def rate_text(rate_limit: Any) -> str:
+    """Return the option for display.  The text of a function has an address, and that of a `partial` may have secrets."""
+    if callable(rate_limit):
+        return "variable rate"
+    return str(rate_limit or "")
+
+
+def _is_rate(value: Any) -> bool:
+    try:
+        return starts_a_second(value) * RATE_PER_MS_MAX >= 1000
+    except (ValueError, KeyError, TypeError, OverflowError):
+        return False
+
+
 def is_number(value: Any, maximum: int) -> TypeGuard[int]:
     """Return whether the value is an integer from 1 to `maximum`, of whatever type."""
     try:
@@ -244,17 +266,16 @@ def limit_errors(limit: Any, rate_limit: Any, burst: Any) -> Iterable[str]:
         yield "give a limit (1 for a lock), a rate_limit, or both"
     if limit is not None and not is_number(limit, PERMITS_MAX):
         yield f"limit must be a number from 1 to {PERMITS_MAX}, not {limit!r}"
+    if callable(rate_limit):
+        yield "rate_limit of a Limit cannot be a function; only a task's own can: @limited_task(app, rate_limit=..., key=...)"
     yield from rate_errors(rate_limit, burst)
 
 
 def rate_errors(rate_limit: Any, burst: Any) -> Iterable[str]:
-    """Yield what is wrong with these options."""
-    try:
-        is_rate = rate_limit is None or starts_a_second(rate_limit) * RATE_PER_MS_MAX >= 1000
-    except (ValueError, KeyError, TypeError):
-        is_rate = False
-    if not is_rate:
-        yield f'rate_limit must be a number of starts a second, or text such as "100/m" or "500/d", not {rate_limit!r}'
+    """Yield what is wrong with these options.  `returned_rate` checks what a function returns."""
+    is_fixed = rate_limit is not None and not callable(rate_limit)
+    if is_fixed and not _is_rate(rate_limit):
+        yield f"rate_limit must be {_RATE_FORMS}, not {rate_limit!r}"
     if not is_number(burst, BURST_MAX):
         yield f"burst must be a number from 1 to {BURST_MAX}, not {burst!r}"
     elif burst > 1 and rate_limit is None:

@@ -46,11 +46,12 @@ class Demand:
         return any(need.kind == RATE for need in self.needs)
 
 
-def demand_of(options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str) -> Demand:
-    """`name`, `key`, `limit`: those of the task and its call.  `route`: the broker's queue."""
+def demand_of(
+    options: GuardOptions, name: str, key: str, limit: int | None, uses: Sequence[Use], route: str, *, rate: float
+) -> Demand:
+    """`name`, `key`, `limit`, `rate` (starts a second): those of the task and its call.  `route`: the broker's queue."""
     path = options._gate_path(name, key)
     own = _own_need(options, path, limit)
-    rate = options._starts_a_second
     own_rate = None
     if rate:
         own_rate = rate_need(rate_path(name, key), rate, options._starts_at_once)

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, TypeAlias
 
 from coord_celery.definition.call_key import KeyFunction, template_fields
-from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, starts_a_second
+from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
 from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
 from coord_celery.paths import lock_path, permits_path
 from coord_core import Client
@@ -155,7 +155,11 @@ class GuardOptions:
 
     @property
     def _starts_a_second(self) -> float:
-        """How many runs of a key may start in a second; 0: any number."""
+        """How many runs of a key may start in a second; 0: any number, or a function decides (`_rate_of`)."""
+        return 0
+
+    def _rate_of(self, call: Call) -> float:
+        """Return how many runs the key of this call may start in a second; 0: any number."""
         return 0
 
     @property
@@ -326,7 +330,8 @@ class LimitedOptions(GuardOptions):
     on_full: str = "wait"
     #: How often runs may start, such as "100/m", "500/d" or a number a second, on all workers together.  The starts are evenly
     #: spaced, so the rate is not exceeded in any minute.  Celery's own option of this name counts for each worker.
-    rate_limit: str | float | None = None
+    #: It can also be a function of the task's arguments that returns a rate, and is called before each run.
+    rate_limit: str | float | Callable[..., str | float] | None = None
     #: How many runs may start at the same time after a pause.  With "5/s" and a burst of 10, up to 14 start within a second.
     burst: int = 1
 
@@ -341,7 +346,15 @@ class LimitedOptions(GuardOptions):
 
     @property
     def _starts_a_second(self) -> float:
+        if callable(self.rate_limit):
+            return 0
         return starts_a_second(self.rate_limit)
+
+    def _rate_of(self, call: Call) -> float:
+        if not callable(self.rate_limit):
+            return self._starts_a_second
+        args, kwargs = call
+        return returned_rate(self.rate_limit(*args, **kwargs))
 
     @property
     def _starts_at_once(self) -> int:

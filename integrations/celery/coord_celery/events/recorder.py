@@ -20,6 +20,7 @@ from celery.exceptions import TimeLimitExceeded
 from celery.utils.saferepr import saferepr
 
 from coord_celery.copies import is_redelivered
+from coord_celery.definition.limit import rate_text
 from coord_celery.events.buffer import Buffer, Gap, Item
 from coord_celery.events.details import IGNORED, PARKED, WORKER_ID, Details, LimitInfo
 from coord_celery.events.records import Event, TaskDelivery, encode, gap, identify, in_batches
@@ -264,6 +265,6 @@ def _limits_of(options: Any) -> tuple[LimitInfo, ...]:
     ]
     limit, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
     own = LimitInfo(
-        "", limit if isinstance(limit, int) else 0, str(rate or ""), options.key is not None or options._key_names != ()
+        "", limit if isinstance(limit, int) else 0, rate_text(rate), options.key is not None or options._key_names != ()
     )
     return (own, *shared) if limit is not None or rate else tuple(shared)

@@ -52,7 +52,7 @@ class StatusQuery:
         received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
         uses = [Use(each, task._coord_limit_key(each, *received)) for each in task.singleton.limits]
         #: The path with which the keys of the queues start in which the task can wait.
-        self._first_need = demand_of(task.singleton, task.name, self._key, None, uses, "").key.rpartition(" ")[0]
+        self._first_need = demand_of(task.singleton, task.name, self._key, None, uses, "", rate=0).key.rpartition(" ")[0]
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""

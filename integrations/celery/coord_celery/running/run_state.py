@@ -145,7 +145,9 @@ class Run:
             self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
             uses = [self._use_of(each) for each in options.limits]
             route = queue_of(task.app, place) or place.get("routing_key")
-            self.demand = demand_of(options, task.name, self.key, options._limit_of(self.call), uses, str(route))
+            limit = options._limit_of(self.call)
+            rate = options._rate_of(self.call)
+            self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
 
     def _use_of(self, limit: Limit) -> Use:
         return Use(limit, self._apply(self.task._coord_limit_key, limit), self._apply(self.task._coord_limit_cost, limit))

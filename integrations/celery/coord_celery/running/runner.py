@@ -10,8 +10,8 @@ Usually `before_start` starts the run.  It is deferred, together with the task's
 
 - A subclass has a `__call__` that comes first, and may change the arguments or enter a context for `key` and `limit`.  Then
   `GuardedTask.__call__` or the body starts the run.  This is not done if the class has hooks and no such function.
-- `key` or `limit` needs the context that a later `__call__` enters, such as Flask's app context.  Then the body starts the run,
-  inside of this context.
+- `key`, `limit` or `rate_limit` needs the context that a later `__call__` enters, such as Flask's app context.  Then the body
+  starts the run, inside of this context.
 
 Direct calls, `sync_user(7)` instead of `sync_user.delay(7)`, are plain function calls, as in Celery.  They take the lock only with
 the setting `coord_eager`, and for `sync_user.map(...)`, `starmap` and `chunks`: these are published, and then one task calls the

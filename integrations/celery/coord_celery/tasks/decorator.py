@@ -78,7 +78,7 @@ def limited_task(
     app: Celery | None = None,
     *,
     limit: int | Callable[..., int] | None = None,
-    rate_limit: str | float | None = None,
+    rate_limit: str | float | Callable[..., str | float] | None = None,
     burst: int = 1,
     limits: Sequence[Limit] = (),
     key: str | KeyFunction | None = None,

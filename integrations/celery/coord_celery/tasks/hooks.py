@@ -106,10 +106,11 @@ class TaskClass:
 
     @property
     def has_functions(self) -> bool:
-        """Whether `key`, `limit` or the key or cost of one of the `limits` is a function."""
+        """Whether `key`, `limit`, `rate_limit` or the key or cost of one of the `limits` is a function."""
         options = self.task.coord_options
         of_limits = (each for limit in options.limits for each in (limit.key, limit.cost))
-        return any(map(callable, (options.key, getattr(options, "limit", None), *of_limits)))
+        own = (getattr(options, name, None) for name in ("key", "limit", "rate_limit"))
+        return any(map(callable, (*own, *of_limits)))
 
     @property
     def starts_before_call(self) -> bool:
