@@ -22,9 +22,8 @@ LABELS_MAX = 100
 #: For how long a turn claims its room: by default, and at most.
 CLAIM_MS_DEFAULT = 2_000
 CLAIM_MS_MAX = 600_000
-#: A job that has a turn is granted a rate up to this long before the rate allows its start: by default, and on request.
+#: A job that has a turn is granted a rate up to this long before the rate allows its start.
 DELAY_MS_MAX = 300
-REQUESTED_DELAY_MS_MAX = 10_000
 
 
 class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,7 +53,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: For how long a late turn is remembered after its commit.  An ordered queue waits that long.
     grace_ms: int = GRACE_MS_DEFAULT
     #: The jobs of a group have one place together among those that wait for the same need.  Empty: its key is its group.
-    #: Jobs that need one lock start in their order, unless both have a group other than that lock's path, and these differ.
+    #: Jobs that need one lock start in their order, unless their groups differ.  An empty group, or the end of the lock's path,
+    #: differs from none.
     group: str = ""
     #: Park it even if it could start, and replace the message of a waiting job with this id.
     replace: bool = False
@@ -92,8 +92,8 @@ class AcquireAll(OperationStruct, frozen=True, tag=46):
     checks_label: bool = False
     #: None: do not park it.
     wait: Wait | None = None
-    #: For how long the caller can sleep before it starts the job: see `AllGranted.delay_ms`.
-    delay_ms_max: int = DELAY_MS_MAX
+    #: For how long the caller can sleep if its turn has come too early for a rate: see `Blocked.sleep_ms`.
+    sleep_ms_max: int = 0
 
     @property
     def held_paths(self) -> list[str]:
@@ -123,6 +123,8 @@ class Blocked(ResultStruct, frozen=True, tag=45):
     #: The number of other jobs that wait under its key.
     waiting: int = 0
     is_parked: bool = False
+    #: Unless it is 0, the job keeps its turn, and the caller asks again after this time.  It holds nothing meanwhile.
+    sleep_ms: int = 0
 
 
 class Recheck(OperationStruct, frozen=True, tag=47):

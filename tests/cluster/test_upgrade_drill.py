@@ -22,7 +22,7 @@ from tests.support.cluster.nodes import TIMEOUT_S, Nodes
 from tests.support.cluster.releases import ROOT, Release, released
 from tests.support.waiting import until
 
-OLD_COMMIT, OLD_VERSION = "15949e20", 4
+OLD_COMMIT, OLD_VERSION = "3e549549", 5
 NEW = Release(ROOT)
 #: For each lock or election: the kinds of client that compete for it (old release, new release, HTTP).
 CONTESTED = {

@@ -397,7 +397,7 @@ def _acquire_all(it: "Everything") -> GeneratedRequest:
     flags = draw.choice(("", "", "", "one")), draw.random() < 0.1, draw.random() < 0.3, draw.choice(("", "fast", "slow"))
     copies = draw.choice(("", "", it.path("done"))), None, draw.choice(("", "", it.path("own"))), draw.random() < 0.2
     names = it.path("parking", 3), draw.choice(_JOB_KEYS), f"piece {draw.randrange(8)}"
-    return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait)
+    return it.anyone(), AcquireAll(*names, it.owner(), needs, *flags, *copies, wait, draw.choice((0, 1_000, 100_000)))
 
 
 def _recheck(it: "Everything") -> GeneratedRequest:

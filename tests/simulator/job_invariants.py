@@ -3,9 +3,10 @@
 from collections import Counter, defaultdict
 from operator import attrgetter
 
-from coord_core.machine.base.bounds import SLICE_EVERY_MS
+from coord_core.machine.base.bounds import DELAYED_TURNS_MAX, SLICE_EVERY_MS
 from coord_core.machine.machine import Machine
-from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, contest_path
+from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, contest_path, delayed_path
+from coord_core.machine.parking.lock_order import entries_of
 from coord_core.machine.parking.rooms import Room
 from coord_core.protocol.jobs import RATE
 
@@ -25,6 +26,8 @@ def check_jobs(machine: Machine) -> None:
         if job.done and job.id in job.queue.called:
             by_done[job.done].add(job)
     assert scheduler._by_done == by_done
+    listed = [job for job in jobs if job is job.queue.first or job.id in job.queue.called]
+    assert list(scheduler._lock_order._entries.since()) == sorted(entry for job in listed for entry in entries_of(job))
     for queue in queues:
         _check_queue(queue)
     _check_counts(rooms, jobs)
@@ -47,6 +50,9 @@ def _check_job(job: Job) -> None:
     progress = job.progress
     assert bool(progress.room) == (job is job.queue.first)
     assert progress.room or not progress.is_stalled
+    assert progress.is_stalled or not progress.behind
+    if progress.is_delayed:
+        assert all((progress.in_rate_lane, progress.claims, not progress.is_firm, job.id in job.queue.called))
     if progress.contest:
         assert progress.contest == contest_path(job)
         assert progress.room in [job.terms.needs[index].path for index in progress.contested], "others wait behind it in vain"
@@ -67,12 +73,15 @@ def _check_counts(rooms: dict[str, Room], jobs: list[Job]) -> None:
     claimed, firm = Counter[str](), Counter[str]()
     for job in jobs:
         claims = {need.path: need.amount for need in job.terms.needs[: job.progress.claims]}
+        if job.progress.is_delayed:
+            claims = {need.path: need.amount for need in job.terms.needs if need.kind == RATE} | {delayed_path(job.route): 1}
         if claims and job.route and job.delivery is not None:
             claims[job.route] = 1
         if job.progress.contest:
             claims[job.progress.contest] = 1
         claimed.update(claims)
         firm.update(claims if job.progress.is_firm else {})
+    assert all(claimed[delayed_path(job.route)] <= DELAYED_TURNS_MAX for job in jobs)
     late = Counter(job.route for job in jobs if job.progress.is_late)
     for field, counts in (("claimed", claimed), ("firm", firm), ("late", late)):
         assert {path: getattr(room, field) for path, room in rooms.items() if getattr(room, field)} == counts, field
@@ -85,7 +94,7 @@ def _check_lines(rooms: dict[str, Room], jobs: list[Job]) -> None:
         if job.progress.room:
             lines[job.progress.room, job.route][job.terms.group or job.queue.name].append(job)
         if job.progress.is_stalled:
-            heads[job.route].append((job.progress.rank, job))
+            heads[job.stalled_in].append((job.progress.rank, job))
     assert {(path, route): line.groups for path, room in rooms.items() for route, line in room.lines.items()} == lines
     for (path, route), groups in lines.items():
         places = sorted((group[0].progress.place, group[0]) for group in groups.values())
@@ -107,6 +116,10 @@ def _check_room_is_served(machine: Machine, room: Room) -> None:
         assert room.timer is not None, f"the pause of {room.path} never ends"
         assert room.timer.deadline_ms <= room.paused_until_ms
     if job is None or (room.timer is not None and room.timer.deadline_ms <= machine.time_ms + SLICE_EVERY_MS):
+        return
+    if room.path == job.progress.behind:
+        earlier = machine._names.look_up(room.path)
+        assert earlier.id in earlier.queue.called, f"{job.id} waits for a turn that has ended"
         return
     if room.path == job.route:
         assert not rooms.takes_turns(room.path), f"{job.id} waits for {room.path}, which takes turns"

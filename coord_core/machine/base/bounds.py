@@ -111,6 +111,13 @@ MOVES_MAX = 2
 COLLECT_MS_MIN, COLLECT_MS_MAX = 10_000, 3_600_000
 #: A job that has come back this often without finding room gets firm claims.
 MISSES_MAX = 2
+#: So does a job in a lane for rates that has come back this often too early for a rate.
+EARLY_RETURNS_MAX = 4
+#: In a lane for rates: for how long a turn can be delayed before it is late, and how many turns can be delayed at a time.
+DELAYED_MS_MAX = 15_000
+DELAYED_TURNS_MAX = 48
+#: The search for an earlier job of the same lock ends after this much work: about 50 jobs with two needs.
+LOCK_ORDER_WORK_MAX = 400
 #: The longest time for which a route gets no turns because its turns are late.
 ROUTE_PAUSE_MS_MAX = 30_000
 

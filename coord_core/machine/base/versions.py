@@ -38,7 +38,7 @@ What each version added:
         a job takes several locks, permits and rates at once, or is parked until it can; paths can be paused (`admission`)
         the state has access tokens, and the credentials that nodes on a shared storage need (`access`)
     6   the jobs of a lock keep their order across queues, and a turn can claim its rates for longer (`scheduler`)
-        a client says for how long a job can sleep before its start (`admission`)
+        a job whose turn comes too early for a rate can sleep, and ask again (`admission`)
 """
 
 from coord_core.errors import ReleaseTooOld

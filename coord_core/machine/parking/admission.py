@@ -3,8 +3,10 @@
 Rules:
 - Only this grants locks and permits to jobs, and charges their rates.  It checks the real locks, semaphores and rate limiters, so
   turns and claims decide only about the order.
-- A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, and to its own queue.
+- A job that has a turn gives way only to firm claims.  A new job also gives way to all claims, to the lines, to its own queue,
+  and to the earlier jobs of its locks.
 - A turn ends when its job starts, is parked again, or is done.  Otherwise it stays for its grace period, without its claims.
+- A job that is too early for a rate sleeps if its client can.  It holds its locks and permits only for the last `DELAY_MS_MAX`.
 - A job that comes back and is parked again keeps its place.  If its turn is forgotten, it goes to the front of its queue.
 """
 
@@ -15,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coord_core.machine.base import failures
-from coord_core.machine.base.bounds import KEYS_RECHECKED_MAX, NEEDS_BYTES_MAX
+from coord_core.machine.base.bounds import CALL_AHEAD_MS, KEYS_RECHECKED_MAX, NEEDS_BYTES_MAX
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.resources import OperationHandler
 from coord_core.machine.base.sessions import Attachment
@@ -118,12 +120,16 @@ class Admission:
             if (failure := self._grant(attachment, request, operation, answer)) is None:
                 self._end_turn(lot, operation)
             return failure or answer
+        if answer.sleep_ms:
+            if isinstance(turn, Job) and turn.id in turn.queue.called:
+                self._scheduler.let_sleep(turn, answer.sleep_ms)
+            return answer
         wait = operation.wait
         waiting = 0 if queue is None else len(queue.waiting) - _is_waiting(queue.pieces.get(operation.id))
         answer = replace(answer, waiting=waiting)
         if wait is None or answer.reason == "copy" or self._is_queue_full(operation, wait, queue, answer):
             return answer
-        return self._park(operation, wait, lot) or replace(answer, is_parked=True)
+        return self._park(operation, wait, lot, answer.reason) or replace(answer, is_parked=True)
 
     # --- deciding ----------------------------------------------------------------------------------------------------------------
 
@@ -167,28 +173,60 @@ class Admission:
         if operation.wait is not None and operation.wait.replace:
             return Blocked("parked", needs[0].path)
         if operation.turn or operation.overtakes:
-            return self._decide_with_turn(needs)
+            return self._decide_with_turn(operation)
         if lot is not None and (behind := self._find_earlier_jobs(operation, lot, queue)) is not None:
             return behind
         for need in needs:
-            room = rooms.by_path.get(need.path)
-            if room is None and need.kind != RATE:
-                continue
-            if (room is not None and room.heads) or self._scheduler.wait_ms(need) != 0:
+            if not self._has_room_for_new_job(operation, need):
                 return _blocked_by(need)
-        return AllGranted(FencingToken(self._entry.index))
+        return self._find_earlier_job_of_lock(operation) or AllGranted(FencingToken(self._entry.index))
 
-    def _decide_with_turn(self, needs: tuple[Need, ...]) -> AllGranted | Blocked:
-        delay_ms = 0
-        for need in needs:
-            room = self._rooms.by_path.get(need.path)
-            amount = need.amount + (0 if room is None else room.firm)
-            if need.kind == RATE:
-                bucket = self._rooms.bucket(need)
-                delay_ms = max(delay_ms, bucket.ms_until((bucket.wanted + amount) * bucket.per_ms))
-            if delay_ms > DELAY_MS_MAX or (need.kind != RATE and self._rooms.free(need) < amount):
+    def _has_room_for_new_job(self, operation: AcquireAll, need: Need) -> bool:
+        room = self._rooms.by_path.get(need.path)
+        if room is None:
+            return need.kind != RATE or self._scheduler.wait_ms(need) == 0
+        if need.kind == RATE and self._rooms.has_delayed_turns(self._lane_of(operation)):
+            # The turns are behind this job in the broker.  Until they arrive, a full bucket loses permits.
+            bucket = self._rooms.bucket(need)
+            if bucket.ms_until((bucket.burst + bucket.wanted + room.firm) * bucket.per_ms) == 0:
+                return True
+        return not room.heads and self._scheduler.wait_ms(need) == 0
+
+    def _lane_of(self, operation: AcquireAll) -> str:
+        for_rates = self._scheduler.takes_rate_lane(operation.needs, operation.route)
+        return route_path(operation.path, operation.route, for_rates=for_rates)
+
+    def _has_slow_turns(self, operation: AcquireAll) -> bool:
+        lane = self._lane_of(operation)
+        return self._rooms.is_slow(lane) or self._rooms.has_delayed_turns(lane)
+
+    def _decide_with_turn(self, operation: AcquireAll) -> AllGranted | Blocked:
+        delays_ms = {need.path: self._delay_ms(need) for need in operation.needs if need.kind == RATE}
+        delay_ms = max(delays_ms.values(), default=0)
+        for need in operation.needs:
+            if need.kind != RATE and self._rooms.free(need) < self._with_firm_claims(need):
                 return _blocked_by(need)
+            if need.kind == RATE and delays_ms[need.path] > DELAY_MS_MAX:
+                sleep_ms = delay_ms - CALL_AHEAD_MS if delay_ms <= operation.sleep_ms_max else 0
+                return Blocked("rate", need.path, sleep_ms=sleep_ms)
         return AllGranted(FencingToken(self._entry.index), delay_ms)
+
+    def _delay_ms(self, rate: Need) -> int:
+        """Return in how long a rate allows the start of a job that has a turn."""
+        bucket = self._rooms.bucket(rate)
+        return bucket.ms_until((bucket.wanted + self._with_firm_claims(rate)) * bucket.per_ms)
+
+    def _with_firm_claims(self, need: Need) -> int:
+        room = self._rooms.by_path.get(need.path)
+        return need.amount if room is None else need.amount + room.firm
+
+    def _find_earlier_job_of_lock(self, operation: AcquireAll) -> Blocked | None:
+        """Return the answer if a new job has to wait behind one of another key that needs the same lock."""
+        arrival = self._entry.index, self._entry.index
+        group = "" if operation.wait is None else operation.wait.group
+        route = route_path(operation.path, operation.route)
+        earlier = self._scheduler.find_earlier(arrival, operation.needs, group=group, route=route)
+        return None if earlier is None else Blocked("parked", earlier.lock)
 
     def _find_earlier_jobs(self, operation: AcquireAll, lot: Lot, queue: JobQueue | None) -> Blocked | None:
         """Return the answer if a new job has to wait behind those of its own key."""
@@ -202,7 +240,7 @@ class Admission:
         if operation.ordered:
             is_behind = bool(queue.waiting or queue.called)
         else:
-            is_behind = bool(queue.waiting) and not self._rooms.is_slow(route_path(operation.path, operation.route))
+            is_behind = bool(queue.waiting) and not self._has_slow_turns(operation)
         if not (is_behind or (operation.id in queue.pieces and not queue.pieces[operation.id].expired)):
             return None
         reason, awaited = self._parking.awaited_by(queue)
@@ -216,7 +254,7 @@ class Admission:
             return failure
         for part, need in enumerate(needs):
             if need.kind == RATE:
-                if not operation.turn and need.path in self._rooms.by_path:
+                if need.path in self._rooms.by_path and self._counts_as_turn(operation):
                     self._rooms.charge_pace(need)
                 self._limiters.charge(need.path, self._rooms.bucket(need), need.amount, answer.delay_ms)
             else:
@@ -226,6 +264,10 @@ class Admission:
         if operation.queued is not None:
             self._values.delete(ValueDelete(*operation.queued))
         return None
+
+    def _counts_as_turn(self, operation: AcquireAll) -> bool:
+        """Whether a start postpones the next turns of its rates.  Not if it uses what delayed turns have left unused."""
+        return not operation.turn and not self._rooms.has_delayed_turns(self._lane_of(operation))
 
     def withdraw(self, attachment: Attachment, request: RequestNumber, answer: Result) -> None:
         """Release what a cancelled request was granted.  Its rates are not given back."""
@@ -262,7 +304,7 @@ class Admission:
             return False
         return answer.reason not in _TIMED and self._parking.awaited_by(queue)[0] not in _TIMED
 
-    def _park(self, operation: AcquireAll, wait: Wait, lot: Lot | None) -> Failed | None:
+    def _park(self, operation: AcquireAll, wait: Wait, lot: Lot | None, reason: str) -> Failed | None:
         entry, keys = self._entry, dict.fromkeys((operation.turn, operation.key))
         if _is_waiting(_piece(lot, operation.key, operation.id)) and not wait.replace:
             if operation.turn != operation.key:
@@ -284,7 +326,7 @@ class Admission:
         if former is not None and not former.expired:
             job.position, job.since_ms = former.position, former.since_ms
             if isinstance(former, Job):
-                job.progress = self._progress_after(former)
+                job.progress = self._progress_after(former, reason)
         elif operation.turn:
             job.position = LogIndex(0)
         self._scheduler.add(job, wait.message, wait.wait_ms)
@@ -292,11 +334,16 @@ class Admission:
             self._parking.go_on(lot, each, probes=each is not queue)
         return None
 
-    def _progress_after(self, former: Job) -> Progress:
-        """Return the progress of a job that is parked again."""
+    def _progress_after(self, former: Job, reason: str) -> Progress:
+        """Return the progress of a job that is parked again.  `reason`: that of `Blocked`."""
         progress = replace(former.progress, contested=(), moves=0)  # Its needs may be others now.
-        if former.delivery is not None and not progress.is_probe:
-            progress.misses, progress.trip_ms = progress.misses + 1, self._entry.time_ms - progress.called_ms
+        if former.delivery is None or progress.is_probe:
+            return progress
+        progress.trip_ms = self._entry.time_ms - progress.called_ms
+        if progress.in_rate_lane and reason == "rate":
+            progress.early_returns += 1
+        else:
+            progress.misses += 1
         return progress
 
     def _recheck(self, attachment: Attachment, request: RequestNumber, operation: Recheck) -> Result:
@@ -340,6 +387,8 @@ def _check(operation: AcquireAll) -> Failed | None:
         return failures.invalid("needs", "must have different paths")
     if not 0 <= failures.utf8_length(operation.route) <= PIECE_KEY_BYTES_MAX:
         return failures.invalid("route", f"must be at most {PIECE_KEY_BYTES_MAX} bytes of UTF-8")
+    if (failure := failures.check_duration("sleep_ms_max", operation.sleep_ms_max, 0)) is not None:
+        return failure
     failure = check_names(operation.key, operation.id) or next(filter(None, (_check_need(need, operation) for need in needs)), None)
     if failure is not None or wait is None:
         return failure

@@ -50,7 +50,7 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
     place: int = 0
     #: The room in whose line it waits.  Empty: it is not the first of its queue, or it was delivered.
     room: str = ""
-    #: Whether it waits for its route, too (`Rooms.set_stalled`).
+    #: Whether it waits for its route or for an earlier turn, too (`Rooms.stall`).
     is_stalled: bool = False
     #: The indexes of the needs that it competes for, and how often it has moved between their lines.
     contested: tuple[int, ...] = ()
@@ -68,6 +68,13 @@ class Progress(msgspec.Struct, array_like=True, gc=False):
     #: How often it has come back without finding room, and how long its last trip took.
     misses: int = 0
     trip_ms: int = 0
+    #: Whether its turns take their route's lane for rates.
+    in_rate_lane: bool = False
+    #: In that lane: whether its turn claims only its rates, and how often it has come back too early for one.  That is no miss.
+    is_delayed: bool = False
+    early_returns: int = 0
+    #: For a stalled job: the name of the earlier job for whose turn it waits.  Empty: it waits for its route.
+    behind: str = ""
 
 
 class Job(Piece):
@@ -98,7 +105,23 @@ class Job(Piece):
 
     @property
     def route(self) -> str:
+        """The room of its lane in its route."""
+        return route_path(self.queue.path, self.terms.route, for_rates=self.progress.in_rate_lane)
+
+    @property
+    def whole_route(self) -> str:
+        """The name of its route, whatever its lane."""
         return route_path(self.queue.path, self.terms.route)
+
+    @property
+    def stalled_in(self) -> str:
+        """The room that lists it while it is stalled."""
+        return self.progress.behind or self.route
+
+    @property
+    def arrival(self) -> tuple[int, int]:
+        """Sorts jobs in the order in which they were first parked."""
+        return self.position, self.number
 
 
 class JobQueue(KeyQueue):
@@ -153,9 +176,17 @@ def job_row(job: Job) -> tuple[JobRow, int]:
     return row, _JOB_BYTES + job.needs_bytes + sum(map(len, (queue.path, queue.key, job.id, progress.room, progress.contest)))
 
 
-def route_path(lot_path: str, route: str) -> str:
-    """Return the name of a route's room; "" if the route is unknown.  No path starts like this."""
-    return route and f"route:{len(lot_path)}:{lot_path}{route}"
+def route_path(lot_path: str, route: str, *, for_rates: bool = False) -> str:
+    """Return the name of the room of a route's lane; "" if the route is unknown.  No path starts like this."""
+    if not route:
+        return ""
+    kind = "rates" if for_rates else "route"
+    return f"{kind}:{len(lot_path)}:{lot_path}{route}"
+
+
+def delayed_path(lane_path: str) -> str:
+    """Return the name of the room that each delayed turn of a lane claims.  It is paused while one of them sleeps."""
+    return f"delayed:{lane_path}"
 
 
 def contest_path(job: Job) -> str:

@@ -1,7 +1,8 @@
 """Rooms: what the scheduler knows of a path, besides the lock, semaphore or rate limiter there.
 
-Routes and contests have rooms, too.  A room has *lines* of the jobs that wait for it, the amounts that jobs claim, and a pause.  It
-exists while it has any of these.  Code that changes a room calls `touch`, and `scheduler` serves its lines at the end of the entry.
+Routes, contests and awaited turns have rooms, too.  A room has *lines* of the jobs that wait for it, the amounts that jobs claim,
+and a pause.  It exists while it has any of these.  Code that changes a room calls `touch`, and `scheduler` serves its lines at the
+end of the entry.
 """
 
 from bisect import bisect_left, insort
@@ -24,7 +25,7 @@ from coord_core.machine.base.timers import Timer, TimerRow
 from coord_core.machine.locks.limiters import Limiter
 from coord_core.machine.locks.locks import Lock
 from coord_core.machine.locks.semaphores import Semaphore
-from coord_core.machine.parking.jobs import Job
+from coord_core.machine.parking.jobs import Job, delayed_path
 from coord_core.protocol.jobs import LOCK, Need, Pause, Paused, PauseInfo, PauseState
 from coord_core.protocol.results import Failed
 from coord_core.protocol.unions import Result
@@ -93,7 +94,7 @@ class Room(Named):
         self.path = path
         #: By the path of their route.
         self.lines: dict[str, Line] = {}
-        #: The first job of each line, unless it is stalled.  For a route: its stalled jobs, by their rank.
+        #: The first job of each line, unless it is stalled.  For a route or a turn: the jobs that it stalls, by their rank.
         self.heads: _Jobs = SortedList()
         #: The amount that jobs claim, and the part of it that is firm.  For a route: the number of turns that are on time.
         self.claimed = self.firm = 0
@@ -188,7 +189,7 @@ class Rooms(WithoutHolders):
     def leave_line(self, job: Job) -> None:
         """Take a job out of its line.  The next one of its group goes to the end of the line."""
         if job.progress.is_stalled:
-            self.set_stalled(job, is_stalled=False)
+            self.unstall(job)
         with self.touch(job.progress.room).changing(job) as line:
             if (successor := line.remove(job)) is not None:
                 self._names.will_change(successor.name, successor)
@@ -196,16 +197,20 @@ class Rooms(WithoutHolders):
                 line.places.add((successor.progress.place, successor))
         job.progress.room = ""
 
-    def set_stalled(self, job: Job, *, is_stalled: bool) -> None:
-        """A *stalled* job keeps its place, but its line is ignored, because its route takes no turns."""
+    def stall(self, job: Job, *, behind: str = "") -> None:
+        """A *stalled* job keeps its place, but its line is ignored: until its route takes turns, or the job `behind` is gone."""
         self._names.will_change(job.name, job)
         with self.touch(job.progress.room).changing(job):
-            job.progress.is_stalled = is_stalled
-        stalled = self.touch(job.route).heads
-        if is_stalled:
-            stalled.add((job.progress.rank, job))
-        else:
-            stalled.remove((job.progress.rank,))
+            job.progress.is_stalled = True
+        job.progress.behind = behind
+        self.touch(job.stalled_in).heads.add((job.progress.rank, job))
+
+    def unstall(self, job: Job) -> None:
+        self._names.will_change(job.name, job)
+        with self.touch(job.progress.room).changing(job):
+            job.progress.is_stalled = False
+        self.touch(job.stalled_in).heads.remove((job.progress.rank,))
+        job.progress.behind = ""
 
     def sleep(self, room: Room, wait_ms: int | None) -> None:
         """The line is served: look at it again after `wait_ms`, or when the pause ends.  Remove a room that is not needed."""
@@ -266,6 +271,13 @@ class Rooms(WithoutHolders):
     def is_slow(self, route: str) -> bool:
         """Return whether a turn of a route is late, and nothing has shown since that turns arrive in time."""
         return route in self.by_path and self.by_path[route].backoff_ms > 0
+
+    def has_delayed_turns(self, route: str) -> bool:
+        return self.is_claimed(delayed_path(route))
+
+    def delayed_turns(self, route: str) -> int:
+        room = self.by_path.get(delayed_path(route))
+        return 0 if room is None else room.claimed
 
     def takes_turns(self, route: str) -> bool:
         """A slow route takes none during its pause, and then one at a time."""

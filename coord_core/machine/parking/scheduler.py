@@ -3,12 +3,13 @@
 After each entry, this holds, unless the entry has reached its limit of work and a timer continues:
 
 - The next job of each queue waits in exactly one line.
-- The first job of a room is kept back by that room.  A stalled job's route takes no turns.
+- The first job of a room is kept back by that room.  A stalled job's route takes no turns, or it waits for an earlier turn.
 - One job claims each contest in whose line others wait.  It waits for one of the contested needs.
 
 A job that was delivered is in one of these states:
 
 - *on time*: it claims all its needs, and its timer ends the claim.
+- *delayed*: it claims only its rates, and its timer ends the claim.
 - *late*: it claims nothing.  Once its delivery is committed, its timer removes it.
 - *expired*: it is removed with the commit.
 """
@@ -25,6 +26,10 @@ from coord_core.machine.base.bounds import (
     CALL_AHEAD_MS,
     COLLECT_MS_MAX,
     COLLECT_MS_MIN,
+    DELAYED_MS_MAX,
+    DELAYED_TURNS_MAX,
+    EARLY_RETURNS_MAX,
+    LOCK_ORDER_WORK_MAX,
     MISSES_MAX,
     MOVES_MAX,
     ROUTE_PAUSE_MS_MAX,
@@ -36,10 +41,12 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.base.timers import Timer
-from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, job_row
+from coord_core.machine.base.versions import VERSION_LOCK_ORDER, VERSION_RATE_LANES
+from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, JobQueueRow, JobRow, contest_path, delayed_path, job_row
 from coord_core.machine.parking.key_queues import restore_piece
+from coord_core.machine.parking.lock_order import ListedJob, LockOrder
 from coord_core.machine.parking.parking_tables import ParkingTables
-from coord_core.machine.parking.rooms import Rooms
+from coord_core.machine.parking.rooms import Room, Rooms
 from coord_core.protocol.jobs import CLAIM_MS_MAX, RATE, Need
 
 #: A step of a job counts as this many changed items, without its needs.
@@ -61,7 +68,7 @@ class Obstacle(NamedTuple):
 
 
 class Scheduler(WithoutHolders):
-    __slots__ = ("_by_done", "_by_label", "_entry", "_names", "_rooms", "_tables", "_timers", "needs_bytes")
+    __slots__ = ("_by_done", "_by_label", "_entry", "_lock_order", "_names", "_rooms", "_tables", "_timers", "needs_bytes")
 
     named = Job
     operations: Mapping[type[Any], OperationHandler] = {}
@@ -78,6 +85,7 @@ class Scheduler(WithoutHolders):
         self._by_done: dict[str, set[Job]] = {}
         #: The jobs that wait and have a label, by their lot's path, their label and their number.
         self._by_label: SortedList[tuple[str, str, int, Job]] = SortedList()
+        self._lock_order = LockOrder()
         #: The size of the terms of all jobs.
         self.needs_bytes = 0
 
@@ -110,10 +118,8 @@ class Scheduler(WithoutHolders):
         self._names.drop(job.name)
         self.needs_bytes -= job.needs_bytes
         del queue.pieces[job.id]
-        if queue.called.pop(job.id, None) is not None and job.done:
-            self._by_done[job.done].remove(job)
-            if not self._by_done[job.done]:
-                del self._by_done[job.done]
+        if job.id in queue.called:
+            self._remove_called(job)
 
     def advance(self, queue: JobQueue, *, probes: bool = False) -> None:
         """Let the next job of a queue that has changed wait in a line, or remove the queue if it is empty.
@@ -148,14 +154,31 @@ class Scheduler(WithoutHolders):
     def came_back(self, job: Job) -> None:
         """A worker has the job's turn, which therefore needs no claim any more."""
         if self._rooms.is_slow(job.route):
-            route, is_paused = self._rooms.touch(job.route), self._rooms.paused_ms(job.route)
+            route = self._rooms.touch(job.route)
             if job.progress.is_late:
                 route.paused_until_ms = self._entry.time_ms + route.backoff_ms  # the other late turns are probably not lost, either
-            elif job.progress.claims and not is_paused:
+            elif self._has_overtaken_late_turns(job, route):
                 route.backoff_ms = 0
         self._set_late(job, is_late=False)
         self._end_claims(job)
         self._start_grace(job)
+
+    def _has_overtaken_late_turns(self, job: Job, route: Room) -> bool:
+        """Whether a turn has come back in time, while the late ones of its route stay away."""
+        if not job.progress.claims:
+            return False
+        if job.progress.is_delayed:
+            return job.progress.called_ms >= route.paused_until_ms
+        return not self._rooms.paused_ms(route.path)
+
+    def let_sleep(self, job: Job, sleep_ms: int) -> None:
+        """A job that has come back sleeps until its rates allow its start, and then comes again.  It claims them meanwhile."""
+        if not self._can_be_delayed(job):
+            return
+        job.timer = self._cancel(job.timer)
+        self._delay(job)
+        delayed = self._rooms.touch(delayed_path(job.route))
+        delayed.paused_until_ms = max(delayed.paused_until_ms, self._entry.time_ms + sleep_ms)
 
     def granted_for(self, done: str) -> None:
         """`AcquireFor` has granted a lock for the job with this mark.  That ends its turn."""
@@ -212,6 +235,8 @@ class Scheduler(WithoutHolders):
         job.timer = None
         if job.delivery is None:
             self._expire(job)
+        elif job.progress.claims and self._can_be_delayed(job):
+            self._delay(job)
         elif job.progress.claims:
             self._set_late(job, is_late=True)
             self._end_claims(job)
@@ -244,26 +269,31 @@ class Scheduler(WithoutHolders):
             if self._entry.work_left <= 0:
                 wait_ms = SLICE_EVERY_MS
                 break
-            if path == job.route:
-                if not self._rooms.takes_turns(path):
+            if job.progress.is_stalled:
+                if self._stays_stalled(job):
                     break
                 self._entry.effects.work += _JOB_WORK
-                self._rooms.set_stalled(job, is_stalled=False)
+                self._rooms.unstall(job)
                 self.serve(job.progress.room)
             elif not self._rooms.takes_turns(job.route):
                 self._entry.effects.work += _JOB_WORK
                 self._end_claims(job)
-                self._rooms.set_stalled(job, is_stalled=True)
+                self._rooms.stall(job)
             elif (obstacle := self._find_obstacle(job)) is None:
-                self._call(job, is_probe=False)
+                self._call_in_order(job)
             elif obstacle.path != path:
-                self._move(job, obstacle)
+                self._move_in_order(job, obstacle)
             else:
                 if obstacle.need is None:
                     self._end_claims(job)
                 wait_ms = obstacle.wait_ms
                 break
         self._rooms.sleep(room, wait_ms)
+
+    def _stays_stalled(self, job: Job) -> bool:
+        if job.progress.behind:
+            return self._names.look_up(job.progress.behind) is not None
+        return not self._rooms.takes_turns(job.route)
 
     def _find_obstacle(self, job: Job) -> Obstacle | None:
         """Return what keeps a job from getting a turn; its present room, if that does."""
@@ -276,18 +306,32 @@ class Scheduler(WithoutHolders):
         if job.terms.ordered and self._tables.has_pieces_for(lot_path, needs[0].path):
             return Obstacle(needs[0].path)
         for index, need in sorted(enumerate(needs), key=lambda each: each[1].path != progress.room):
-            room, is_claimed = self._rooms.by_path.get(need.path), index < progress.claims
-            wait_ms = self.wait_ms(need, own=need.amount * is_claimed, ahead_ms=CALL_AHEAD_MS)
+            wait_ms = self._ms_until_turn(job, index)
             if wait_ms != 0:
                 return Obstacle(need.path, index, wait_ms)
-            if room is not None and not is_claimed and (other := room.first) and other.progress.place < progress.place:
+            if self._is_behind_in_line(job, index):
                 return Obstacle(need.path, index)
         return None
 
-    def wait_ms(self, need: Need, *, own: int = 0, ahead_ms: int = 0) -> int | None:
+    def _is_behind_in_line(self, job: Job, index: int) -> bool:
+        """Whether another job has an earlier place for a need that this one does not claim."""
+        room = self._rooms.by_path.get(job.terms.needs[index].path)
+        if room is None or index < job.progress.claims:
+            return False
+        first = room.first
+        return first is not None and first.progress.place < job.progress.place
+
+    def _ms_until_turn(self, job: Job, index: int) -> int | None:
+        """Return in how long a need of a job has room for its turn, as `wait_ms` does."""
+        need = job.terms.needs[index]
+        own = need.amount if index < job.progress.claims else 0
+        return self.wait_ms(need, own=own, ahead_ms=CALL_AHEAD_MS, arrives_later=self._rooms.has_delayed_turns(job.route))
+
+    def wait_ms(self, need: Need, *, own: int = 0, ahead_ms: int = 0, arrives_later: bool = False) -> int | None:
         """Return in how long a need has room that no other job claims.  0: it has.  None: only when something is released.
 
         `own`: the amount that the job itself claims.  `ahead_ms`: a rate has room this much earlier.
+        `arrives_later`: the job needs seconds to reach a worker, so it does not matter who has just used a rate.
         """
         room = self._rooms.by_path.get(need.path)
         claimed, firm = (0, 0) if room is None else (room.claimed - own, room.firm - own)
@@ -296,6 +340,8 @@ class Scheduler(WithoutHolders):
         bucket = self._rooms.bucket(need)
         amount = min(need.amount, bucket.burst)
         paced_ms = self._rooms.pace(need, bucket).ms_until(amount * bucket.per_ms)
+        if arrives_later and not firm and not bucket.wanted:
+            return max(0, paced_ms - ahead_ms)
         wait_ms = max(0, paced_ms - ahead_ms, bucket.ms_until((bucket.wanted + firm + amount) * bucket.per_ms) - ahead_ms)
         return None if wait_ms and firm + amount > bucket.burst else wait_ms
 
@@ -304,8 +350,10 @@ class Scheduler(WithoutHolders):
         progress = job.progress
         if not progress.rank:
             progress.rank = progress.place = self._timers.new_number()
+        progress.in_rate_lane = self.takes_rate_lane(job.terms.needs, job.terms.route)
         obstacle = self._find_obstacle(job)
         job.queue.first = job
+        self._lock_order.add(job)
         # A job without an obstacle gets its turn when that line is served.
         self._rooms.join_line(job.terms.needs[0].path if obstacle is None else obstacle.path, job)
 
@@ -313,6 +361,7 @@ class Scheduler(WithoutHolders):
         self._end_claims(job)
         self._rooms.leave_line(job)
         job.queue.first = None
+        self._lock_order.remove(job)
 
     def _move(self, job: Job, obstacle: Obstacle) -> None:
         """Move a job to another line.  From its first move back to an earlier need on, it competes for its needs."""
@@ -352,6 +401,88 @@ class Scheduler(WithoutHolders):
         job.collecting, job.progress.moves = None, 0
         self._end_claims(job)
 
+    # --- the order at a lock -----------------------------------------------------------------------------------------------------
+
+    def _call_in_order(self, job: Job) -> None:
+        """Give a turn to a job that has room, or in its place to an earlier job that needs the same lock."""
+        if self._entry.version >= VERSION_LOCK_ORDER:
+            self._end_claims(job)  # An earlier job may use what this one has collected.
+        earlier = self._earlier_than(job, job.terms.needs)
+        if earlier is None:
+            self._call(job, is_probe=False)
+        else:
+            self._give_way(job, earlier)
+
+    def _move_in_order(self, job: Job, obstacle: Obstacle) -> None:
+        """A job leaves the line of a lock only after the earlier ones.  Otherwise it would collect its needs in vain."""
+        present = tuple(need for need in job.terms.needs if need.path == job.progress.room)
+        earlier = self._earlier_than(job, present)
+        if earlier is None:
+            self._move(job, obstacle)
+        else:
+            self._give_way(job, earlier)
+
+    def _give_way(self, job: Job, earlier: ListedJob) -> None:
+        self._end_claims(job)
+        waits_at_lock = job.progress.room == earlier.lock
+        if earlier.job.delivery is None:
+            self._call(earlier.job, is_probe=False)
+            if not (waits_at_lock and earlier.is_without_group):
+                self._lose_place(job)  # Otherwise its group would get one turn after the other.
+        elif waits_at_lock:
+            self._rooms.stall(job, behind=earlier.job.name)
+        else:
+            self._move(job, Obstacle(earlier.lock))  # Here it would stall jobs that do not need the lock.
+
+    def _lose_place(self, job: Job) -> None:
+        self._leave_line(job)
+        job.progress.rank = 0
+        self._join_first_line(job)
+
+    def _earlier_than(self, job: Job, needs: tuple[Need, ...]) -> ListedJob | None:
+        return self.find_earlier(job.arrival, needs, group=job.terms.group, route=job.whole_route)
+
+    def find_earlier(self, arrival: tuple[int, int], needs: tuple[Need, ...], *, group: str, route: str) -> ListedJob | None:
+        """Return the oldest job that gets a lock before a job that could have these needs now.  `route`: its `whole_route`."""
+        if self._entry.version < VERSION_LOCK_ORDER:
+            return None
+        work = 0
+        held_up = set()  # the other routes in which an earlier job has a turn
+        for listed in self._lock_order.before(arrival, needs, group):
+            earlier = listed.job
+            work += _work_of(earlier)
+            self._entry.effects.work += _work_of(earlier)
+            if earlier.whole_route not in held_up and self._goes_first(earlier, needs, route):
+                return listed
+            if earlier.delivery is not None:
+                held_up.add(earlier.whole_route)
+            if work >= LOCK_ORDER_WORK_MAX:
+                break
+        return None
+
+    def _goes_first(self, earlier: Job, needs: tuple[Need, ...], route: str) -> bool:
+        """A job can be overtaken while it waits for another need, or for another route, which may have no workers."""
+        if not earlier.terms.ordered:
+            return False
+        has_same_route = earlier.whole_route == route
+        if earlier.delivery is not None:
+            return has_same_route
+        if not has_same_route and not self._rooms.takes_turns(earlier.route):
+            return False
+        return self._has_room(earlier, first_at={need.path for need in needs})
+
+    def _has_room(self, job: Job, *, first_at: set[str]) -> bool:
+        """Whether a job could get its turn if it were the first in these lines."""
+        needs = job.terms.needs
+        if self._rooms.find_pause(needs) or self._tables.has_pieces_for(job.queue.path, needs[0].path):
+            return False
+        for index, need in enumerate(needs):
+            if self._ms_until_turn(job, index) != 0:
+                return False
+            if need.path not in first_at and self._is_behind_in_line(job, index):
+                return False
+        return True
+
     # --- turns and claims --------------------------------------------------------------------------------------------------------
 
     def _call(self, job: Job, *, is_probe: bool) -> None:
@@ -364,19 +495,66 @@ class Scheduler(WithoutHolders):
         self._tables.deliver(self._tables.look_up(queue), queue, job)
         progress.called_ms, progress.is_probe = now_ms, is_probe
         if not is_probe:
-            for need in job.terms.needs:
-                if need.kind == RATE:
-                    self._rooms.charge_pace(need)
-            is_firm = progress.misses >= MISSES_MAX
-            self._claim(job, len(job.terms.needs), is_firm=is_firm)
-            claim_ms = max(job.terms.claim_ms, min(CLAIM_MS_MAX, 2 * progress.trip_ms * is_firm))
-            job.timer = self._timers.set(now_ms + claim_ms, partial(self._on_timer, job))
+            self._claim_for_turn(job)
         self.advance(queue)
+
+    def _claim_for_turn(self, job: Job) -> None:
+        needs, progress = job.terms.needs, job.progress
+        rates = [need for need in needs if need.kind == RATE]
+        is_lane_delayed = self._rooms.has_delayed_turns(job.route)
+        for need in rates:
+            self._rooms.charge_pace(need)
+            if is_lane_delayed and self._has_sleepers(job.route, need):
+                self._rooms.charge_pace(need)  # At half the pace, other messages get between the turns, and fewer processes sleep.
+        is_firm = progress.misses >= MISSES_MAX or progress.early_returns >= EARLY_RETURNS_MAX
+        self._claim(job, len(needs), is_firm=is_firm)
+        # Behind delayed turns, this one would not arrive before its claims end.  They would only keep locks and permits idle.
+        claims_in_vain = is_lane_delayed and len(rates) < len(needs)
+        if claims_in_vain and not progress.misses and self._can_be_delayed(job):
+            self._delay(job)
+            return
+        claim_ms = job.terms.claim_ms
+        if is_firm:
+            claim_ms = max(claim_ms, min(CLAIM_MS_MAX, 2 * progress.trip_ms))
+        job.timer = self._timers.set(self._entry.time_ms + claim_ms, partial(self._on_timer, job))
+
+    def _has_sleepers(self, route: str, rate: Need) -> bool:
+        """Whether a job of a lane sleeps before it asks again, or any job after it was granted this rate."""
+        if self._rooms.paused_ms(delayed_path(route)):
+            return True
+        return self._rooms.bucket(rate).ms_until(0) > CALL_AHEAD_MS  # Even a turn that arrives at once sleeps that long.
+
+    def takes_rate_lane(self, needs: tuple[Need, ...], route: str) -> bool:
+        """Whether the turns of a job take their route's lane for rates."""
+        if self._entry.version < VERSION_RATE_LANES or not route:
+            return False
+        return any(need.kind == RATE for need in needs)
+
+    def _can_be_delayed(self, job: Job) -> bool:
+        progress = job.progress
+        if not progress.in_rate_lane or progress.is_delayed or progress.is_firm:
+            return False
+        return self._rooms.delayed_turns(job.route) < DELAYED_TURNS_MAX
+
+    def _delay(self, job: Job) -> None:
+        """Let a turn keep the claims on its rates, and end the others."""
+        self._claim(job, len(job.terms.needs), is_firm=False, is_delayed=True)
+        job.timer = self._timers.set(self._entry.time_ms + DELAYED_MS_MAX, partial(self._on_timer, job))
 
     def _add_called(self, job: Job) -> None:
         job.queue.called[job.id] = job
+        self._lock_order.add(job)
         if job.done:
             self._by_done.setdefault(job.done, set()).add(job)
+
+    def _remove_called(self, job: Job) -> None:
+        del job.queue.called[job.id]
+        self._lock_order.remove(job)
+        self._entry.awaited_locks.wake_jobs(job.name)
+        if job.done:
+            self._by_done[job.done].remove(job)
+            if not self._by_done[job.done]:
+                del self._by_done[job.done]
 
     def _end_claims(self, job: Job) -> None:
         self._names.will_change(job.name, job)
@@ -384,15 +562,21 @@ class Scheduler(WithoutHolders):
             job.collecting = self._cancel(job.collecting)
             self._claim(job, 0, is_firm=False)
 
-    def _claim(self, job: Job, count: int, *, is_firm: bool, contest: str = "") -> None:
+    def _claim(self, job: Job, count: int, *, is_firm: bool, is_delayed: bool = False, contest: str = "") -> None:
         """Let a job claim its first `count` needs and a contest, instead of what it has claimed."""
-        progress = job.progress
-        for sign in (-1, 1):
-            for path, amount in _claims_of(job):
-                room = self._rooms.touch(path)
-                room.claimed += sign * amount
-                room.firm += sign * amount * progress.is_firm
-            progress.claims, progress.is_firm, progress.contest = count, is_firm, contest
+        self._count_claims(job, sign=-1)
+        job.progress.claims = count
+        job.progress.is_firm = is_firm
+        job.progress.is_delayed = is_delayed
+        job.progress.contest = contest
+        self._count_claims(job, sign=1)
+
+    def _count_claims(self, job: Job, *, sign: int) -> None:
+        for path, amount in _claims_of(job):
+            room = self._rooms.touch(path)
+            room.claimed += sign * amount
+            if job.progress.is_firm:
+                room.firm += sign * amount
 
     def _cancel(self, timer: Timer | None) -> Timer | None:
         if timer is not None:
@@ -425,10 +609,11 @@ class Scheduler(WithoutHolders):
                 job.collecting = self._timers.restore(row.collecting, partial(self._stop_collecting, job))
             if job.progress.room:
                 queue.first = job
+                self._lock_order.add(job)
                 with self._rooms.restored(job.progress.room).changing(job) as line:
                     line.add(job)
             if job.progress.is_stalled:
-                self._rooms.restored(job.route).heads.add((job.progress.rank, job))
+                self._rooms.restored(job.stalled_in).heads.add((job.progress.rank, job))
             if job.progress.is_late:
                 self._rooms.restored(job.route).late += 1
             for path, amount in _claims_of(job):
@@ -476,6 +661,9 @@ def _work_of(job: Job) -> int:
 
 def _claims_of(job: Job) -> list[tuple[str, int]]:
     """Return the rooms that a job claims, with the amounts."""
+    if job.progress.is_delayed:
+        rates = [(need.path, need.amount) for need in job.terms.needs if need.kind == RATE]
+        return [*rates, (job.route, 1), (delayed_path(job.route), 1)]
     claims = [(need.path, need.amount) for need in job.terms.needs[: job.progress.claims]]
     other = job.route if claims and job.delivery is not None else job.progress.contest
     return [*claims, (other, 1)] if other else claims

@@ -247,7 +247,8 @@ PieceName key id ticket
 Purged removed
 ParkedScan path start
 ScanCursor key order
-AcquireAll delay_ms_max
+AcquireAll sleep_ms_max
+Blocked sleep_ms
 """
 
 INTRODUCED: Mapping[int, str] = {

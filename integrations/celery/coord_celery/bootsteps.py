@@ -23,6 +23,7 @@ from coord_celery.adapter.revoking import wrap_received_commands
 from coord_celery.adapter.steps import FORKING_STEPS, insert_first
 from coord_celery.events.observer import Observer
 from coord_celery.link import AppLink
+from coord_celery.pool import time_limits
 from coord_celery.pool.arrival_order import ArrivalOrder
 from coord_celery.pool.deferred_acks import AckPipe
 from coord_celery.pool.shared_state import STATE_VARIABLE, SharedState
@@ -72,6 +73,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         settings = self._link.settings  # if `coord_url` is not set, this stops the worker with an error message
         warn_of_unsigned(worker.app)
+        time_limits.pass_on(worker)
         if self._pool is Pool.PROCESSES:
             self._shared_state = _new_shared_state(settings.lease_margin_s)
             self._ack_pipe = AckPipe(self._shared_state.path.parent, self._shared_state.has_lost_lease)
@@ -132,6 +134,7 @@ class CoordStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def stop(self, worker: Any) -> None:
         ArrivalOrder.of_worker = None
+        time_limits.forget()
         self._link.become_producer()
         if self._dispatcher is not None:
             self._dispatcher.stop()

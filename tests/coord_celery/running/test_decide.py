@@ -156,4 +156,30 @@ def test_different_tasks_wait_for_a_shared_lock_in_one_order():
 
 def test_all_keys_of_a_tenant_are_one_group():
     options = singleton(limits=[TEAM, REPOSITORY])
-    assert {demand(Use(TEAM, "a"), Use(REPOSITORY, key), key=key, options=options).group for key in "xy"} == {"/team/a"}
+    assert {demand(Use(TEAM, "a"), Use(REPOSITORY, key), key=key, options=options).group for key in "xy"} == {
+        demand(Use(TEAM, "a")).group
+    }
+    assert demand(Use(TEAM, "b")).group != demand(Use(TEAM, "a")).group
+
+
+@pytest.mark.parametrize("arrange", [list, reversed])
+@pytest.mark.parametrize(
+    ("tenant", "other"),
+    [
+        ({"limit": 3}, {"rate_limit": "1/s"}),
+        ({"limit": 2}, {"rate_limit": "100/s", "burst": 50}),
+        ({"limit": 1}, {"rate_limit": "1/s"}),
+        ({"limit": 3}, {"limit": 2, "rate_limit": "9/s"}),
+        ({"rate_limit": "100/m"}, {"limit": 1}),
+        ({"rate_limit": "10/m"}, {"rate_limit": "5/d"}),
+    ],
+)
+def test_further_key_does_not_change_the_tenant(tenant, other, arrange):
+    uses = Use(Limit("account", key="{account}", **tenant), "a"), Use(Limit("recipient", key="{to}", **other), "x")
+    assert demand(*arrange(uses)).group == demand(uses[0]).group
+
+
+def test_own_key_is_the_same_tenant_in_all_tasks():
+    recipient = Limit("recipient", rate_limit="9/s", key="{to}")
+    options = LimitedOptions(limit=4, key="{team}", limits=[recipient])
+    assert demand(Use(recipient, "x"), key="a", options=options).group == demand(Use(TEAM, "a"), name="other").group

@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from coord_celery import singleton_task
+from coord_celery import Limit, limited_task, singleton_task
 from coord_celery.paths import queue_key
 from coord_celery.pool import arrival_order
 from coord_celery.pool.arrival_order import ArrivalOrder
@@ -27,19 +27,19 @@ def test_tasks_of_one_key_proceed_in_order_of_arrival(seed, monkeypatch):
     monkeypatch.setattr(arrival_order, "ARRIVAL_S", 60)
     monkeypatch.setattr(arrival_order, "RESPONSE_TIMEOUT_S", 60)
     order, draw, passed = ArrivalOrder(None), random.Random(seed), []
-    jobs = iter([(order.new_ticket(), draw.choice("aab"), draw.random() / 1000) for _ in range(300)])
+    jobs = iter([(order.new_ticket(), draw.choice(["a", "a", "b", "ab"]), draw.random() / 1000) for _ in range(300)])
 
     def work():
-        for ticket, key, delay_s in jobs:
+        for ticket, keys, delay_s in jobs:
             time.sleep(delay_s)
-            order.wait(ticket, key)
-            passed.append((key, ticket))
+            order.wait(ticket, *keys)
+            passed.extend([(key, ticket) for key in keys])
             order.finish(ticket)
 
     threads = [threading.Thread(target=work) for _ in range(4)]
     [thread.start() for thread in threads]
     [thread.join() for thread in threads]
-    assert len(passed) == 300
+    assert len({ticket for _, ticket in passed}) == 300
     assert sorted(passed, key=lambda each: each[0]) == sorted(passed)
 
 
@@ -75,6 +75,30 @@ def book(app):
     return book
 
 
+@pytest.mark.parametrize(
+    "further",
+    [Limit("server", limit=5), Limit("host", limit=5, key="{host}"), Limit("api", rate_limit="100/s", burst=9, key="{host}")],
+)
+@pytest.mark.parametrize("key", ["{repo}", None])
+def test_tasks_of_a_shared_lock_keep_their_order_although_they_have_further_limits(app, key, further):
+    repository, ran = Limit("repository", limit=1, key=key), []
+
+    def work(repo, host, number):
+        ran.append(number)
+
+    commit = limited_task(app, name="commit", shared=False, limits=[repository])(work)
+    push = limited_task(app, name="push", shared=False, limits=[repository, further])(work)
+    pull = singleton_task(app, name="pull", shared=False, limits=[repository])(work)
+    calls = [commit, commit, commit, push, push, pull, commit, push]
+    with app.coord_link.client().lock(repository.path(key and "shop", app)):
+        for number, task in enumerate(calls):
+            task.delay("shop", "example.com", number)
+            run_next(task)
+    for _ in calls:
+        run_next(app.tasks[dispatch(app).headers["task"]])
+    assert ran == [*range(len(calls))]
+
+
 def test_waiting_task_keeps_its_place_for_a_day_after_it_is_sent_to_the_broker(book, monkeypatch):
     asked, acquire = [], Jobs.acquire
     monkeypatch.setattr(Jobs, "acquire", lambda jobs, job, *more: asked.append(job.wait) or acquire(jobs, job, *more))
@@ -104,11 +128,11 @@ def test_dispatcher_skips_a_sent_task_only_if_its_message_is_lost(app, book, mon
 @on_both_brokers
 def test_real_workers_and_brokers_report_whether_they_have_a_message(shop, name):
     turns, queue, gate = LostTurns(shop.app, shop.client), shop.environment["SHOP_QUEUE"], shop.gate()
-    assert turns._is_queue_empty(queue)
+    assert turns._empty_queues({queue})
     first, _ = (shop.task("in_turn").delay(name, gate) for _ in range(2))
-    assert not turns._is_queue_empty(queue)
-    assert not turns._is_queue_empty(None)
+    assert not turns._empty_queues({queue})
+    assert not turns._empty_queues({None})
     shop.start_worker("-c", "1")
     shop.run_of(first.id)
     until(lambda: turns._prefetched_task_names() == {shop.task("in_turn").name}, "the worker names what it has prefetched")
-    assert turns._is_queue_empty(queue)
+    assert turns._empty_queues({queue})

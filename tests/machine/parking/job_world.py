@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from coord_core.machine import VERSION_MAX, Applied, Machine
+from coord_core.machine.base.versions import VERSION_RATE_LANES
 from coord_core.machine.parking.jobs import JobQueue
 from coord_core.protocol.commands import ExpireSession, OpenSession, SetMachineVersion, Tick
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Need, Pause, Recheck, Wait
@@ -61,6 +62,8 @@ class Route:
     prefetch: int = 0
     #: Whether turns are sent to the front of the queue.
     has_front: bool = True
+    #: For how long a process can sleep with a turn that is too early for a rate.
+    sleep_ms: int = 1_000
     #: The shares of turns that are lost, of messages that are sent twice, and of runs that are killed or done by release 0.4.
     loses: float = 0
     repeats: float = 0
@@ -99,7 +102,7 @@ class Worker:
 
 
 class World:
-    def __init__(self, *limits: Need, seed: int = 0, is_checked: bool = False) -> None:
+    def __init__(self, *limits: Need, seed: int = 0, is_checked: bool = False, version: int = VERSION_MAX) -> None:
         """`is_checked`: also check the machine's invariants, and compare it with one that is restored from snapshots."""
         self.random = Random(seed)
         self._twins = RestoreComparison(seed) if is_checked else None
@@ -121,7 +124,7 @@ class World:
         self._paused_until_ms: dict[str, int] = {}
         self._pause_ends: list[tuple[str, int]] = []
         self._is_dispatching = False
-        self._apply(SetMachineVersion(VERSION_MAX))
+        self.upgrade(version)
         self._dispatcher = self._open()
         self.call(self._dispatcher, ParkingClaim(LOT, OWNER))
 
@@ -179,6 +182,19 @@ class World:
             route.idle = [self._open() for _ in range(route.workers)]
         self._publish(task, "")
         return task
+
+    def upgrade(self, version: int) -> None:
+        self._apply(SetMachineVersion(version))
+
+    def keep_busy(self, route: Route, run_ms: Callable[[], int], backlog: int = 8) -> None:
+        """From now on, send so many plain tasks that `backlog` of them wait beyond those that the workers can prefetch."""
+
+        def refill() -> None:
+            queued = sum(not task.uses for task, _ in route.messages)
+            for _ in range(route.prefetch + backlog - queued):
+                self.send(route, "", run_ms())
+
+        self.keep_sending(250 + route.trip_ms, refill)
 
     def keep_sending(self, every_ms: int, send: Callable[[], object]) -> None:
         send()
@@ -246,7 +262,10 @@ class World:
 
     def _arrive(self, task: Task, turn: str) -> None:
         route = task.route
-        route.messages.insert(route.prefetch if turn and route.has_front else len(route.messages), (task, turn))
+        if turn and route.has_front:
+            route.messages.insert(route.prefetch + 1, (task, turn))  # as on Redis: the second of those that are not fetched yet
+        else:
+            route.messages.append((task, turn))
         self._consume(route)
 
     def _consume(self, route: Route, worker: Worker | None = None) -> None:
@@ -272,15 +291,20 @@ class World:
         task.started_ms, task.end = task.started_ms or self.now_ms, "done"
         self.after(task.run_ms, self._consume, task.route, worker)
 
-    def _admit(self, worker: Worker, task: Task, turn: str, needs: tuple[Need, ...]) -> None:
+    def _admit(self, worker: Worker, task: Task, turn: str, needs: tuple[Need, ...], slept_ms: int = 0) -> None:
         key, done = " ".join((task.route.name, *(need.path for need in needs))), f"/done/{task.id}"
         wait_ms = None if task.wait_ms is None else max(1, task.sent_ms + task.wait_ms - self.now_ms)
         wait = Wait(b"", wait_ms, grace_ms=GRACE_MS, group=task.group, done=done)
         is_ordered = any(need.kind != RATE and need.limit == 1 for need in needs)
         job = AcquireAll(LOT, key, task.id, OWNER, needs, turn, False, is_ordered, task.route.name, done, None, f"/own/{task.id}")
+        if turn and self.machine.version >= VERSION_RATE_LANES:
+            job = replace(job, sleep_ms_max=task.route.sleep_ms - slept_ms)
         answer = self.call(worker, replace(job, wait=wait))
         if isinstance(answer, AllGranted):
             self._start(worker, task, turn, (*needs, Need(LOCK, job.own_lock)), answer.token, answer.delay_ms)
+            return
+        if answer.sleep_ms:
+            self.after(answer.sleep_ms, self._admit, worker, task, turn, needs, slept_ms + answer.sleep_ms)
             return
         if answer.reason == "copy" and turn:
             self.call(worker, Unpark(LOT, turn, task.id))

@@ -24,7 +24,8 @@ def draw_limit(draw: Random, name: str) -> Need:
 
 
 def draw_route(draw: Random, name: str, *, has_faults: bool) -> Route:
-    route = Route(name, draw.choice((2, 8)), draw.choice((1, 20, 400)), draw.random() < 0.5)
+    route = Route(name, draw.choice((2, 8)), draw.choice((1, 20, 400)), has_front=draw.random() < 0.5)
+    route.prefetch = 4 * route.workers
     if has_faults:
         route.workers, route.trip_ms = draw.choice((0, 1, 4, 4, 4)), draw.choice((1, 20, 1_900, 2_500, 9_000))
         route.loses, route.repeats, route.kills, route.old = (draw.choice((0, 0.1)) for _ in range(4))
@@ -229,9 +230,9 @@ def test_backlog_follows_a_deploy_although_no_new_task_comes(before: Need, after
 def test_task_with_three_limits_that_are_always_busy_starts(make, run_ms: int) -> None:
     world, route = World(*map(make, "abc")), Route(workers=16)
     for name in "abc" * 60:
-        world.send(route, name, world.random.randint(run_ms // 2, run_ms))
+        world.send(route, name, world.random.randint(run_ms // 2, run_ms), group=name)
     world.run(run_ms)
-    task = world.send(route, "a b c")
+    task = world.send(route, "a b c", group="another tenant")
     world.run(12 * run_ms, until=lambda: task.end)
     assert task.waited_ms < 12 * run_ms
     assert task.turns == 1

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from coord_core.machine import tear_down
-from coord_core.machine.base.bounds import COLLECT_MS_MIN, DURATION_MS_MAX, KEYS_RECHECKED_MAX, TURNS_ENDED_MAX
+from coord_core.machine.base.bounds import COLLECT_MS_MIN, DELAYED_MS_MAX, DURATION_MS_MAX, KEYS_RECHECKED_MAX, TURNS_ENDED_MAX
 from coord_core.protocol.base import Owner
 from coord_core.protocol.jobs import (
     LABELS_MAX,
@@ -601,3 +601,48 @@ def test_replaced_machine_frees_its_jobs_in_small_steps_without_the_garbage_coll
     finally:
         gc.enable()
     assert len(freed) == 200
+
+
+# --- turns that take long --------------------------------------------------------------------------------------------------------
+
+
+def with_two_turns_for_a_rate(scene: Scene, *needs: Need) -> None:
+    """Let the first of them start.  The second, a2, is a second too early then."""
+    scene.program.spend(1, (1, 1_000, 1))
+    scene.park("a1 a2", *needs, SECOND, route="busy")
+    assert [scene.turns_after(1_000) for _ in range(2)] == ["a1", "a2"]
+    scene.run("a1")
+
+
+def test_early_turn_sleeps_without_its_permits(scene: Scene) -> None:
+    with_two_turns_for_a_rate(scene, ONE)
+    assert scene.come_back("a2", sleep_ms_max=1_000) == Blocked("rate", "/r", sleep_ms=950)
+    assert isinstance(scene.ask("b1", TWO), AllGranted)
+    scene.worker.cancel(scene.worker.last_request)
+    scene.log.wait(950)
+    assert scene.come_back("a2").delay_ms == 50
+
+
+@pytest.mark.parametrize("sleep_ms_max", [0, 999])
+def test_early_turn_is_parked_again_if_its_client_cannot_sleep_long_enough(scene: Scene, sleep_ms_max: int) -> None:
+    with_two_turns_for_a_rate(scene)
+    assert scene.come_back("a2", sleep_ms_max=sleep_ms_max) == Blocked("rate", "/r", is_parked=True)
+
+
+def test_pause_stops_a_job_that_sleeps(scene: Scene) -> None:
+    with_two_turns_for_a_rate(scene)
+    sleep_ms = scene.come_back("a2", sleep_ms_max=1_000).sleep_ms
+    scene.program.call(Pause("/pause", 9_000))
+    scene.log.wait(sleep_ms)
+    assert scene.come_back("a2") == Blocked("paused", "/pause", is_parked=True)
+
+
+def test_delayed_turn_claims_only_its_rate_and_only_until_it_is_late(scene: Scene) -> None:
+    hourly = replace(SECOND, per_ms=3_600_000)
+    scene.hold(A)
+    scene.park("a1", A, hourly, route="busy")
+    scene.release(A)
+    scene.park("b1", A, route="idle")
+    scene.park("c1", hourly, route="idle")
+    assert [scene.turns(), scene.turns_after(2_000)] == ["a1", "b1"]
+    assert [scene.turns_after(DELAYED_MS_MAX - 1), scene.turns_after(1)] == ["", "c1"]

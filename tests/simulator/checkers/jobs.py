@@ -2,7 +2,7 @@
 
 - F1: a job starts only within its limits and its rate, not during a pause, and not after it is done.
 - F2: no job waits without a reason (`job_invariants`).
-- F3: few others get a turn for a job's first need while it is the first of its queue.
+- F3: few others get a turn for a job's first need while it is the first of its queue.  Earlier jobs of its lock do not count.
 - F4: a job gets few turns.
 """
 
@@ -10,7 +10,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from coord_core.machine import Applied
-from coord_core.machine.parking.jobs import JobQueue
+from coord_core.machine.parking.jobs import Job, JobQueue
+from coord_core.machine.parking.key_queues import Lot
 from coord_core.protocol.jobs import LOCK, PERMITS, RATE, AcquireAll, AllGranted, Need, PauseInfo, PauseState
 from coord_core.protocol.locks import LockInfo
 from coord_core.protocol.parking import Delivery
@@ -58,10 +59,10 @@ class JobChecks(ParkingChecks):
             return
         firsts = [(key, queue.first.id) for key, queue in lot.queues.items() if isinstance(queue, JobQueue) and queue.first]
         self._overtaken = {first: self._overtaken.get(first, 0) for first in firsts}
-        for queue, job in (lot.deliveries[offset] for offset in lot.offsets if offset >= self._end):
+        for _, job in (lot.deliveries[offset] for offset in lot.offsets if offset >= self._end):
             self.count_event("expired" if job.expired else "called")
             if not job.expired:
-                self._check_turn(index, queue.key, job.id)
+                self._check_turn(index, lot, job)
         self._end = lot.end
 
     def _check_start(self, machine: ObservedMachine, job: AcquireAll, granted: AllGranted) -> None:
@@ -85,11 +86,14 @@ class JobChecks(ParkingChecks):
                 raise Violation(f"{at} starts, and exceeds {need.path}")
         self.count_event("delayed" if granted.delay_ms else "started")
 
-    def _check_turn(self, index: int, key: str, name: str) -> None:
+    def _check_turn(self, index: int, lot: Lot, job: Job) -> None:
+        key, name = job.queue.key, job.id
         self._turns[name] += 1
         if self._turns[name] > TURNS_MAX:
             raise Violation(f"entry {index}: {name} circles through the broker")
         for first in self._overtaken:
+            if NEEDS[first[0]][0] is _LOCK and job.arrival < lot.queues[first[0]].first.arrival:
+                continue
             self._overtaken[first] += first[0] != key and NEEDS[first[0]][0].path in [need.path for need in NEEDS[key]]
             if self._overtaken[first] > OVERTAKEN_MAX:
                 raise Violation(f"entry {index}: {first} starves")

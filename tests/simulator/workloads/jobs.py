@@ -4,6 +4,8 @@ A task's name starts with its key.  The key of a message in the broker is that o
 result.
 """
 
+from msgspec.structs import replace
+
 from coord_core.client.session.session import Outcome
 from coord_core.errors import CoordError
 from coord_core.protocol.base import Owner
@@ -46,7 +48,7 @@ class JobWorker(ParkingWorker):
         label = self._rng.choice(list(NEEDS)) if self._rng.random() < 0.02 else "unused"
         self._call(Expire(LOT, (label,)), lambda _: self._schedule_next_action())
 
-    def _run_task(self, turn: str, name: str) -> None:
+    def _run_task(self, turn: str, name: str, sleep_ms_max: int = 1_000) -> None:
         key, process, is_finishing = name.partition(" ")[0], self._process, self._shared_records.is_finishing
         wait = Wait(name.encode(), self._rng.choice((None,) * 9 + (2_000,)), claim_ms=CLAIM_MS, grace_ms=GRACE_MS, label=key)
         owner, own_lock, is_ordered = Owner("simulated", 1, name), f"/jobs/own/{name}", NEEDS[key][0].kind == LOCK
@@ -54,12 +56,17 @@ class JobWorker(ParkingWorker):
             LOT, key, name, owner, NEEDS[key], turn, False, is_ordered, "broker", done_path(name), None, own_lock, wait=wait
         )
 
+        job = replace(job, sleep_ms_max=sleep_ms_max)
+
         def then(outcome: Outcome) -> None:
             match outcome:
                 case AllGranted(token=token, delay_ms=delay_ms):
                     hold_us = self._rng.randint(MILLISECOND, FINAL_PAUSE_US if is_finishing else self._habits.hold_us_max)
                     held = [Need(LOCK, own_lock), *(need for need in job.needs if need.kind != RATE)]
                     process.later(delay_ms * MILLISECOND + hold_us, self._release, name, held, token)
+                    return
+                case Blocked(sleep_ms=sleep_ms) if sleep_ms:
+                    process.later(sleep_ms * MILLISECOND, self._run_task, turn, name, sleep_ms_max - sleep_ms)
                     return
                 case Blocked(reason=reason, is_parked=is_parked):
                     self._checks.count_event("parked" if is_parked else reason)

@@ -1,9 +1,9 @@
 """What a call needs to start, and with which other calls it waits for that (ADR 95)."""
 
 import hashlib
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import NamedTuple
 
 from coord_celery.definition.limit import Limit
@@ -17,6 +17,8 @@ from coord_core.protocol.parking import GRACE_MS_DEFAULT, GRACE_MS_MAX
 _UNORDERED_GRACE_MS = 600_000
 #: A rate below this many starts a second loses little if a task claims it while it waits for a lock.
 _SLOW_RATE = 1 / 60
+#: In the choice of the tenant, a shared lock counts as this many starts a second.
+_RATE_OF_LOCK = 1.0
 
 # The order in which a task claims its needs.  What many share comes last, so that it is idle for the shortest time.
 _OWN_LIMIT, _KEYED_LIMIT, _KEYED_RATE, _SLOW_SHARED_RATE, _SHARED_LIMIT, _SHARED_RATE = range(6)
@@ -28,6 +30,14 @@ class Use(NamedTuple):
     limit: Limit
     key: str | None
     cost: int = 1
+
+
+class _Tenant(NamedTuple):
+    """A key of a call that may stand for its tenant.  Without a limit, `limit` is 1; without a rate, `rate` is 0."""
+
+    limit: int
+    rate: float
+    group: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +66,7 @@ def demand_of(
     if rate:
         own_rate = rate_need(rate_path(name, key), rate, options._starts_at_once)
     needs = _in_claim_order(own, own_rate, uses)
-    group = _tenant_of(options, path, limit, rate, uses)
+    group = _tenant_of(options, key, limit, rate, uses)
     route_id = _digest(route)
 
     # With a lock of its own, all calls of the key wait in one queue.
@@ -99,20 +109,29 @@ def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use]
     return tuple(need for _, need in ranked)
 
 
-def _tenant_of(options: GuardOptions, path: str, limit: int | None, rate: float, uses: Sequence[Use]) -> str:
-    """Return the path of the widest limit with a key, which stands for the tenant; empty if there is none."""
-    keyed = []
+def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, uses: Sequence[Use]) -> str:
+    """Return the group of a call: its key with the highest limit above 1, or else with the highest rate; empty if it has none.
+
+    The group does not name the limit, so a tenant's calls of different tasks have the same one.
+    """
+    candidates = []
+    has_key = options.key or options._key_names != ()
+    can_have_backlog = limit or rate or options._keeps_order
+    if has_key and can_have_backlog:
+        candidates.append(_Tenant(limit=limit or 1, rate=rate, group=_digest(key)))
     for use in uses:
         if use.key is not None:
-            keyed.append((use.limit.limit or math.inf, shared_path(use.limit.name, use.key)))
-    is_limited = limit or rate
-    has_key = options.key or options._key_names != ()
-    if is_limited and has_key:
-        keyed.append((limit or math.inf, path))
-    if not keyed:
+            candidates.append(_tenant_of_limit(use.limit, use.key))
+    if not candidates:
         return ""
-    _, widest = max(keyed)
-    return widest
+    return max(candidates, key=attrgetter("limit", "rate")).group
+
+
+def _tenant_of_limit(limit: Limit, key: str) -> _Tenant:
+    if limit.limit != 1:
+        return _Tenant(limit=limit.limit or 1, rate=limit._starts_a_second, group=_digest(key))
+    # With the lock's path as its group, a call keeps its order with all others at that lock: see `Wait.group`.
+    return _Tenant(limit=1, rate=max(_RATE_OF_LOCK, limit._starts_a_second), group=shared_path(limit.name, key))
 
 
 def _needs_of(use: Use) -> list[tuple[int, Need]]:

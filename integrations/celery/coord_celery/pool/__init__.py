@@ -4,4 +4,5 @@
 - `watchdog`: stops pool processes before their lease ends.
 - `deferred_acks`: lets a pool process have its message acknowledged when its task starts.
 - `arrival_order`: lets tasks request their lock in the order of their arrival.
+- `time_limits`: tells a pool process how long its task may take.
 """

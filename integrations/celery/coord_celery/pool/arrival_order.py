@@ -13,6 +13,7 @@ import mmap
 import os
 import time
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -29,6 +30,8 @@ _POLL_S = 0.0005
 _SIZE = 1024
 _HASH_BITS = 20
 _FINISHED = 0
+#: In place of the hash, for a task with several locks: it keeps its order with all other tasks.
+_ANY_KEY = 2**_HASH_BITS - 1
 #: Index of the word after the ring buffer.  It holds the sequence number up to which no task needs to be waited for any more.
 _FINISHED_UP_TO = _SIZE
 _FILE_NAME = "order"
@@ -54,12 +57,13 @@ class ArrivalOrder:
     def new_ticket(self) -> int:
         return next(self._tickets)
 
-    def wait(self, ticket: int, key: str) -> None:
-        """Return when no earlier ticket can request the lock of this key any more."""
-        own, started_s = 1 + zlib.crc32(key.encode(errors="replace")) % (2**_HASH_BITS - 1), time.monotonic()
+    def wait(self, ticket: int, *keys: str) -> None:
+        """Return when no earlier ticket can request the lock of one of these keys any more."""
+        own = _hash_of(keys)
+        started_s = time.monotonic()
         self._write_ring_entry(ticket, own)
         for earlier in range(max(self._words[_FINISHED_UP_TO], ticket - _SIZE) + 1, ticket):
-            while (found := self._read_ring_entry(earlier)) in (None, own):
+            while _may_conflict(own, found := self._read_ring_entry(earlier)):
                 if time.monotonic() > started_s + (ARRIVAL_S if found is None else RESPONSE_TIMEOUT_S):
                     self.finish(earlier)
                     break
@@ -85,18 +89,32 @@ class ArrivalOrder:
             self._words[ticket % _SIZE] = ticket << _HASH_BITS | value
 
 
+def _hash_of(keys: Sequence[str]) -> int:
+    if len(keys) != 1:
+        return _ANY_KEY
+    return 1 + zlib.crc32(keys[0].encode(errors="replace")) % (_ANY_KEY - 1)
+
+
+def _may_conflict(own: int, earlier: int | None) -> bool:
+    if earlier == _FINISHED:
+        return False
+    return own == _ANY_KEY or earlier in (None, own, _ANY_KEY)
+
+
 def give_ticket(request: Any) -> None:
     """Main process: number a message that goes straight to the pool.  One that has waited has its place in the cluster."""
     facts, task, order = request.request_dict, request.task, ArrivalOrder.of_worker
-    is_in_order = task.coord_options._keeps_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
+    shares_lock = any(limit.limit == 1 for limit in task.coord_options.limits)
+    has_order = task.coord_options._keeps_order or shares_lock
+    is_in_order = has_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
     facts[TICKET] = order.new_ticket() if order is not None and is_in_order else None
 
 
-def wait_for_earlier(request: Any, key: str) -> None:
-    """Pool: wait until this request may request the lock of `key`.  Call `finish` when the cluster has responded."""
+def wait_for_earlier(request: Any, locks: Sequence[str]) -> None:
+    """Pool: wait until this request may request the locks at these paths.  Call `finish` when the cluster has responded."""
     ticket = request.get(TICKET)
     if ticket and (order := _get_arrival_order()) is not None:
-        order.wait(ticket, key)
+        order.wait(ticket, *locks)
 
 
 def finish(request: Any) -> None:

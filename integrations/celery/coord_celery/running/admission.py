@@ -27,7 +27,7 @@ from coord_celery.messages import (
     turn_keys,
 )
 from coord_celery.paths import WORKFLOW_TASK, is_spare, task_ids_of
-from coord_celery.pool import arrival_order
+from coord_celery.pool import arrival_order, time_limits
 from coord_celery.project import Project
 from coord_celery.revoked import is_revoked
 from coord_celery.running import debouncing, direct_calls, ending, replacing, results, standing_in
@@ -50,7 +50,7 @@ from coord_celery.stamps import WorkflowRun, stamp_in
 from coord_celery.waiting import parking
 from coord_core import Owner, errors
 from coord_core.client.jobs import NO_OWNER, Jobs
-from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, AcquireAll, Blocked, Need, Wait
+from coord_core.protocol.jobs import JOBS_WAITING_MAX, LOCK, RATE, AcquireAll, Blocked, Need, Wait
 
 logger = logging.getLogger("coord.celery")
 
@@ -65,6 +65,10 @@ _HOLDERS_READ_MAX = 100
 _EARLY_REQUEUES_MAX = 5
 #: A task that has gone back to the broker this often, for example because it is too large to be parked, stops giving way to others.
 _REQUEUES_BEHIND_MAX = 3
+
+#: If a turn comes too early for a rate, its process sleeps for at most this many seconds, and this share of the task's time limit.
+_SLEEP_S_MAX = 1.0
+_SLEEP_SHARE_MAX = 0.1
 
 #: If this many tasks waited for a key this many seconds ago, the next one will wait, too.  So its first request has the message.
 BACKLOG_MIN = 5
@@ -82,7 +86,7 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
             outcome = direct_calls.acquire(run, callers)
         elif outcome is None:
             if run.demand.ordered:  # let the messages go first that have reached this worker earlier
-                arrival_order.wait_for_earlier(run.request, run.demand.key)
+                arrival_order.wait_for_earlier(run.request, _ordered_locks(run))
             outcome = replacing.check(run) or standing_in.check(run) or _check_turn(run) or _acquire(run)
         return _check_under_lock(run) if outcome is RUN else outcome
     except errors.UnsupportedVersion as error:
@@ -96,6 +100,12 @@ def admit(run: Run, callers: Sequence[Run]) -> Outcome:
         return requeue(run.options, CoordUnavailable(run.key, None, str(error)))
     finally:
         arrival_order.finish(run.request)
+
+
+def _ordered_locks(run: Run) -> list[str]:
+    """Return the locks for which the message keeps its order: shared ones, and its own if the task's options say so."""
+    locks = [need for need in run.demand.needs if need.kind != RATE and need.limit == 1]
+    return [need.path for need in locks if run.options._keeps_order or not run.is_own(need)]
 
 
 def _check_message(run: Run) -> Outcome | None:
@@ -134,7 +144,7 @@ def _acquire(run: Run) -> Outcome:
     idle = 0  # how many of the waiting tasks will not run
     for _ in range(_ATTEMPTS):
         if decision is None:
-            answer = _ask(run, turn, None)
+            answer = _ask_and_sleep(run, turn)
         elif decision.action is Action.WAIT:
             answer = _ask(run, turn, _prepare_wait(run, decision, idle))
         else:
@@ -224,7 +234,21 @@ def _use_turn(run: Run) -> str:
     return turn
 
 
-def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None:
+def _ask_and_sleep(run: Run, turn: str) -> Blocked | None:
+    """Ask without the message.  If the cluster says that the turn is a little early for a rate, sleep, and ask again."""
+    left_ms = 0
+    if turn and run.demand.has_rate:
+        limit_s = time_limits.shortest_s(run.task, run.request)
+        left_ms = round(1000 * min(_SLEEP_S_MAX, _SLEEP_SHARE_MAX * limit_s))
+    while True:
+        answer = _ask(run, turn, None, sleep_ms_max=max(0, left_ms))
+        if answer is None or not answer.sleep_ms:
+            return answer
+        time.sleep(answer.sleep_ms / 1000)
+        left_ms -= answer.sleep_ms
+
+
+def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None, *, sleep_ms_max: int = 0) -> Blocked | None:
     """Send `AcquireAll`, and return None if it is granted.  `parked`: the id and the message with which to park it."""
     task = run.task
     demand = run.demand
@@ -249,6 +273,7 @@ def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None) -> Blocked | None
         own_lock=own_lock,
         checks_label=run.options._locks and (run.number is not None or is_redelivered(run.request)),
         wait=wait,
+        sleep_ms_max=sleep_ms_max,
     )
     run.add_fence()
     try:
