@@ -171,6 +171,23 @@ def broker_url(request):
 
 
 @pytest.fixture(scope="session")
+def _reader_of_rabbitmq(rabbitmq):
+    rabbitmq.control("add_user", "reader", "secret")
+    rabbitmq.control("set_permissions", "reader", ".*", "^$", ".*")
+
+
+@pytest.fixture
+def reading_user(request, broker_url):
+    """Return "name:password" of a user of the test's broker who may not publish."""
+    if broker_url.startswith("redis"):
+        rules = "reset", "on", ">secret", "~*", "&*", "+@all", "-lpush", "-rpush"
+        request.getfixturevalue("redis_client").execute_command("ACL", "SETUSER", "reader", *rules)
+    else:
+        request.getfixturevalue("_reader_of_rabbitmq")
+    return "reader:secret"
+
+
+@pytest.fixture(scope="session")
 def cluster(shared_cluster):
     """The cluster itself: each shop has a namespace of its own."""
     return shared_cluster

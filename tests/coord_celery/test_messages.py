@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from celery import Celery
 from coord_celery import messages
-from coord_celery.messages import Condition, ParkedHeader, Reservation, producer_for
+from coord_celery.connections import producer_for
+from coord_celery.messages import Condition, ParkedHeader, Reservation
 from kombu import Queue
 
 

@@ -20,9 +20,9 @@ import msgspec
 from celery import Celery
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import pools, serialization
-from kombu.messaging import Producer
 from kombu.utils import json as typed_json
 
+from coord_celery import connections
 from coord_celery.adapter.quorum_queues import (
     DELAY_ENTRY_EXCHANGE,
     DELAY_EXIT_EXCHANGE,
@@ -605,7 +605,7 @@ def _exchange(app: Celery, name: str) -> Any:
 
 
 def _driver_type(app: Celery) -> str:
-    return str(app.connection_for_write().get_transport_cls().driver_type)
+    return connections.driver_of(app.connection_for_write())
 
 
 class CeleryHeaders(msgspec.Struct, frozen=True):
@@ -622,19 +622,7 @@ class CeleryHeaders(msgspec.Struct, frozen=True):
     stamps: dict[str, Any] | None = None
 
 
-def producer_for(app: Celery) -> Producer:
-    """Return a producer for whole messages.  It opens its own broker connection at the first use."""
-    producer: Producer = app.amqp.Producer(_confirming_connection(app), auto_declare=False)
-    return producer
-
-
 def publish_again(app: Celery, message: TaskMessage) -> None:
     """Publish a message from a task, over a connection that this process keeps.  Raises the errors of the broker's library."""
-    with pools.producers[_confirming_connection(app)].acquire(block=True) as producer:
+    with pools.producers[connections.for_writing(app)].acquire(block=True) as producer:
         message.publish(app, producer, retry=app.conf.task_publish_retry, retry_policy=dict(app.conf.task_publish_retry_policy))
-
-
-def _confirming_connection(app: Celery) -> Any:
-    """Return a connection over which RabbitMQ confirms messages, so that no task is lost."""
-    # Only AMQP gets the option, because database transports refuse it.
-    return app.connection_for_write(transport_options={"confirm_publish": True} if _driver_type(app) == "amqp" else None)

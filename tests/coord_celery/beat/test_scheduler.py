@@ -3,6 +3,7 @@
 import json
 import re
 import threading
+from contextlib import closing
 from dataclasses import asdict, replace
 from datetime import timedelta
 from pathlib import Path
@@ -15,6 +16,7 @@ from celery.beat import BeatLazyFunc
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab
 from coord_celery import singleton_task
+from coord_celery.beat.due_times import moment
 from coord_celery.beat.entries import BeatEntries, entry_map
 from coord_celery.beat.plan import BATCH
 from coord_celery.beat.scheduler import Scheduler
@@ -22,9 +24,11 @@ from coord_celery.beat.settings import BeatSettings
 from coord_celery.beat.sharded_map import ShardedMap, shard_of
 from coord_celery.beat.stored_progress import StoredProgress
 
-from coord_core import Client, errors
+from coord_core import Candidacy, Client, errors
 from tests.coord_celery.beat.plans import HOUR, MORNING
+from tests.coord_celery.conftest import on_both_brokers
 from tests.coord_celery.queued import published
+from tests.coord_celery.relay import Relay
 from tests.coord_celery.shop import make_app
 from tests.support.waiting import until
 
@@ -383,10 +387,47 @@ def test_beat_that_cannot_reach_the_broker_lets_another_one_lead(shop, start_bea
     election = shop.client.election("/celery/beat/shop")
     until(election.leader, "the one without a broker leads")
     other = start_beat(tick=TICK)
-    until(election.candidates, "the other one stands by")  # a transfer that fails is repeated only after two TTLs
+    until(election.candidates, "the other one stands by")
     cut_off.until(lambda: other.scheduler.tick() is not None and published(shop), "the other one publishes")
     assert other.leads()
     cut_off.until(lambda: not cut_off.leads(), "the first one notices it")
+
+
+@on_both_brokers
+@pytest.mark.parametrize("password", ["", "-old"], ids=["may not write", "old password"])
+def test_standby_that_starts_later_publishes_what_the_leader_could_not(
+    shop, start_beat, broker_url, reading_user, password, caplog
+):
+    with closing(Relay(broker_url)) as relay, shop.app.connection_for_read() as connection:
+        broken = start_beat(app=make_app({**shop.environment, "SHOP_BROKER": relay.url_of(reading_user + password)}), tick=TICK)
+        broken.until(broken.leads, "it leads")
+        until_ms = StoredProgress(shop.client, BeatSettings.read(shop.app)).entries["tick"].until_ms
+        broken.until(lambda: "trying again" in caplog.text, "it fails")
+        progress = StoredProgress(shop.client, BeatSettings.read(shop.app)).entries["tick"]
+        assert progress.runs == 0
+        other, queue = start_beat(tick=TICK), connection.SimpleQueue(shop.app.amqp.queues[shop.app.conf.task_default_queue])
+        broken.until(
+            lambda: other.scheduler.tick() is not None and queue.queue.queue_declare().message_count > 1, "the other one publishes"
+        )
+        first, second = (queue.get_nowait().headers["coord_due"] for _ in range(2))
+    assert second != first == moment(min(progress.open_ms, default=until_ms + 200)).isoformat()
+
+
+def test_beat_is_a_candidate_once_after_an_unexpected_error(shop, start_beat, monkeypatch):
+    wait_elected, calls = Candidacy.wait_elected, []
+
+    def fail_once(candidacy):
+        calls.append(candidacy)
+        if len(calls) == 1:
+            raise RuntimeError
+        return wait_elected(candidacy)
+
+    monkeypatch.setattr(Candidacy, "wait_elected", fail_once)
+    monkeypatch.setattr("coord_celery.beat.election._RETRY_S", 0.01)
+    beat = start_beat(tick=TICK)
+    until(lambda: len(calls) > 1, "it enters again")
+    beat.wait_published(1)
+    assert not shop.client.election("/celery/beat/shop").candidates()
 
 
 def test_task_rejected_by_the_broker_does_not_block_others_or_change_the_leader(shop, start_beat):

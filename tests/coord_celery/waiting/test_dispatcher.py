@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import redis
-from amqp.exceptions import MessageNacked, NotFound
+from amqp.exceptions import AccessRefused, MessageNacked, NotFound
 from celery import Celery
 from coord_celery import callbacks
 from coord_celery.messages import PARKED_HEADER
@@ -14,6 +14,7 @@ from coord_celery.waiting.parking import TaskRefused, parking_path
 from coord_celery.waiting.task_dispatcher import REJECTED_S, TaskDispatcher
 from coord_celery.workflows import pending
 
+from coord_core import Piece
 from tests.coord_celery.queued import dispatch, lock_of, parked, run_next, take, tracer_of, worker_request
 from tests.support.access_cluster import Cluster
 from tests.support.waiting import until
@@ -27,7 +28,7 @@ def aws_error(code, status):
 
 
 OUTAGES = [redis.ConnectionError(), TimeoutError(), redis.exceptions.ReadOnlyError(), aws_error("ServiceUnavailable", 503)]
-UNKNOWN = [RuntimeError(), MessageNacked(), redis.exceptions.NoPermissionError()]
+UNKNOWN = [RuntimeError(), MessageNacked(), AccessRefused(), redis.exceptions.NoPermissionError()]
 UNKNOWN += [aws_error("RequestThrottled", 400), aws_error("ExpiredToken", 403), aws_error("AccessDenied", 403)]
 PERMANENT = [NotFound(), KeyError(), ValueError(), redis.ResponseError("WRONGTYPE key"), aws_error("InvalidParameterValue", 400)]
 
@@ -46,10 +47,11 @@ def test_error_of_the_broker_is_retried_unless_it_is_permanent_or_blocks_the_oth
 
     monkeypatch.setattr(TaskDispatcher, "_publish", publish)
     dispatcher = TaskDispatcher(Celery(broker=f"redis+socket://{redis_socket}", set_as_current=False), None)
+    alone = task_dispatcher._Term(SimpleNamespace(waiters=lambda _: [], is_held_locally=lambda: True), pieces=None)
     try:
-        dispatcher._send(SimpleNamespace(id="x", expired=False), None)
+        dispatcher._retry(lambda: dispatcher._send(Piece(0, "k", "x", b"", False, clock.now_s, 0), None), alone)
     except TaskRefused:
-        assert clock.now_s == (REJECTED_S / 4 if error in PERMANENT else REJECTED_S)
+        assert clock.now_s == REJECTED_S / 4 + (0 if error in PERMANENT else REJECTED_S)
         assert error in PERMANENT or (error in UNKNOWN and lasts_s > REJECTED_S)
     else:
         assert error in OUTAGES or (error in UNKNOWN and lasts_s < REJECTED_S)

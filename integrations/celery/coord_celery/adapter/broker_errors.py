@@ -1,9 +1,10 @@
 """Classifies the errors of publishing.  Each broker's library has its own, and is installed only if it is used."""
 
 import struct
+from http import HTTPStatus
 from typing import Any
 
-from amqp.exceptions import IrrecoverableChannelError
+from amqp.exceptions import AccessRefused, IrrecoverableChannelError
 from kombu.exceptions import OperationalError
 
 #: Names of exception classes, and error codes of RabbitMQ (312: the message reaches no queue), Redis and Amazon SQS.
@@ -11,10 +12,23 @@ _PERMANENT = {
     *("DataError", "EncodeError", "FrameSyntaxError", "ParamValidationError", "UndefinedQueueException", "312", "WRONGTYPE"),
     *("QueueDoesNotExist", "AWS.SimpleQueueService.NonExistentQueue", "InvalidMessageContents", "InvalidParameterValue"),
 }
+#: What releases of Redis say if a script uses a command or a key that its user may not use.
+_DENIED_IN_SCRIPT = ("user executing the script", "ACL failure in script")
+
+
+def is_denied(error: BaseException) -> bool:
+    """Return whether the broker's user lacks a permission.  Another process may have it, and other queues may be allowed."""
+    if isinstance(error, AccessRefused) or type(error).__name__ == "NoPermissionError":
+        return True
+    if type(error).__name__ == "ResponseError":
+        return any(text in str(error) for text in _DENIED_IN_SCRIPT)
+    return bool(_aws(error, "ResponseMetadata", "HTTPStatusCode") == HTTPStatus.FORBIDDEN)
 
 
 def is_permanent(error: Exception) -> bool:
     """Return whether the message can never be sent: its queue is missing, it is too large, or it cannot be encoded."""
+    if is_denied(error):
+        return False
     codes = (type(error).__name__, getattr(error, "reply_code", ""), str(error).partition(" ")[0], _aws(error, "Error", "Code"))
     # Kombu counts KeyError among the connection errors of Redis, but only because its consumers can raise it.
     is_invalid = isinstance(error, KeyError | TypeError | ValueError | struct.error) and not isinstance(error, OSError)
@@ -23,12 +37,12 @@ def is_permanent(error: Exception) -> bool:
 
 def is_outage(error: Exception, connection: Any) -> bool:
     """Return whether the broker accepts no message at the moment, if the error is not permanent."""
-    if type(error).__name__ == "NoPermissionError":  # Redis may allow other queues
+    if is_denied(error):
         return False
     known = (OperationalError, *connection.connection_errors, *connection.channel_errors)
     return isinstance(error, known) or (_aws(error, "ResponseMetadata", "HTTPStatusCode") or 0) >= 500
 
 
-def _aws(error: Exception, part: str, name: str) -> Any:
+def _aws(error: BaseException, part: str, name: str) -> Any:
     response = getattr(error, "response", None)
     return response.get(part, {}).get(name) if isinstance(response, dict) else None

@@ -53,6 +53,7 @@ OF_WORKERS = (
     "celery.worker.state:requests",
     "celery.worker.state:reserved_requests",
     "celery.worker.state:task_ready",
+    "kombu.pidbox:Mailbox.producer_pool",
 )
 #: A beat needs these if its broker is Redis.
 OF_BEATS_WITH_REDIS = (

@@ -1,7 +1,7 @@
 """`BrokerConnection`: the broker connection of a beat, and what a failed publish means for the schedule.
 
 RabbitMQ confirms each message on this connection.  Without that, the last messages before a crash of the broker are lost without an
-error.  Redis accepts each task only once (`published_once`), and has to answer in time: by default, redis-py waits without limit.
+error.  Redis accepts each task only once (`published_once`).
 """
 
 from enum import Enum
@@ -12,10 +12,11 @@ from celery import Celery
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
+from coord_celery import connections
+from coord_celery.adapter.broker_errors import is_denied
 from coord_celery.beat.published_once import PublishedOnce
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.errors import DuplicateTask
-from coord_celery.messages import producer_for
 from coord_core import errors
 
 #: These errors mean that a message can never be sent: its exchange is missing, or its compression is unknown.  Kombu counts
@@ -30,6 +31,8 @@ class PublishOutcome(Enum):
     DONE = "done"
     #: The broker or the cluster refuses this task for now, for example because a queue is full.  Other tasks can be published.
     REFUSED = "refused"
+    #: As `REFUSED`, because the broker's user lacks a permission.  Another beat may have it.
+    DENIED = "denied"
     #: The broker cannot be reached.  Another beat may be able to reach it.
     UNREACHABLE = "unreachable"
 
@@ -53,7 +56,7 @@ class BrokerConnection:
         This call may take long, so the caller then checks that this beat still leads.
         """
         producer = self.producer()
-        if _is_redis(producer.connection):
+        if connections.driver_of(producer.connection) == "redis":
             self._published_once.start(producer.channel, cluster_id)
             self.deduplicates = self._published_once.is_possible
 
@@ -64,14 +67,14 @@ class BrokerConnection:
     def producer(self) -> Producer:
         """Return the connected producer.  Raises the errors of the broker's transport."""
         if self._producer is None:
-            self._producer = producer_for(self._app)
+            self._producer = connections.producer_for(self._app, self._timeout_s)
             connection = self._producer.connection
-            if _is_redis(connection):
-                for name in ("socket_timeout", "socket_connect_timeout"):
-                    connection.transport_options.setdefault(name, self._timeout_s)
+            driver = connections.driver_of(connection)
+            if driver == "redis":
                 self._published_once.use(connection)
+            if driver in ("redis", "amqp"):
                 self.options["retry"] = False  # kombu would retry and wait each time; the beat has its own retries
-            connection.ensure_connection(max_retries=1, interval_start=0.2)
+            connections.connect(connection)
         return self._producer
 
     def outcome_of(self, error: BaseException) -> PublishOutcome:
@@ -81,6 +84,8 @@ class BrokerConnection:
         lost, refused = self._transient_errors()
         self.disconnect()
         causes = causes_of(error)
+        if any(map(is_denied, causes)):
+            return PublishOutcome.DENIED
         if any(isinstance(cause, _PERMANENT_ERRORS) or str(cause).startswith("WRONGTYPE") for cause in causes):
             return PublishOutcome.DONE
         if any(isinstance(cause, refused) for cause in causes):
@@ -98,21 +103,17 @@ class BrokerConnection:
         """Close the connection without the closing handshake.
 
         The broker may have stopped responding.  Or an exception of a signal handler has interrupted a publish in the middle of a
-        frame: then neither side understands the other any more, and an orderly end would wait without limit.
+        frame: then neither side understands the other any more, and an orderly end would wait in vain.
         """
         self._published_once.keep()
         producer, self._producer = self._producer, None
         if producer is not None:
-            producer.connection.collect()
+            connections.abort(producer.connection)
 
     def close(self) -> None:
         producer, self._producer = self._producer, None
         if producer is not None:
-            producer.connection.release()
-
-
-def _is_redis(connection: Any) -> bool:
-    return getattr(connection.get_transport_cls(), "driver_type", "") == "redis"
+            connections.close(producer.connection)
 
 
 def causes_of(error: BaseException) -> list[BaseException]:

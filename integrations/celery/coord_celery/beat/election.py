@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from coord_celery.beat.settings import BeatSettings
 from coord_celery.project import Project
 from coord_celery.setting_names import with_real_names
+from coord_celery.throttled_log import ThrottledLog
 from coord_core import AsyncClient, Candidacy, Client, errors
 from coord_core.client.for_plugins import gather
 from coord_core.protocol.base import Owner
@@ -87,6 +88,9 @@ class BeatElection:
         finally:
             self._publishing_since_s = None
 
+    def has_standby(self) -> bool:
+        return bool(self.client.election(self._path).candidates())
+
     def transfer_leadership(self) -> None:
         """Let the next candidate lead, if there is one, and become the last standby."""
         self._next_takeover_s = clock() + self._transfer_pause_s
@@ -115,17 +119,23 @@ class BeatElection:
             gather(self.client, lambda client: [record(client)])
 
     def _repeat_until_closed(self, act: Callable[[], None]) -> None:
+        log = ThrottledLog()
         while not self._closing.is_set():
             try:
                 act()
             except errors.LostError as error:
                 logger.debug("beat: entering the election again: %s", error)
             except errors.CoordError as error:
-                logger.error("beat: cannot take part in the election, trying again: %s", error)
+                log.error("beat: cannot take part in the election, trying again: %s", error)
+            except Exception:
+                log.exception("beat: cannot take part in the election, trying again")
             self._closing.wait(_RETRY_S)
 
     def _campaign(self) -> None:
         """Enter the election and stay until the candidacy is over."""
+        if self._candidacy is not None:  # after an error it may still lead, and the scheduler would not know that
+            with self.publishes, contextlib.suppress(errors.CoordError):
+                self._candidacy.resign()
         candidacy = self._candidacy = self.client.election(self._path).enter(reports_end=True)
         logger.info("beat: this beat is a candidate in the election %s", self._path)
         self._check_leader(self.client.election(self._path).leader())

@@ -28,6 +28,7 @@ from coord_celery.beat.stored_progress import StoredProgress
 from coord_celery.errors import DuplicateTask
 from coord_celery.messages import DUE_HEADER, ENTRY_HEADER, NUMBER_HEADER, SCHEDULE_HEADER
 from coord_celery.signing import Keyring, KeysUnusable, warn_of_unsigned
+from coord_celery.throttled_log import ThrottledLog
 from coord_core import errors
 
 logger = logging.getLogger("coord.celery")
@@ -60,6 +61,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         #: Earliest time (`time.monotonic`) of the next transfer of the leadership.  This keeps the beats from passing the
         #: leadership around quickly if none of them can reach the broker.
         self._next_transfer_s = 0.0
+        #: Whether the broker has denied a task of the shard that is being published.
+        self._was_denied = False
+        self._log = ThrottledLog()
         #: When this beat last checked the schedule; 0 if it did not lead.
         self._ticked_ms = 0
         #: Why the last task was not sent: see `apply_async`.
@@ -181,6 +185,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _publish_due(self, election: BeatElection, plan: Plan) -> bool:
         """Publish the due tasks of one shard.  Return False if the broker cannot be reached."""
         shard_plan = plan.next()
+        self._was_denied = False
         with election.publishes:
             try:
                 reached = self._publish_shard(election, plan, shard_plan)
@@ -191,10 +196,16 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 raise
             shard_plan.close(_now_ms())
         self._broker.stored()
-        if not reached and time.monotonic() >= self._next_transfer_s:
-            self._next_transfer_s = time.monotonic() + self._settings.transfer_pause_s
-            election.transfer_leadership()  # another beat may be able to reach the broker
+        if self._was_denied or not reached:
+            self._give_way(election)
         return reached
+
+    def _give_way(self, election: BeatElection) -> None:
+        """Let another beat lead, which may be able to publish."""
+        if time.monotonic() < self._next_transfer_s or not election.has_standby():
+            return
+        self._next_transfer_s = time.monotonic() + self._settings.transfer_pause_s
+        election.transfer_leadership()
 
     def _publish_shard(self, election: BeatElection, plan: Plan, shard_plan: ShardPlan) -> bool:
         """Publish due tasks of a shard, until another shard is next.  Stop and return False if the broker cannot be reached."""
@@ -220,6 +231,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     shard_plan.published(entry, due_ms, self._unsent)
                 case PublishOutcome.REFUSED:
                     shard_plan.postpone(entry)
+                case PublishOutcome.DENIED:
+                    shard_plan.postpone(entry)
+                    self._was_denied = True
                 case PublishOutcome.UNREACHABLE:
                     return False
         return True
@@ -229,7 +243,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._broker.start(cluster_id)
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self._broker.outcome_of(error)
-            logger.error("beat: cannot reach the broker, trying again: %r", causes_of(error)[-1])
+            self._log.error("beat: cannot reach the broker, trying again: %r", causes_of(error)[-1])
             return False
         return True
 

@@ -6,28 +6,30 @@ over a broker connection of its own.  It also measures queues that no worker con
 
 import logging
 import math
-import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from itertools import pairwise
 from typing import Any
 
 import msgspec
 from celery import Celery
-from kombu.exceptions import ChannelError
 from msgspec.structs import replace
 
+from coord_celery import connections
 from coord_celery.definition.limit import limits_of
 from coord_celery.paths import app_path, task_prefixes
 from coord_celery.reports.outcomes import text_of
+from coord_celery.reports.queue_lengths import Length, QueueLengths
+from coord_celery.throttled_log import ThrottledLog
 from coord_celery.worker.membership import MORE_QUEUES, Count, Seconds, WorkerInfo
-from coord_core import Client, errors
+from coord_celery.worker.watch import Watch
+from coord_core import Client
 
 logger = logging.getLogger("coord.celery")
 
-#: How often the queues are measured, how often an unchanged report is stored again, and how long the broker may take, in seconds.
-MEASURE_S, REFRESH_S, TIMEOUT_S = 5.0, 20.0, 5.0
+#: How often the queues are measured, and how often an unchanged report is stored again, in seconds.
+MEASURE_S, REFRESH_S = 5.0, 20.0
 #: For how long an empty queue is remembered after its last worker has gone, and an app after its last worker has gone, in seconds.
 QUEUE_KEPT_S, APP_KEPT_S = 86_400.0, 7 * 86_400.0
 #: A queue has fallen behind if it has not got shorter for this many seconds.
@@ -37,12 +39,7 @@ BEHIND_S = 60.0
 _SAMPLE_S, _SAMPLES_MAX, _RISES = 30.0, 10, 4
 #: It has caught up when it is down to this share of the length at which it has fallen behind.
 _CAUGHT_UP_SHARE = 0.75
-_MISSING_S = 60.0
 QUEUES_MAX, LIMITS_MAX, _TASKS_MAX = 200, 200, 20
-
-#: The options with which each kind of broker gives up after `TIMEOUT_S`.  Only these are asked about queues without a
-#: worker: others, such as SQS, would create a queue that they lack.
-_TIMEOUT_OPTIONS = {"redis": ("socket_timeout", "socket_connect_timeout"), "amqp": ("read_timeout", "write_timeout")}
 
 
 class QueueReport(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -126,9 +123,7 @@ class QueueMeter:
 
     def __init__(self, app: Celery) -> None:
         self._app = app
-        self._connection: Any = None
-        #: RabbitMQ logs an error for each question about a queue that it lacks.  So that is not asked again before this time.
-        self._missing_until = dict[str, float]()
+        self._lengths: QueueLengths | None = None
 
     def measure(self, former: AppReport | None, workers: Sequence[WorkerInfo]) -> AppReport:
         """Return the report that follows `former`.  `workers`: those of the app."""
@@ -140,10 +135,13 @@ class QueueMeter:
             since, now, limits=tuple(_limits_of(self._app))[:LIMITS_MAX], server=former.server if former else ServerReport()
         )
         names = list(dict.fromkeys([*sorted(consumed), *known, *self._declared()]))
-        is_new = self._connection is None
+        is_new = self._lengths is None
+        lengths: dict[str, Length | None] = dict.fromkeys(names[:QUEUES_MAX])
         try:
-            self._connect()
-            lengths = {name: self._ask(name) if self._options or name in consumed else None for name in names[:QUEUES_MAX]}
+            broker = self._connect()
+            for name in lengths:
+                if name in consumed or not broker.creates_queues:
+                    lengths[name] = broker.measure(name)
         except Exception as error:  # noqa: BLE001 - each transport has its own
             self.close()
             if not is_new:  # only this connection may be broken
@@ -157,14 +155,13 @@ class QueueMeter:
             for name in sorted(lengths)
         )
         kept = (each for each in queues if each.messages or each.left_at == 0 or (each.left_at or -math.inf) > now - QUEUE_KEPT_S)
-        server = self._ask_server(report.server, now)
+        server = _ask_server(broker.connection, report.server, now)
         return replace(report, queues=tuple(kept), is_cut=len(names) > QUEUES_MAX, server=server)
 
     def close(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            with suppress(Exception):
-                connection.collect()  # an orderly end would wait for a broker that hangs
+        lengths, self._lengths = self._lengths, None
+        if lengths is not None:
+            connections.abort(lengths.connection)
 
     def _declared(self) -> list[str]:
         try:
@@ -173,58 +170,27 @@ class QueueMeter:
             logger.debug("the declared queues are not known: %r", error)
             return []
 
-    def _connect(self) -> None:
-        if self._connection is None:
-            self._connection = self._app.connection_for_read(connect_timeout=TIMEOUT_S)
-            self._connection.transport_options = self._connection.transport_options | dict.fromkeys(self._options, TIMEOUT_S)
-            self._connection.ensure_connection(max_retries=1, interval_start=0.2)
-
-    @property
-    def _driver(self) -> str:
-        return str(getattr(self._connection.get_transport_cls(), "driver_type", ""))
-
-    @property
-    def _options(self) -> Sequence[str]:
-        return _TIMEOUT_OPTIONS.get(self._driver, ())
-
-    def _ask_server(self, former: ServerReport, now: float) -> ServerReport:
-        if self._driver != "redis":
-            return former
-        try:
-            info = self._connection.default_channel.client.info()
-            run_id, evicted = text_of(info["run_id"]), int(info["evicted_keys"])
-        except Exception:  # noqa: BLE001 - a proxy or an ACL may refuse the command
-            return former
-        restarted_at = now if former.run_id not in ("", run_id) else former.restarted_at
-        evicted_at = now if former.run_id == run_id and evicted > former.evicted_keys else former.evicted_at
-        return replace(former, run_id=run_id, evicted_keys=evicted, restarted_at=restarted_at, evicted_at=evicted_at)
-
-    def _ask(self, name: str) -> tuple[int, int] | None:
-        """Return the numbers of messages and consumers; None if the broker cannot tell them for this queue."""
-        if time.monotonic() < self._missing_until.get(name, 0):
-            return 0, 0
-        # With Redis, a declaration creates nothing.  A passive one would find no queue that has a `global_keyprefix`.
-        channel, is_passive = self._connection.default_channel, self._driver != "redis"
-        try:
-            _, messages, consumers = channel.queue_declare(name, passive=is_passive)
-        except (OSError, *self._connection.connection_errors):
-            raise
-        except Exception as error:  # one queue must not hide the others
-            if self._driver == "redis" and "WRONGTYPE" not in str(error) and type(error).__name__ != "NoPermissionError":
-                raise  # it is about the whole server, such as a full memory
-            if not (isinstance(error, ChannelError) and "NOT_FOUND" in str(error)):
-                logger.debug("the length of the queue %s is not known: %r", name, error)
-                return None
-            if self._driver == "amqp":
-                self._missing_until[name] = time.monotonic() + _MISSING_S
-            return 0, 0
-        if messages is None or int(messages) < 0:  # Google Pub/Sub answers -1 if it cannot tell
-            logger.debug("the length of the queue %s is not known: the broker says %s", name, messages)
-            return None
-        return int(messages), max(0, int(consumers))
+    def _connect(self) -> QueueLengths:
+        if self._lengths is None:
+            self._lengths = QueueLengths(connections.for_reading(self._app))
+        connections.connect(self._lengths.connection)
+        return self._lengths
 
 
-def _following(former: QueueReport, length: tuple[int, int] | None, now: float, *, has_worker: bool) -> QueueReport:
+def _ask_server(connection: Any, former: ServerReport, now: float) -> ServerReport:
+    if connections.driver_of(connection) != "redis":
+        return former
+    try:
+        info = connection.default_channel.client.info()
+        run_id, evicted = text_of(info["run_id"]), int(info["evicted_keys"])
+    except Exception:  # noqa: BLE001 - a proxy or an ACL may refuse the command
+        return former
+    restarted_at = now if former.run_id not in ("", run_id) else former.restarted_at
+    evicted_at = now if former.run_id == run_id and evicted > former.evicted_keys else former.evicted_at
+    return replace(former, run_id=run_id, evicted_keys=evicted, restarted_at=restarted_at, evicted_at=evicted_at)
+
+
+def _following(former: QueueReport, length: Length | None, now: float, *, has_worker: bool) -> QueueReport:
     messages, consumers = length or (0, 0)
     left_at = former.left_at
     if has_worker or consumers:
@@ -305,31 +271,27 @@ def measure_once(app: Celery, client: Client) -> AppReport:
     return former if former and is_former_better else report
 
 
-class QueueWatch:
-    """A thread that stores the app's report while the dispatcher is active: `with QueueWatch(app, client): ...`."""
+class BrokerUnavailable(Exception):
+    """The broker has told no lengths.  The message is the `broker_error` of the report."""
+
+
+class QueueWatch(Watch):
+    """Stores the app's report."""
 
     def __init__(self, app: Celery, client: Client) -> None:
+        super().__init__(thread_name="coord-queues", job="measure the queues", interval_s=MEASURE_S)
         self._app, self._client, self._meter = app, client, QueueMeter(app)
-        self._stopping = threading.Event()
-
-    def __enter__(self) -> "QueueWatch":
-        threading.Thread(target=self._run, name="coord-queues", daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopping.set()
 
     def check(self) -> None:
-        """Measure the queues, and store the report if it has changed.  Raises the errors of the cluster."""
+        """Measure the queues, and store the report if it has changed.  Raises `BrokerUnavailable` and the errors of the cluster."""
         former, report = _measure(self._meter, self._app, self._client)
+        if self._stopping.is_set():  # the next dispatcher may have stored a newer one
+            return
         if former is None or not 0 <= report.at - former.at < REFRESH_S or replace(report, at=former.at) != former:
             self._client.value(report_path(self._app.main)).set(msgspec.json.encode(report), APP_KEPT_S)
+        if report.broker_error:
+            raise BrokerUnavailable(report.broker_error)
 
-    def _run(self) -> None:
+    def _run(self, log: ThrottledLog, on_failure: Callable[[], None]) -> None:
         with closing(self._meter):
-            while not self._stopping.is_set():
-                try:
-                    self.check()
-                except errors.CoordError as error:
-                    logger.debug("the lengths of the queues are stored later: %s", error)
-                self._stopping.wait(MEASURE_S)
+            super()._run(log, on_failure)

@@ -9,9 +9,10 @@ from coord_celery.reports.activity import Activity
 from coord_celery.reports.configuration import ConfigurationReport
 from coord_celery.reports.outcomes import Batch
 from coord_celery.reports.pacing import Pacer
+from coord_celery.throttled_log import ThrottledLog
 from coord_celery.worker.membership import Membership
 from coord_celery.worker.session import WorkerSession
-from coord_core import Client, errors
+from coord_core import Client
 
 logger = logging.getLogger("coord.celery")
 
@@ -28,6 +29,7 @@ class Reporter:
         self._session, self._membership, self._activity, self._batch = session, membership, activity, batch
         self._stopping = threading.Event()
         self._is_failing = False
+        self._log = ThrottledLog()
         self._pacer = Pacer(batch)
         self._thread = threading.Thread(target=self._run, name="coord-reports", daemon=True)
 
@@ -43,11 +45,10 @@ class Reporter:
     def _run(self) -> None:
         asleep_s = time.monotonic()
         while not self._stopping.wait(TICK_S):
-            self._activity.woke(time.monotonic() - asleep_s - TICK_S)
-            self._membership.update(**self._activity.sample())
-            if self._batch:
-                self._try(self._pacer.store)
-            self._configuration.store_if_due(self._session.client)
+            try:
+                self._report(late_s=time.monotonic() - asleep_s - TICK_S)
+            except Exception:  # noqa: BLE001 - if this thread ended, operators would see an old state for ever
+                self._log.exception("the worker's activity is not stored for operators, trying again")
             asleep_s = time.monotonic()
         deadline_s = time.monotonic() + STOP_S
         while self._batch and time.monotonic() < deadline_s:  # other workers may be writing the same shards
@@ -55,10 +56,17 @@ class Reporter:
             if self._is_failing:
                 return
 
+    def _report(self, *, late_s: float) -> None:
+        self._activity.woke(late_s)
+        self._membership.update(**self._activity.sample())
+        if self._batch:
+            self._try(self._pacer.store)
+        self._configuration.store_if_due(self._session.client)
+
     def _try(self, store: Callable[[Client], object]) -> None:
         try:
             store(self._session.client())
-        except errors.CoordError as error:
+        except Exception as error:  # noqa: BLE001 - the other reports go on
             if not self._is_failing:
                 logger.warning("the outcomes of tasks are not stored for operators, trying again: %s", error)
             self._is_failing = True

@@ -8,17 +8,20 @@ empty, and no worker has prefetched a task of its name.  If that is wrong, the t
 """
 
 import logging
-import threading
 import time
 from typing import NamedTuple
 
 from celery import Celery
 
+from coord_celery import connections
+from coord_celery.adapter.remote_control import ask_workers
 from coord_celery.adapter.request import prefetched_here, runs_tasks
 from coord_celery.messages import TaskMessage, queue_of
 from coord_celery.paths import is_lock_of
+from coord_celery.reports.queue_lengths import QueueLengths
 from coord_celery.waiting.parking import parking_path
-from coord_core import Client, errors
+from coord_celery.worker.watch import Watch
+from coord_core import Client
 
 logger = logging.getLogger("coord.celery")
 
@@ -35,22 +38,15 @@ class _Sent(NamedTuple):
     task_id: str | None = "unknown"
 
 
-class LostTurns:
-    """A thread that runs while the dispatcher is active: `with LostTurns(app, client) as turns: turns.record_sent(...)`."""
+class LostTurns(Watch):
+    """The dispatcher calls `record_sent` for each task."""
 
     def __init__(self, app: Celery, client: Client) -> None:
+        super().__init__(thread_name="coord-lost-turns", job="look for lost turns", interval_s=CHECK_S)
         self._app = app
         self._lot = client.parking(parking_path(app))
         #: The last message sent to the broker for each key, until its task starts.
         self._sent: dict[str, _Sent] = {}
-        self._stopping = threading.Event()
-
-    def __enter__(self) -> "LostTurns":
-        threading.Thread(target=self._run, name="coord-lost-turns", daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopping.set()
 
     def record_sent(self, key: str, message: TaskMessage) -> None:
         queue = queue_of(self._app, message.options) if message.options.get("exchange") else message.options.get("routing_key")
@@ -66,42 +62,40 @@ class LostTurns:
             if self._sent[key] is before[key]:
                 del self._sent[key]
         late = {key: sent for key in called if (sent := self._sent.setdefault(key, _Sent(now_s))).at_s + LOST_S <= now_s}
-        empty = set(filter(self._is_queue_empty, {sent.queue for sent in late.values()}))
+        if not late:
+            return
+        empty = self._empty_queues({sent.queue for sent in late.values()})
         if not empty or (prefetched := self._prefetched_task_names()) is None:
             return
         for key, sent in late.items():
-            is_prefetched = sent.task in prefetched or any(is_lock_of(name, key) for name in prefetched)
-            if sent.queue in empty and not is_prefetched and self._sent[key] is sent and self._lot.call_next(key).missing:
+            if self._stopping.is_set():  # the next dispatcher may have sent a later task of the key
+                return
+            if sent.queue not in empty or self._sent[key] is not sent:
+                continue
+            if sent.task in prefetched or any(is_lock_of(name, key) for name in prefetched):
+                continue
+            if self._lot.call_next(key).missing:
                 what = "has not come back from the broker, and may be lost; the next one goes on"
                 logger.warning("the task that has waited for %s (id %s) %s", key, sent.task_id, what)
 
-    def _run(self) -> None:
-        while not self._stopping.wait(CHECK_S):
-            try:
-                self.check()
-            except Exception as error:  # noqa: BLE001 - each broker has its own
-                is_routine = isinstance(error, errors.CoordError) and not isinstance(error, errors.RequestError)
-                logger.log(logging.DEBUG if is_routine else logging.WARNING, "cannot look for lost turns, trying again: %s", error)
-
-    def _is_queue_empty(self, queue: str | None) -> bool:
-        with self._app.connection_for_read() as connection:
-            connection.ensure_connection(max_retries=1)
-            for name in [queue] if queue else list(self._app.amqp.queues):
-                with connection.channel() as channel:
-                    try:
-                        if channel.queue_declare(name, passive=True).message_count:
-                            return False
-                    except connection.channel_errors as error:
-                        if "NOT_FOUND" not in str(error):  # in Redis, an empty queue does not exist
-                            raise
-        return True
+    def _empty_queues(self, queues: set[str | None]) -> set[str | None]:
+        """Return those that are known to be empty.  None stands for all queues of the app."""
+        empty = set()
+        with connections.opened(connections.for_reading(self._app)) as connection:
+            lengths = QueueLengths(connection)
+            for queue in queues:
+                names = [queue] if queue else list(self._app.amqp.queues)
+                if all(map(lengths.is_empty, names)):
+                    empty.add(queue)
+        return empty
 
     def _prefetched_task_names(self) -> set[str] | None:
         """Return the tasks that workers have received and not started, as far as they answer; None if even this one is too busy."""
-        with self._app.connection_for_write() as connection:
-            if not (self._app.conf.worker_enable_remote_control and connection.supports_exchange_type("fanout")):
-                return prefetched_here()
-            replies = self._app.control.inspect(timeout=_REPLY_TIMEOUT_S, connection=connection).reserved(safe=True) or {}
+        connection = connections.for_writing(self._app)
+        if not (self._app.conf.worker_enable_remote_control and connection.supports_exchange_type("fanout")):
+            return prefetched_here()
+        with connections.opened(connection):
+            replies = ask_workers(self._app, connection, "reserved", _REPLY_TIMEOUT_S)
         if not replies and runs_tasks():
             return None
-        return {request["name"] for requests in replies.values() if isinstance(requests, list) for request in requests}
+        return {request["name"] for requests in replies if isinstance(requests, list) for request in requests}

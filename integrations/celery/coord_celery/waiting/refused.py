@@ -13,7 +13,8 @@ from typing import Any
 
 from celery import Celery
 
-from coord_celery.messages import PROJECT_HEADER, TaskMessage, producer_for
+from coord_celery import connections
+from coord_celery.messages import PROJECT_HEADER, TaskMessage
 from coord_celery.paths import app_path, listed_paths, project_path
 from coord_celery.project import Project
 from coord_celery.signing import Keyring
@@ -131,8 +132,8 @@ class RefusedTasks:
         """Send a task to the broker, whether it is signed or not.  Raises `TaskRefused`, and the errors of the broker."""
         if task.message is None:
             raise TaskRefused(task.why)
-        producer = producer_for(self._app)
-        with producer.connection:
+        producer = connections.producer_for(self._app)
+        with connections.opened(producer.connection):
             task.message.with_turn(expired=False).publish(self._app, producer)
         self.drop(task)
 

@@ -4,30 +4,41 @@ Every worker has one.  A lock ensures that one of them works; the others stand b
 cluster afterwards. If it dies in between, the next dispatcher sends the task again, and the second copy is dropped when it is about
 to run (`parking.py`).  If a task must not run, or the broker does not accept it, the dispatcher refuses it (`refused.py`).
 
+A dispatcher that cannot do its work gives way if another one stands by, and otherwise tries again (ADR 101).  It stands by again
+when it can connect to the broker.  So while the broker is down for all, the lock stays with the last one that has got it.
+
 Two projects (`project.py`) whose apps have the same name share a parking lot.  So if a task belongs to the other project, the
 dispatcher lets a worker of that project take over.  If there is none, it puts the task aside for such a worker (`KeptTasks`).
 """
 
 import logging
+import math
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TypeVar
 
 from celery import Celery
+from kombu.messaging import Producer
 
+from coord_celery import connections
 from coord_celery.adapter.broker_errors import is_outage, is_permanent
 from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
-from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, producer_for, top_priority
+from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, top_priority
 from coord_celery.paths import app_path
 from coord_celery.project import Project
 from coord_celery.reports.queues import QueueWatch
 from coord_celery.signing import Keyring, KeysUnusable
+from coord_celery.throttled_log import ThrottledLog
 from coord_celery.waiting.lost_turns import LostTurns
 from coord_celery.waiting.parking import TaskRefused, check_signature, decode_message, location_of, parking_path
 from coord_celery.waiting.refused import KeptTasks, RefusedTasks
 from coord_celery.worker.deploys import DeployWatch
 from coord_celery.worker.session import WorkerSession
-from coord_core import Client, DistributedLock, Piece, errors
+from coord_core import Client, DistributedLock, Piece, Subscription, errors
 
 logger = logging.getLogger("coord.celery")
 
@@ -43,12 +54,38 @@ POLL_INTERVAL_S = 60.0
 #: Pause after an error of the cluster or the broker, and how long a working broker may reject one message, in seconds.
 PAUSE_S, REJECTED_S = 1.0, 120.0
 
+#: A dispatcher gives way at once, but only once in `GIVE_WAY_S`: all others may fail, too.  If tasks wait for it in that time, it
+#: gives way when it has had the lock for `TERM_S_MIN`.  `GIVE_WAY_S` is longer than it takes to find a lost turn, and shorter than
+#: `REJECTED_S`.
+GIVE_WAY_S, TERM_S_MIN = 90.0, 5.0
+
+#: How often a dispatcher that has given way tries to connect to the broker, in seconds.
+PROBE_S = 5.0
+
 #: Maximum number of standby workers that are searched for one of another project.
 _WAITERS_MAX = 1_000
 
+T = TypeVar("T")
+
 
 class _StoppedError(Exception):
-    """The worker ends before the broker has accepted a task."""
+    """The dispatcher stops before the broker has accepted a task.  The task stays in the cluster."""
+
+
+class _SendError(Exception):
+    """The broker has not accepted a task.  A later attempt may succeed, or that of another worker."""
+
+
+@dataclass(slots=True)
+class _Term:
+    """The time in which one dispatcher has the lock."""
+
+    lock: DistributedLock
+    pieces: Subscription[Piece]
+    started_s: float = field(default_factory=time.monotonic)
+    #: Held while a task is sent.  If another thread closed `pieces` then, the next dispatcher would send the task again.
+    sending: threading.Lock = field(default_factory=threading.Lock)
+    is_over: bool = False
 
 
 class TaskDispatcher:
@@ -59,8 +96,14 @@ class TaskDispatcher:
         self._session = session
         self._front = FrontWriter()
         #: The dispatcher has its own broker connection, because the worker's belongs to the event loop.
-        self._producer = producer_for(app)
-        self._reset_connection()
+        self._producer = self._new_producer()
+        self._log = ThrottledLog()
+        #: When this dispatcher has last given way, and whether it has yet to stand by again.
+        self._gave_way_s = -math.inf
+        self._has_given_way = False
+        #: The task that a working broker rejects, and since when.  This outlasts a term, because dispatchers take turns with it.
+        self._rejected: Piece | None = None
+        self._rejected_since_s = 0.0
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
@@ -81,52 +124,119 @@ class TaskDispatcher:
         while not self._stopping.is_set():
             try:
                 self._stand_by(self._session.dispatcher_client())
-            except (KeysUnusable, errors.PermissionDenied) as error:
-                logger.error("waiting tasks cannot be checked, trying again: %s", error)
+            except errors.PermissionDenied as error:
+                self._log.error("waiting tasks cannot be checked, trying again: %s", error)
             except (errors.CoordError, _StoppedError) as error:
                 logger.debug("the dispatcher of waiting tasks starts again: %r", error)
-            except Exception:  # if this thread ended, tasks would wait for ever
-                logger.exception("waiting tasks cannot be sent to the broker, trying again")
+            except Exception:  # noqa: BLE001 - if this thread ended, tasks would wait for ever
+                self._log.exception("waiting tasks cannot be sent to the broker, trying again")
             self._stopping.wait(PAUSE_S)
-        self._reset_connection()
+        connections.close(self._producer.connection)
 
     def _stand_by(self, client: Client) -> None:
         """Dispatch when the lock is granted.  Until then, send the tasks of this project that others put aside."""
         lock = client.lock(app_path(self._app.main, "porter"))
-        self._send_kept_tasks(client)
-        while not lock.acquire(POLL_INTERVAL_S):
-            self._send_kept_tasks(client)
+        if self._has_given_way:
+            self._wait_until_recovered(lock)
+            self._has_given_way = False
+        while True:
+            with suppress(_StoppedError):
+                self._send_kept_tasks(client, term=None)
+            if lock.acquire(POLL_INTERVAL_S):
+                break
         # No `with lock`: closing the client would then keep the lock for a blocked dispatcher (`GreenletWatch`).
         try:
-            self._dispatch(client, lock)
+            with client.parking(parking_path(self._app)).consume() as pieces:
+                self._dispatch(client, _Term(lock, pieces))
         finally:
             with suppress(errors.CoordError):  # a lost lock must not hide the dispatcher's own error
                 lock.release()
 
-    def _dispatch(self, client: Client, lock: DistributedLock) -> None:
+    def _wait_until_recovered(self, lock: DistributedLock) -> None:
+        """Wait until this worker may be able to dispatch, or no other one does: one has to report that the broker is down."""
+        while lock.locked() and not self._is_ready():
+            self._rejected = None
+            if self._stopping.wait(PROBE_S):
+                raise _StoppedError
+
+    def _is_ready(self) -> bool:
+        try:
+            Keyring.read(self._app)
+            with connections.opened(connections.for_writing(self._app)), connections.opened(connections.for_reading(self._app)):
+                return True
+        except Exception as error:  # noqa: BLE001 - each broker has its own
+            logger.debug("this worker cannot send waiting tasks yet: %s", type(error).__name__)
+            return False
+
+    def _dispatch(self, client: Client, term: _Term) -> None:
         """Send the tasks that the cluster hands out, until the session or the worker ends, or another worker takes over."""
-        refused, lot = RefusedTasks(self._app, client), client.parking(parking_path(self._app))
-        deploys, queues = DeployWatch(self._app.main, client), QueueWatch(self._app, client)
-        with lot.consume() as pieces, LostTurns(self._app, client) as turns, deploys, queues:
-            has_sent_kept = self._send_kept_tasks(client)
+        refused, turns = RefusedTasks(self._app, client), LostTurns(self._app, client)
+        with ExitStack() as watches:
+            for watch in (turns, DeployWatch(self._app.main, client), QueueWatch(self._app, client)):
+                watches.enter_context(watch.running(self._log, on_failure=partial(self._on_watch_failure, term)))
+            has_sent_kept = self._send_kept_tasks(client, term)
             if number := len(refused):
-                logger.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)
-            for piece in pieces:
-                has_sent_kept = has_sent_kept or self._send_kept_tasks(client)
-                try:
-                    message = self._verify_and_decode(piece)
-                    owner = Project.parse(message.headers.get(PROJECT_HEADER))
-                    if not self._app.coord_link.settings.project.is_other(owner):
-                        self._send(piece, message)
-                        turns.record_sent(piece.key, message)
-                    elif self._has_successor(owner, lock):
+                self._log.warning("%d refused tasks wait for an operator; see `celery -A APP coord refused ls`", number)
+            for piece in term.pieces:
+                with term.sending:
+                    if term.is_over:
                         return
-                    else:
-                        KeptTasks.of_project(self._app, client, owner).add(piece)
-                        lot.unpark(piece.key, piece.id)
-                except TaskRefused as error:
-                    refused.add(piece, str(error))
-                pieces.worked_off()
+                    has_sent_kept = has_sent_kept or self._send_kept_tasks(client, term)
+                    try:
+                        self._dispatch_task(client, term, piece, turns)
+                    except TaskRefused as error:
+                        refused.add(piece, str(error))
+                    term.pieces.worked_off()
+
+    def _dispatch_task(self, client: Client, term: _Term, piece: Piece, turns: LostTurns) -> None:
+        """Send a task, or leave it to its own project.  Raises `TaskRefused` and `_StoppedError`."""
+        message = self._retry(partial(self._verify_and_decode, piece), term)
+        owner = Project.parse(message.headers.get(PROJECT_HEADER))
+        if not self._app.coord_link.settings.project.is_other(owner):
+            self._retry(partial(self._send, piece, message), term)
+            turns.record_sent(piece.key, message)
+            return
+        if self._has_successor(owner, term.lock):
+            raise _StoppedError
+        KeptTasks.of_project(self._app, client, owner).add(piece)
+        client.parking(parking_path(self._app)).unpark(piece.key, piece.id)
+
+    def _retry(self, attempt: Callable[[], T], term: _Term | None) -> T:
+        """Repeat an attempt until it succeeds.  Raises `_StoppedError` to leave it to another worker; a standby always does."""
+        while not self._stopping.is_set():
+            try:
+                return attempt()
+            except KeysUnusable as error:
+                self._log.error("waiting tasks cannot be checked, trying again: %s", error)
+            except _SendError as error:
+                self._log.warning("task %s has waited and cannot be sent to the broker, trying again: %r", error, error.__cause__)
+            if term is None:
+                break
+            if time.monotonic() >= min(self._gave_way_s + GIVE_WAY_S, term.started_s + TERM_S_MIN):
+                self._give_way(term)
+            if term.is_over:
+                break
+            self._stopping.wait(PAUSE_S)
+            if not term.lock.is_held_locally():
+                break
+        raise _StoppedError
+
+    def _on_watch_failure(self, term: _Term) -> None:
+        """Give way, also if no task waits.  The thread of a `Watch` calls this."""
+        if time.monotonic() >= self._gave_way_s + GIVE_WAY_S:
+            self._give_way(term)
+        if term.is_over:
+            with term.sending:
+                term.pieces.close()
+
+    def _give_way(self, term: _Term) -> None:
+        """End the term if another worker stands by."""
+        if term.is_over or not term.lock.waiters(1):
+            return
+        self._log.warning("this worker lets another one send the waiting tasks")
+        self._gave_way_s = time.monotonic()
+        self._has_given_way = True
+        term.is_over = True
 
     def _verify_and_decode(self, piece: Piece) -> TaskMessage:
         check_signature(piece.message, Keyring.read(self._app), location_of(self._app, piece.key, piece.id))
@@ -147,13 +257,14 @@ class TaskDispatcher:
         self._absent.pop(owner, None)
         return True
 
-    def _send_kept_tasks(self, client: Client) -> bool:
+    def _send_kept_tasks(self, client: Client, term: _Term | None) -> bool:
         """Send the tasks that have waited for a worker of this project.  Return False if another process reads them now."""
         tasks = KeptTasks.of_project(self._app, client, self._app.coord_link.settings.project)
         try:
             for piece in tasks:
                 try:
-                    self._send(piece, self._verify_and_decode(piece))
+                    message = self._retry(partial(self._verify_and_decode, piece), term)
+                    self._retry(partial(self._send, piece, message), term)
                 except TaskRefused as error:
                     RefusedTasks(self._app, client).add(piece, str(error))
                 tasks.remove(piece)
@@ -162,24 +273,38 @@ class TaskDispatcher:
         return True
 
     def _send(self, piece: Piece, message: TaskMessage) -> None:
-        """Send one task, and try again until the broker accepts it.  Raises `TaskRefused` and `_StoppedError`."""
-        since_s = time.monotonic()
-        while not self._stopping.is_set():
-            is_connected = False
-            try:
-                self._producer.connection.ensure_connection(max_retries=1)
-                is_connected = True
-                self._publish(message, expired=piece.expired)
-                return
-            except Exception as error:
-                self._reset_connection()  # the broker may have closed the channel
-                if not is_connected or (not is_permanent(error) and is_outage(error, self._producer.connection)):
-                    since_s = time.monotonic()
-                elif is_permanent(error) or time.monotonic() >= since_s + REJECTED_S:
-                    raise TaskRefused(f"the broker does not take it: {error!r}") from error
-                logger.warning("task %s has waited and cannot be sent to the broker, trying again: %r", piece.id, error)
-            self._stopping.wait(PAUSE_S)
-        raise _StoppedError
+        """Try to send one task.  Raises `TaskRefused` and `_SendError`."""
+        connection = self._producer.connection
+        was_open = connection.connected
+        try:
+            connections.connect(connection)
+        except Exception as error:
+            self._reset_connection()
+            self._rejected = None
+            raise _SendError(piece.id) from error
+        try:
+            self._publish(message, expired=piece.expired)
+        except Exception as error:
+            self._reset_connection()  # the broker may have closed the channel
+            if self._is_undeliverable(piece, error):
+                self._rejected = None
+                raise TaskRefused(f"the broker does not take it: {error!r}") from error
+            if not was_open:
+                raise _SendError(piece.id) from error
+            self._send(piece, message)  # a gateway may have dropped only this connection, while it was idle
+        self._rejected = None
+
+    def _is_undeliverable(self, piece: Piece, error: Exception) -> bool:
+        """Record an error of a publish.  Return whether it is permanent, or a working broker has rejected the task for too long."""
+        if is_permanent(error):
+            return True
+        if is_outage(error, self._producer.connection):
+            self._rejected = None
+            return False
+        piece = replace(piece, waited=0)  # the only field that differs each time that it is handed out
+        if piece != self._rejected:
+            self._rejected, self._rejected_since_s = piece, time.monotonic()
+        return time.monotonic() >= self._rejected_since_s + REJECTED_S
 
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
         """Publish before the messages of its priority, where the broker can.  An expired task has no room that would be idle."""
@@ -189,9 +314,12 @@ class TaskDispatcher:
         message.with_turn(expired=expired, priority=priority).publish(self._app, self._producer, mandatory=True)
 
     def _reset_connection(self) -> None:
-        """Close the connection.  The new one opens at its first use."""
-        former, self._producer = self._producer, producer_for(self._app)
-        if self._producer.connection.get_transport_cls().driver_type == "redis":
-            write_messages_with(self._producer.connection, self._front)
-        with suppress(Exception):  # it may be broken
-            former.connection.release()
+        """Replace a connection that may be broken."""
+        connections.abort(self._producer.connection)
+        self._producer = self._new_producer()
+
+    def _new_producer(self) -> Producer:
+        producer = connections.producer_for(self._app)
+        if connections.driver_of(producer.connection) == "redis":
+            write_messages_with(producer.connection, self._front)
+        return producer

@@ -6,15 +6,12 @@ worker has started, when the last old one takes no more messages, and when it ha
 """
 
 import hashlib
-import logging
-import threading
 
 from coord_celery.paths import app_path, lot_path
 from coord_celery.worker.membership import WorkerInfo
-from coord_core import Client, errors
+from coord_celery.worker.watch import Watch
+from coord_core import Client
 from coord_core.client.jobs import Jobs
-
-logger = logging.getLogger("coord.celery")
 
 #: How often the workers are read, in seconds.
 CHECK_S = 2.0
@@ -26,23 +23,14 @@ UNSENT_MAX = 200
 _UNSENT_POLL_S = 0.1
 
 
-class DeployWatch:
-    """A thread that runs while the dispatcher is active: `with DeployWatch(app.main, client): ...`."""
-
+class DeployWatch(Watch):
     def __init__(self, app_name: str | None, client: Client) -> None:
+        super().__init__(thread_name="coord-deploys", job="check the limits of waiting tasks", interval_s=CHECK_S)
         self._jobs, self._lot = Jobs(client), client.parking(lot_path(app_name))
         self._workers = client.group(app_path(app_name, "workers"))
         #: The digest of the last set that was handled completely.  The next dispatcher continues from it.
         self._stored = client.value(app_path(app_name, "definitions"))
         self._handled = b""
-        self._stopping = threading.Event()
-
-    def __enter__(self) -> "DeployWatch":
-        threading.Thread(target=self._run, name="coord-deploys", daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopping.set()
 
     def check(self) -> None:
         """Recheck the waiting tasks if the workers' definitions have changed.  Raises the errors of the cluster."""
@@ -62,11 +50,3 @@ class DeployWatch:
                         return
             self._stored.set(digest)
         self._handled = digest
-
-    def _run(self) -> None:
-        while not self._stopping.is_set():
-            try:
-                self.check()
-            except errors.CoordError as error:
-                logger.debug("the limits of waiting tasks are checked later: %s", error)
-            self._stopping.wait(CHECK_S)

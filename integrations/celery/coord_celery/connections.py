@@ -1,0 +1,102 @@
+"""Makes, opens and closes the plugin's own connections to the broker.
+
+Rule: each one has timeouts.  By default, the libraries of Redis and RabbitMQ wait without limit for a broker that has gone silent.
+The app's `broker_transport_options` and `broker_connection_timeout` win.  Calls of the app, such as `delay`, use Celery's pool.
+"""
+
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeAlias
+
+from celery import Celery
+from kombu.messaging import Producer
+
+#: A `kombu.Connection`, whose methods have no types.
+Connection: TypeAlias = Any
+
+#: How long the broker may take to accept a connection or data, or to respond, in seconds.
+TIMEOUT_S = 5.0
+
+
+def for_reading(app: Celery) -> Connection:
+    """Return a connection to the broker from which workers consume.  It is not open yet."""
+    return _with_timeouts(app.connection_for_read(), TIMEOUT_S)
+
+
+def for_writing(app: Celery, timeout_s: float | None = None) -> Connection:
+    """Return a connection to publish tasks.  It is not open yet.  RabbitMQ confirms each message, so that no task is lost."""
+    connection = _with_timeouts(app.connection_for_write(), timeout_s or TIMEOUT_S)
+    if driver_of(connection) == "amqp":
+        connection.transport_options["confirm_publish"] = True
+    return connection
+
+
+def producer_for(app: Celery, timeout_s: float | None = None) -> Producer:
+    """Return a producer for whole messages, with a connection of its own that is not open yet."""
+    producer: Producer = app.amqp.Producer(for_writing(app, timeout_s), auto_declare=False)
+    return producer
+
+
+def driver_of(connection: Connection) -> str:
+    """Return the kind of broker, such as "redis" (also with Sentinel), "amqp" or "sqs".  Does not connect."""
+    return str(getattr(connection.get_transport_cls(), "driver_type", ""))
+
+
+def connect(connection: Connection) -> None:
+    """Open the connection unless it is open, with one attempt for each of the broker's URLs.  Raises the errors of the broker."""
+    if connection.connected:
+        return
+    retries = max(0, len(connection.alt) - 1)
+    if connection.transport_cls == "sentinel":  # one attempt asks all sentinels
+        retries = 0
+    connection.ensure_connection(max_retries=retries, interval_start=0, interval_step=0)
+    # py-amqp leaves its timeouts to the kernel.  They have no effect with gevent or eventlet, or in the middle of a frame.
+    if connection.transport.driver_name == "py-amqp":
+        connection.connection.sock.settimeout(connection.transport_options["read_timeout"] or None)
+
+
+def close(connection: Connection) -> None:
+    """Close a connection that has worked until now.  Raises nothing."""
+    try:
+        connection.release()
+    except Exception:  # noqa: BLE001 - each transport has its own
+        abort(connection)
+
+
+def abort(connection: Connection) -> None:
+    """Close a connection that may be broken, without the closing handshake.  Raises nothing."""
+    with suppress(Exception):
+        connection.collect(socket.getdefaulttimeout())  # meanwhile, kombu makes this the default of the whole process
+
+
+@contextmanager
+def opened(connection: Connection) -> Iterator[Connection]:
+    """Keep the connection open in this context.  Raises the errors of the broker."""
+    try:
+        connect(connection)
+        yield connection
+    except BaseException:
+        abort(connection)
+        raise
+    close(connection)
+
+
+def _with_timeouts(connection: Connection, timeout_s: float) -> Connection:
+    """Add the timeouts that the app does not set.  Other transports get none: some refuse options that they do not know."""
+    options: dict[str, Any] = dict(connection.transport_options)
+    match driver_of(connection):
+        case "redis":
+            options = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s} | options
+            if options.get("sentinel_kwargs") is not None:  # only without these, redis-py uses the same timeouts for sentinels
+                timeouts = {name: options[name] for name in ("socket_timeout", "socket_connect_timeout")}
+                options["sentinel_kwargs"] = {**timeouts, **options["sentinel_kwargs"]}
+        case "amqp":
+            options = {"read_timeout": timeout_s, "write_timeout": timeout_s} | options
+        case "sqs":
+            given = options.get("client-config") or {}
+            options["client-config"] = {"connect_timeout": timeout_s, "read_timeout": timeout_s, **given}
+    connection.transport_options = options
+    if connection.connect_timeout is None:
+        connection.connect_timeout = timeout_s
+    return connection
