@@ -37,7 +37,7 @@ from coord_celery.link import Role
 from coord_celery.messages import OBSERVED
 from coord_celery.pool.shared_state import LeaseFence
 from coord_celery.pool.watchdog import LOST_SIGNAL
-from coord_celery.running import admission, ending, finish
+from coord_celery.running import admission, direct_calls, ending, finish
 from coord_celery.running.decide import Action, fail
 from coord_celery.running.released import RunState
 from coord_celery.running.run_state import Guarded, Phase, Run, RunStack
@@ -56,9 +56,6 @@ _runs_awaiting_body: set[Run] = set()
 
 #: Names of tasks for which an error was logged because they ended without requesting their lock.
 _warned_unguarded: set[str] = set()
-
-#: The tasks behind `map`, `starmap` and `chunks`.
-_MAP_TASKS = ("celery.map", "celery.starmap")
 
 #: Names of tasks whose direct calls were logged.
 _warned_direct_calls: set[str] = set()
@@ -357,7 +354,7 @@ def _takes_lock_directly(task: Guarded) -> bool:
     caller = task.app.current_worker_task
     if caller is None or caller.request.is_eager or caller.name == task.name:
         return False
-    if caller.name in _MAP_TASKS:
+    if caller.name in direct_calls.MAP_TASKS:
         return True
     if task.name not in _warned_direct_calls:
         _warned_direct_calls.add(task.name)
