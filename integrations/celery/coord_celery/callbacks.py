@@ -4,6 +4,7 @@ A message can be that of a guarded task, a step of a workflow, both or neither. 
 """
 
 import logging
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -93,10 +94,11 @@ def prepare(
     wrap_tracer(task, trace)
     if isinstance(task, GuardedTask):
         hooks.install(type(task))  # the program may have replaced a hook of the class since Celery bound the task
-        use_request(task, Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record, observe))
+        duties = Duties(defers_ack, pool_processes if defers_ack else None, keeps_result, record, observe)
     else:
         check_plain(task)
-        use_request(task, Duties(record=record, observe=observe))
+        duties = Duties(record=record, observe=observe)
+    use_request(task, replace(duties, lost_after_success=steps.on_killed_after_success))
 
 
 def on_received(request: Any) -> bool:

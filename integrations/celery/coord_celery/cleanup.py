@@ -17,7 +17,7 @@ from coord_core.system.greenlets import RLock, SimpleQueue, Thread, start_thread
 logger = logging.getLogger("coord.celery")
 
 JOBS_MAX = 10_000
-#: How long a job is retried, in seconds.
+#: How long a job is retried by default, in seconds.
 RETRY_TIMEOUT_S = 600.0
 #: The longest pause between two attempts; the first is a tenth of a second.
 PAUSE_S_MAX = 5.0
@@ -35,7 +35,14 @@ class CleanupJob:
 class CleanupThread:
     """The thread and its queue.  A forked child starts with an empty queue, because the parent finishes its own jobs."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, pause: Callable[[float], object] = time.sleep) -> None:
+    def __init__(
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        pause: Callable[[float], object] = time.sleep,
+        *,
+        retry_timeout_s: float = RETRY_TIMEOUT_S,
+    ) -> None:
+        self._retry_timeout_s = retry_timeout_s
         self._clock = clock
         self._pause = pause
         self._reset()
@@ -76,7 +83,7 @@ class CleanupThread:
             except (errors.LostError, errors.RequestError):
                 return  # the job is obsolete: its target is already deleted, or is not ours
             except errors.CoordError as error:
-                if self._clock() - job.queued_s > RETRY_TIMEOUT_S:
+                if self._clock() - job.queued_s > self._retry_timeout_s:
                     logger.warning("cleanup: the cluster did not answer, so this is left to expire: %s (%s)", job.name, error)
                     return
             self._pause(pause_s)

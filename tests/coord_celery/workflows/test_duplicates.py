@@ -133,7 +133,8 @@ def test_copy_of_a_step_that_waits_for_its_own_lock_does_not_end_it(bench):
 @pytest.mark.parametrize("receipt", [None, "", "1 {cluster}"], ids=["release 0.4.0", "not recorded", "expired"])
 def test_step_without_a_record_and_a_receipt_runs_once(app, bench, monkeypatch, receipt):
     with monkeypatch.context() as patch:
-        patch.setattr(pending, "add", Mock(side_effect=[None, errors.Unavailable("a test")]))
+        patch.setattr(pending, "add", Mock(side_effect=[None, errors.Unavailable("a test"), errors.Unavailable("a test")]))
+        patch.setattr(pending, "in_background", Mock())  # the process ends before it can try again
         result, message = start(bench, bench.step("a") | bench.step("b"))
     message.headers["stamps"][RECEIPT_STAMP] = receipt and receipt.format(cluster=app.coord_link.client().session.cluster_id)
     deliver_during_step(bench, message)

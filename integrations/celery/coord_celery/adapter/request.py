@@ -12,7 +12,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
@@ -104,6 +104,9 @@ class Duties:
     record: Callable[[Any], Recording | None] | None = None
     #: Is called with the name of the task, and the fields of the new request.
     observe: Callable[[str, dict[str, Any]], Observation] | None = None
+    #: Is called with the request if its pool process is lost after it has stored SUCCESS.  Celery 5.7 sends no signal then.  This
+    #: alone is no reason to change the `Request` of a plain task.
+    lost_after_success: Callable[[Any], None] | None = field(default=None, compare=False)
 
 
 class CoordRequest:
@@ -186,6 +189,8 @@ class CoordRequest:
         if fields.get("runtime") is not None:
             # Convert to a plain float, which drops the attached details, because the broker's events may be pickled.
             fields["runtime"] = float(fields["runtime"])
+        elif type == "task-succeeded" and self.coord_duties.lost_after_success is not None:
+            self.coord_duties.lost_after_success(self)  # only a lost process reports no runtime
         if self._observation is not None and type == "task-revoked":
             self._observation.revoked(expired=bool(fields.get("expired")))
         elif self._observation is not None and type == "task-succeeded":

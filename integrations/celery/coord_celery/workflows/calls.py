@@ -59,7 +59,8 @@ def end(app: Celery, run: WorkflowRun) -> None:
 def after_ignored_result(app: Celery, run: WorkflowRun, task_id: str, error: BaseException | None) -> None:
     """A step that stores no result has ended.  If it is the last task, end the call with None or with the error."""
     if _read(app, run)[:2] == (run.id, task_id):
-        _store(app, task_id, error)
+        with failures.logged(task_id):
+            _store(app, task_id, error)
 
 
 def _store(app: Celery, task_id: str, error: BaseException | None) -> None:

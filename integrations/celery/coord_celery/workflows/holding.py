@@ -13,6 +13,7 @@ import contextlib
 import hashlib
 import logging
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
@@ -61,9 +62,11 @@ class Holding:
         self.has_record = False
         #: Whether the step's message was parked or sent back to the broker.
         self.comes_again = False
-        #: Whether a following step could not be recorded as pending.  Then the record of this step is kept, and the workflow's lock
-        #: is only freed after `hold`.
-        self.has_unrecorded = False
+        #: Cluster calls that have failed, such as for the record of a successor.  They are repeated when the step ends, and it
+        #: keeps its own record until all have succeeded.
+        self.deferred: deque[Callable[[], object]] = deque()
+        #: Called in the background if the run turns out to be over after `leave` has returned.
+        self.on_late_end: Callable[[], None] = lambda: None
         #: Whether no step of the run can start any more: it has lost its lock, or this step was its last one.
         self.is_run_over = False
         #: When the step is stopped unless its lease is extended, on the clock `boottime_ns`.  0: it has no lease.
@@ -93,7 +96,7 @@ class Holding:
         self._entered.result()
 
     def leave(self) -> None:
-        """End the step, and release the lock if it was the last one.  Raises no error of the cluster.
+        """End the step, and release the lock if it was the last one.  If the cluster fails, that is repeated in the background.
 
         If a soft time limit interrupts it, call it again.
         """
@@ -108,6 +111,16 @@ class Holding:
         if not self._has_thread.locked():
             self._start_thread(lambda: None)
         self._left.wait()
+
+    def now_or_at_end(self, act: Callable[[], object]) -> None:
+        """Make a cluster call.  Defer it if it fails, or if an earlier one is deferred."""
+        if self.deferred:
+            self.deferred.append(act)
+            return
+        try:
+            act()
+        except errors.CoordError:
+            self.deferred.append(act)
 
     def number_of_successor(self, name: str, task_id: Any) -> str:
         """Return the number of the next step that this one publishes.
@@ -164,19 +177,41 @@ class Holding:
                 self._stop = connection.add_fence(LeaseFence.ABORT, self.run.path)
 
     def _release(self) -> None:
-        has_ended = not (self.comes_again or self.has_unrecorded)
+        has_ended = not self.comes_again
+        # If the step has outlived the worker's session, the cluster may not have freed the step's lock yet.
+        needs_retry = bool(self.stop_at_ns) and not self._counts_as_running()
         try:
             with self._releases:
                 if has_ended:
-                    pending.remove(self._link.client(), self.run, self.number)
-                if self.stop_at_ns:
-                    self._lease().end()
+                    self._record_end()
+                self._end_lease()
             if has_ended:
                 self.is_run_over |= pending.release_if_ended(self._link.client(), self.run)
-        except errors.CoordError as error:
+        except errors.RequestError as error:
             logger.warning("the lock %s may be held for %g s after its workflow: %s", self.run.path, self.run.hold_s, error)
+        except errors.CoordError as error:
+            logger.warning("the end of task %s in the workflow %s is not recorded yet: %s", self.task_id, self.run.path, error)
+            needs_retry = True
         finally:
+            if has_ended and needs_retry:
+                pending.in_background(f"the lock of the workflow {self.run.path}", self._retry_release)
             self._left.set()
+
+    def _retry_release(self) -> None:
+        self._record_end()
+        self._end_lease()
+        if pending.release_after_step(self._link.client(), self.run, self.number):
+            self.on_late_end()
+
+    def _record_end(self) -> None:
+        while self.deferred:
+            self.deferred[0]()
+            self.deferred.popleft()
+        pending.remove_ended(self._link.client(), self.run, self.number, self._receipt)
+
+    def _end_lease(self) -> None:
+        if self.stop_at_ns:
+            self._lease().end()
 
     def _counts_as_running(self) -> bool:
         return self._own is not None and self._own.is_held_locally()

@@ -2,6 +2,7 @@
 
     /celery/workflows/<run>/steps/<number>        the step's *record*: a DistributedValue, from its publish until it has ended
     /celery/workflows/<run>/steps/<number>/lock   DistributedLock, held by the process that handles the step's message
+    /celery/workflows/<run>/ended/<number>        DistributedValue: a step that was sent without a receipt has ended
     /celery/workflows/<run>/running               ReadWriteLock: the process that releases the lock writes
 
 Celery publishes the successors of a task before the task ends, so there is no moment without a record.  If one is left over, the
@@ -12,15 +13,19 @@ A step that has recorded a successor gives it a *receipt*.  A message with a rec
 is a copy of a step that has ended.  So once neither a record nor a lock is left, no such message runs any more.  Messages without a
 receipt may never have had a record.  They run anyway, and read `running`, as all steps on workers of release 0.4.0 do.  So the
 writer knows that no step runs, and need not wait for the leases of steps that were killed.
+
+If the cluster refuses a write or does not answer, a step keeps its record.  Its process tries again in the background: it records
+the successors, removes the step's record, and releases the lock if no step is left.
 """
 
 import contextlib
 import time
+from collections.abc import Callable
 from typing import Any
 
 from coord_celery.cleanup import CleanupThread
 from coord_celery.stamps import WorkflowRun
-from coord_core import Client, DistributedLock, ReadWriteLock, errors
+from coord_core import Client, DistributedLock, DistributedValue, ReadWriteLock, errors
 from coord_core.protocol.commands import HOLD_MS_MAX
 
 ROOT = "/celery/workflows"
@@ -35,9 +40,27 @@ _CLOCK_MARGIN_S = 3600.0
 #: How long to wait for a step that is ending or being killed, or for a process that releases the lock, in seconds.
 WAIT_S = 10.0
 
-#: Runs cluster calls for a worker's main process, whose event loop must not wait.  This is not the shared cleanup thread, because
-#: these jobs wait for processes to exit.
-background = CleanupThread()
+#: How long the end of a step is retried, in seconds.  An outage can last longer than `hold`, and the lock outlives it.
+RETRY_S = 86400.0
+
+#: In place of the receipt of a step whose record may be written after its message is sent.
+NO_RECEIPT = ""
+
+#: Repeats cluster calls that have failed, and makes those of a worker's main process, whose event loop must not wait.  This is not
+#: the shared cleanup thread, because these jobs wait for processes to exit.
+background = CleanupThread(retry_timeout_s=RETRY_S)
+
+
+def in_background(name: str, act: Callable[[], object]) -> None:
+    """Call `act` until the cluster accepts it.  A run outlives the worker's session, so go on with the next session."""
+
+    def attempt() -> None:
+        try:
+            act()
+        except errors.LostError as error:
+            raise errors.Unavailable(str(error)) from error
+
+    background.put(name, attempt)
 
 
 def add(client: Client, run: WorkflowRun, number: str, delay_s: float = 0) -> str:
@@ -46,6 +69,18 @@ def add(client: Client, run: WorkflowRun, number: str, delay_s: float = 0) -> st
     until = time.time() + ttl_s - _CLOCK_MARGIN_S
     client.value(_steps_prefix(run) + number).set(b"", ttl=ttl_s)
     return f"{until:.0f} {client.session.cluster_id}"
+
+
+def add_late(client: Client, run: WorkflowRun, number: str, delay_s: float) -> None:
+    """Record a step that was sent without a receipt, unless it has ended.
+
+    Such a step marks its end before it removes its record.  So either it removes this record, or the second check finds the mark.
+    """
+    mark = _end_mark(client, run, number)
+    if mark.get() is None:
+        add(client, run, number, delay_s)
+    if mark.get() is not None:
+        remove(client, run, number)
 
 
 def is_valid(client: Client, receipt: Any) -> bool:
@@ -60,6 +95,14 @@ def has_record(client: Client, run: WorkflowRun, number: str) -> bool:
 
 def remove(client: Client, run: WorkflowRun, number: str) -> None:
     client.value(_steps_prefix(run) + number).delete()
+
+
+def remove_ended(client: Client, run: WorkflowRun, number: str, receipt: Any) -> None:
+    """Remove the record of a step that has ended, and keep `add_late` from writing it."""
+    if receipt == NO_RECEIPT:
+        with contextlib.suppress(errors.LimitExceeded):  # a cluster that is full of values must still release the lock
+            _end_mark(client, run, number).set(b"", ttl=RETRY_S)
+    remove(client, run, number)
 
 
 def lock_path(run: WorkflowRun, number: str) -> str:
@@ -80,20 +123,24 @@ def keep_lock(client: Client, run: WorkflowRun, delay_s: float) -> None:
         client.detached_lease(run.path, run.token, run.session).extend(min(delay_s + run.hold_s, HOLD_MS_MAX / 1000), lease=0)
 
 
-def remove_stopped(client: Client, run: WorkflowRun, number: str) -> None:
-    """Remove the record of a step that does not do that itself, and wait until its process has ended, if it has one."""
-    remove(client, run, number)
+def release_after_step(client: Client, run: WorkflowRun, number: str) -> bool:
+    """Like `release_if_ended`, but first wait until the locks of a step are free.
+
+    Its process may still be exiting.  After an outage, the worker's former session can also have them for one more TTL.
+    """
+    ttl_s = client.session.ttl
     lock = step_lock(client, run, number)
-    if lock.acquire(WAIT_S) is not None:
+    if lock.acquire(WAIT_S + ttl_s) is not None:
         lock.release()
+    return release_if_ended(client, run, extra_wait_s=ttl_s)
 
 
-def release_if_ended(client: Client, run: WorkflowRun) -> bool:
+def release_if_ended(client: Client, run: WorkflowRun, *, extra_wait_s: float = 0) -> bool:
     """Release the lock if no step is queued or running.  Return whether that is so."""
     if _has_steps(client, run):
         return False
     alone = running(client, run).write()
-    if alone.acquire(WAIT_S) is None:
+    if alone.acquire(WAIT_S + extra_wait_s) is None:
         return False
     try:
         holder = client.lock(run.path).holder()
@@ -110,6 +157,10 @@ def release_if_ended(client: Client, run: WorkflowRun) -> bool:
 def _has_steps(client: Client, run: WorkflowRun) -> bool:
     listing = client.list_locks(_steps_prefix(run), limit=1, kinds=("value", "lock"))
     return bool(listing.rows) or listing.next is not None
+
+
+def _end_mark(client: Client, run: WorkflowRun, number: str) -> DistributedValue:
+    return client.value(f"{ROOT}/{run.id}/ended/{number}")
 
 
 def _steps_prefix(run: WorkflowRun) -> str:

@@ -3,8 +3,8 @@
 A step is sent even if the cluster does not answer, or the run has lost its lock: the worker that gets it decides.
 """
 
-import contextlib
 import logging
+import time
 from datetime import UTC, datetime
 from typing import Any
 
@@ -41,36 +41,43 @@ def send_step(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *mo
     try:
         return send(name, args, kwargs, *more, **with_stamps(options, stamps))
     except Exception:
-        if parent is not None and not parent.has_unrecorded:
-            with contextlib.suppress(errors.CoordError):
-                pending.remove(app.coord_link.client(), run, number)
+        if parent is not None:
+            parent.now_or_at_end(lambda: pending.remove(app.coord_link.client(), run, number))
         raise
 
 
 def _record_pending_step(
     app: Celery, run: WorkflowRun, number: str, delay_s: float, parent: Holding | None, *, renews: bool
 ) -> str:
-    """Return the step's receipt, or "" if it gets none."""
+    """Return the step's receipt, or `NO_RECEIPT`."""
     link = app.coord_link
+    due_s = time.monotonic() + delay_s
+    has_lease = parent is not None and parent.stop_at_ns  # a step with a lease keeps the session for `hold` anyway
+    extends_lock = renews and (delay_s or not has_lease)
 
-    def record() -> str:
-        receipt = pending.add(link.client(), run, number, delay_s)
-        # A step with a lease keeps the session for `hold` anyway.
-        if renews and (delay_s or parent is None or not parent.stop_at_ns):
-            pending.keep_lock(link.client(), run, delay_s)
-        return "" if parent is None else receipt
+    def record_late() -> None:
+        left_s = max(0.0, due_s - time.monotonic())
+        pending.add_late(link.client(), run, number, left_s)
+        if extends_lock:
+            pending.keep_lock(link.client(), run, left_s)
 
     if link.must_not_block:
         # The worker's main process is publishing the retry or an errback of a killed task, and must not block.
-        pending.background.put(f"a step of the workflow {run.path}", record)
-    elif parent is None or not parent.has_unrecorded:
-        try:
-            return record()
-        except errors.CoordError as error:
-            logger.warning("a step of the workflow %s is sent, but not recorded: %s", run.path, error)
-            if parent is not None:
-                parent.has_unrecorded = True
-    return ""
+        pending.in_background(f"a step of the workflow {run.path}", record_late)
+        return pending.NO_RECEIPT
+    if parent is not None and parent.deferred:  # do not wait for a timeout for each member of a group
+        parent.deferred.append(record_late)
+        return pending.NO_RECEIPT
+    try:
+        receipt = pending.add(link.client(), run, number, delay_s)
+        if extends_lock:
+            pending.keep_lock(link.client(), run, delay_s)
+    except errors.CoordError as error:
+        logger.warning("a step of the workflow %s is sent, but not recorded: %s", run.path, error)
+        if parent is not None:
+            parent.deferred.append(record_late)
+        return pending.NO_RECEIPT
+    return pending.NO_RECEIPT if parent is None else receipt
 
 
 def _delay_s(app: Celery, options: dict[str, Any]) -> float:

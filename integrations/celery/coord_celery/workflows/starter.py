@@ -9,6 +9,7 @@ import contextlib
 import json
 import logging
 import time
+from functools import partial
 from typing import Any
 
 from celery import Celery, Signature, chain, chord, signature, states
@@ -247,9 +248,12 @@ def _take_lock(run: Run, path: str, hold_s: float, taken: list[Holding], *, time
 
 def _leave_run(app: Celery, taken: list[Holding], *, is_published: bool) -> None:
     for holding in taken:
-        holding.leave()
-        if is_published:  # otherwise Celery stores the starter's own outcome
+        if is_published:
+            holding.on_late_end = partial(calls.end, app, holding.run)
+            holding.leave()
             calls.after_step(app, holding)
+        else:
+            holding.leave()  # Celery stores the starter's own outcome
 
 
 def _run_eagerly(task: Starter, canvas: Signature, path: str, on_conflict: str) -> Any:

@@ -76,6 +76,7 @@ def trace(task: Task, tracer: Tracer, uuid: str, args: Any, kwargs: Any, request
             task, _build_substitute_tracer(task, partial(_fail_step, error, request)), uuid, args, kwargs, request
         )
     holding = Holding(task.app.coord_link, run, str(uuid), stamp_in(request, STEP_STAMP), stamp_in(request, RECEIPT_STAMP))
+    holding.on_late_end = partial(calls.end, task.app, run)
     try:
         return _trace_and_propagate_failure(task, _admit_step(task, holding, request) or tracer, uuid, args, kwargs, request)
     except Reject as error:
@@ -104,7 +105,7 @@ def _trace_and_propagate_failure(task: Task, tracer: Tracer, uuid: str, args: An
                 failures.after_failure(task.backend, chain, error)
             failures.after_member(task.backend, body)
             if (task.ignore_result or request.get("ignore_result")) and current.holding is not None:
-                calls.after_ignored_result(task.app, current.holding.run, str(uuid), error)
+                current.holding.now_or_at_end(partial(calls.after_ignored_result, task.app, current.holding.run, str(uuid), error))
 
     try:
         outcome = tracer(uuid, args, kwargs, request)
@@ -221,6 +222,12 @@ def on_killed(request: Any, error: Any) -> None:
     _end_step(task.app, request.request_dict)
 
 
+def on_killed_after_success(request: Any) -> None:
+    """In a long outage, that happens to the last member of a chord: it is stopped while it tries to record the body."""
+    if is_step(request.task.app, request.request_dict):
+        _end_step(request.task.app, request.request_dict)
+
+
 def on_discarded(app: Celery, message: Any, unknown_task: str | None) -> None:
     if unknown_task is not None:
         with failures.logged(message.headers.get("id", "")):
@@ -237,8 +244,11 @@ def _end_step(app: Celery, facts: dict[str, Any]) -> None:
 
     def act() -> None:
         if isinstance(number, str):
-            pending.remove_stopped(link.client(), run, number)
-        if pending.release_if_ended(link.client(), run):
+            pending.remove_ended(link.client(), run, number, stamp_in(facts, RECEIPT_STAMP))
+            is_run_over = pending.release_after_step(link.client(), run, number)
+        else:
+            is_run_over = pending.release_if_ended(link.client(), run)
+        if is_run_over:
             calls.end(app, run)
 
-    pending.background.put(f"the lock of the workflow {run.path}", act)
+    pending.in_background(f"the lock of the workflow {run.path}", act)
