@@ -2,26 +2,53 @@
 
 import pytest
 
-from coord_core.protocol.jobs import LOCK, NEEDS_MAX, Need
+from coord_core.protocol.jobs import LOCK, NEEDS_MAX, AcquireAll, Need, Wait
 from coord_core.protocol.parking import (
     MESSAGE_BYTES_MAX,
     PIECES_PURGED_MAX,
     Park,
     ParkedScan,
+    ParkingClaim,
+    ParkingCommit,
+    ParkingFetch,
     ParkingRelease,
     PieceName,
     Purge,
     ScanCursor,
 )
-from tests.machine.driver import code
-from tests.machine.parking.test_jobs import LOT, A, B, Scene
+from tests.machine.driver import OWNER, Log, code
+
+LOT = "/lot"
+A, B = Need(LOCK, "/a"), Need(LOCK, "/b")
+
+
+class Scene:
+    """The lot's consumer, and a program that holds both locks.  The first letter of a job's id is its key."""
+
+    def __init__(self):
+        self.log = Log()
+        self.worker, self.program = self.log.open(), self.log.open()
+        self.worker.call(ParkingClaim(LOT, OWNER))
+        self._tokens = {need: self.program.hold(need.path) for need in (A, B)}
+
+    def park(self, ids, *needs, **fields):
+        for id in ids.split():
+            assert self.worker.call(AcquireAll(LOT, id[0], id, OWNER, needs, wait=Wait(b"message"), **fields)).result.is_parked
+
+    def release(self, *needs):
+        for need in needs:
+            self.program.release(self._tokens[need], need.path)
+
+    def turns(self):
+        """Commit the new deliveries, and return their ids."""
+        fetched, stored = self.log.machine.parking.locate(ParkingFetch(LOT, 0))
+        self.worker.call(ParkingCommit(LOT, fetched.end))
+        return " ".join(each.delivery.id for each in stored)
 
 
 @pytest.fixture
 def scene():
-    scene = Scene()
-    scene.hold(A, B)
-    return scene
+    return Scene()
 
 
 def scan(scene, after):
