@@ -1,4 +1,4 @@
-"""An upgrade from release 0.4.0, node by node and of the console, while operators transfer, kill and break.
+"""An upgrade from release 0.5.0, node by node and of the console, while operators transfer, kill and break.
 
 Clients of both releases and programs that use HTTP compete for four resources, and operators of both releases keep revoking them.
 The clients also hold resources that no operator touches.

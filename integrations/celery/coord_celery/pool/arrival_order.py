@@ -31,7 +31,7 @@ _SIZE = 1024
 _HASH_BITS = 20
 _FINISHED = 0
 #: In place of the hash, for a task with several locks: it keeps its order with all other tasks.
-_ANY_KEY = 2**_HASH_BITS - 1
+_ANY_KEY = (1 << _HASH_BITS) - 1
 #: Index of the word after the ring buffer.  It holds the sequence number up to which no task needs to be waited for any more.
 _FINISHED_UP_TO = _SIZE
 _FILE_NAME = "order"
