@@ -22,6 +22,8 @@ from tests.docs.sources import PACKAGES, ROOT
 ELSEWHERE = {
     # environment variables that only tests read
     "COORD_SHAPE_SEEDS",
+    # a metric whose name the source builds from parts
+    "coord_celery_waiting_tasks",
     # names of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # names of Celery, its brokers, and packages that are compared
