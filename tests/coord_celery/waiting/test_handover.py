@@ -179,3 +179,13 @@ def test_job_for_all_workers_survives_any_error_and_moves_to_another_worker(flee
     assert sum(text in message for message in caplog.messages) == 1
     fleet.start()
     until(lambda: calls[-1] is not calls[0], "the other worker does the job")
+
+
+def test_turn_of_the_former_dispatcher_may_be_in_a_queue_that_only_other_workers_consume(app, broker_url, redis_client):
+    queue, client = uuid.uuid4().hex, app.coord_link.client()
+    app.conf.update(broker_url=broker_url, task_routes={"routed": {"queue": queue}})
+    redis_client.lpush(queue, "turn")
+    QueueWatch(app, client).check()
+    assert not LostTurns(app, client)._empty_queues({None})
+    redis_client.delete(queue)
+    assert LostTurns(app, client)._empty_queues({None})

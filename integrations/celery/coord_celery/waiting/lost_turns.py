@@ -19,6 +19,7 @@ from coord_celery.adapter.request import prefetched_here, runs_tasks
 from coord_celery.messages import TaskMessage, queue_of
 from coord_celery.paths import is_lock_of
 from coord_celery.reports.queue_lengths import QueueLengths
+from coord_celery.reports.queues import AppReport, report_path
 from coord_celery.waiting.parking import parking_path
 from coord_celery.worker.watch import Watch
 from coord_core import Client
@@ -45,6 +46,7 @@ class LostTurns(Watch):
         super().__init__(thread_name="coord-lost-turns", job="look for lost turns", interval_s=CHECK_S)
         self._app = app
         self._lot = client.parking(parking_path(app))
+        self._report = client.value(report_path(app.main))
         #: The last message sent to the broker for each key, until its task starts.
         self._sent: dict[str, _Sent] = {}
 
@@ -84,10 +86,18 @@ class LostTurns(Watch):
         with connections.opened(connections.for_reading(self._app)) as connection:
             lengths = QueueLengths(connection)
             for queue in queues:
-                names = [queue] if queue else list(self._app.amqp.queues)
+                names = [queue] if queue else self._all_queues()
                 if all(map(lengths.is_empty, names)):
                     empty.add(queue)
         return empty
+
+    def _all_queues(self) -> list[str]:
+        """Return the queues that this worker knows, and those of the app's report, which has those of other workers."""
+        names = set(self._app.amqp.queues)
+        stored = self._report.get()
+        if stored is not None and (report := AppReport.decode(stored.value)):
+            names.update(queue.name for queue in report.queues)
+        return sorted(names)
 
     def _prefetched_task_names(self) -> set[str] | None:
         """Return the tasks that workers have received and not started, as far as they answer; None if even this one is too busy."""
