@@ -191,6 +191,7 @@ def test_worker_and_beat_warn_about_unsigned_messages_at_startup(monkeypatch, ca
     app.conf.coord_url = "coord://h1/shop"
     worker = SimpleNamespace(optimization="default", pool_cls=solo.TaskPool, app=app, hub=None, use_eventloop=False)
     worker.hostname, worker.concurrency = "celery@h1", 1
+    worker.time_limit = worker.soft_time_limit = None
     CoordStep(worker).start(worker)  # this bootstep does not connect yet; the next one does
     monkeypatch.setattr("coord_celery.beat.scheduler.BeatElection", Mock())
     Scheduler(app)

@@ -18,7 +18,7 @@ from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
 from coord_celery.monitoring.problem import plural
-from coord_celery.reports.queues import _declared_queues
+from coord_celery.reports.queues import declared_queues
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
 from coord_core import errors
 from coord_core.protocol.parking import PIECES_PURGED_MAX
@@ -49,7 +49,7 @@ def purge(ctx: click.Context, task: str | None, limit: str | None, queues: tuple
     try:
         backlog.read()
         _check_names("task", selection.tasks, known={*app.tasks, *backlog.tasks})
-        _check_names("queue", selection.queues, known={*_declared_queues(app), *backlog.queues})
+        _check_names("queue", selection.queues, known={*declared_queues(app), *backlog.queues})
         if backlog.calls:
             if not force:
                 _confirm(backlog.calls)

@@ -17,7 +17,7 @@ from celery import Celery
 from msgspec.structs import replace
 
 from coord_celery import connections
-from coord_celery.definition.limit import limits_of
+from coord_celery.definition.limit import limits_of, rate_text
 from coord_celery.paths import app_path, task_prefixes
 from coord_celery.reports.outcomes import text_of
 from coord_celery.reports.queue_lengths import Length, QueueLengths
@@ -165,7 +165,7 @@ class QueueMeter:
 
     def _declared(self) -> list[str]:
         try:
-            return sorted(set(_declared_queues(self._app)))
+            return sorted(set(declared_queues(self._app)))
         except Exception as error:  # noqa: BLE001 - the settings can be anything
             logger.debug("the declared queues are not known: %r", error)
             return []
@@ -222,7 +222,7 @@ def _keeps_rising(samples: Sequence[int]) -> bool:
     return sum(rises[-_RISES:]) == _RISES
 
 
-def _declared_queues(app: Celery) -> Iterator[str]:
+def declared_queues(app: Celery) -> Iterator[str]:
     """Yield the queues in the app's settings and tasks.  Those that only a call or a routing function names are not known."""
     routes = app.conf.task_routes or ()
     tables = [dict([each]) if isinstance(each, tuple) and len(each) == 2 else each for each in _flattened(routes)]
@@ -252,7 +252,7 @@ def _limits_of(app: Celery) -> Iterator[LimitReport]:
         size, rate = getattr(options, "limit", None), getattr(options, "rate_limit", None)
         if size is not None or rate:
             path, has_keys = task_prefixes(name)[1].removesuffix("/"), options.key is not None or options._key_names != ()
-            yield LimitReport(name, path, False, size if isinstance(size, int) else 0, str(rate or ""), has_keys, tasks=(name,))
+            yield LimitReport(name, path, False, size if isinstance(size, int) else 0, rate_text(rate), has_keys, tasks=(name,))
 
 
 def _measure(meter: QueueMeter, app: Celery, client: Client) -> tuple[AppReport | None, AppReport]:
