@@ -16,11 +16,12 @@ INTERNAL = {
         system system.* testing.proxies text types typos wire wire.*
     """,
     "coord_celery": """
-        adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* console console.* copies definition definition.*
-        events.bootsteps events.buffer events.calling events.calls events.consumers events.details events.dispatcher
-        events.handlers events.logs events.observer events.recorder events.records events.settings link messages monitoring
-        monitoring.* paths pool pool.* project publishing.* redis_restart reports reports.* reservations reservations.* revoked
-        running.* safe_redis setting_names settings signing stamps tasks.* waiting.* worker.* workflows workflows.*
+        adapter adapter.* app beat.* bootsteps callbacks cleanup commands.* connections console console.* copies definition
+        definition.* events.bootsteps events.buffer events.calling events.calls events.consumers events.details
+        events.dispatcher events.handlers events.logs events.observer events.recorder events.records events.settings link messages
+        monitoring monitoring.* paths pool pool.* project publishing.* redis_restart reports reports.* reservations
+        reservations.* revoked running.* safe_redis setting_names settings signing stamps tasks.* throttled_log waiting.* worker.*
+        workflows workflows.*
     """,
     "coord_airflow": """
         compat default_args guard hold_limit holding hooks.connection internals intervals leader_check mapping operators.keeper

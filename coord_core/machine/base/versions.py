@@ -39,6 +39,7 @@ What each version added:
         the state has access tokens, and the credentials that nodes on a shared storage need (`access`)
     6   the jobs of a lock keep their order across queues, and a turn can claim its rates for longer (`scheduler`)
         a job whose turn comes too early for a rate can sleep, and ask again (`admission`)
+        parked pieces can be read with their messages, and purged (`parking`)
 """
 
 from coord_core.errors import ReleaseTooOld

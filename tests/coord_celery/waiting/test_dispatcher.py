@@ -59,6 +59,19 @@ def test_error_of_the_broker_is_retried_unless_it_is_permanent_or_blocks_the_oth
         dispatcher._reset_connection()
 
 
+def test_only_the_first_of_the_tasks_that_rabbitmq_denies_holds_up_the_others(monkeypatch):
+    dispatcher = TaskDispatcher(Celery(broker="amqp://never-opened.invalid", set_as_current=False), None)
+
+    def is_refused(task_id, *, at_s):
+        monkeypatch.setattr(task_dispatcher, "time", SimpleNamespace(monotonic=lambda: at_s))
+        return dispatcher._is_undeliverable(Piece(0, "k", task_id, b"", False, 0, 0), AccessRefused())
+
+    assert not is_refused("a", at_s=0)
+    assert is_refused("a", at_s=REJECTED_S)
+    assert is_refused("b", at_s=REJECTED_S + 1)
+    assert not is_refused("c", at_s=3 * REJECTED_S)
+
+
 @pytest.mark.parametrize("traced", [False, True])
 def test_task_that_is_plain_after_a_deploy_gives_its_turn_back(app, declare, traced):
     """`traced`: a tool has set the request's field `headers`, from which a retry then takes its headers."""

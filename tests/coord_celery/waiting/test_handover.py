@@ -189,3 +189,12 @@ def test_turn_of_the_former_dispatcher_may_be_in_a_queue_that_only_other_workers
     assert not LostTurns(app, client)._empty_queues({None})
     redis_client.delete(queue)
     assert LostTurns(app, client)._empty_queues({None})
+
+
+def test_message_in_an_abandoned_queue_does_not_hide_a_lost_turn(app, broker_url, redis_client):
+    queue, client = uuid.uuid4().hex, app.coord_link.client()
+    app.conf.update(broker_url=broker_url, task_routes={"routed": {"queue": queue}})
+    redis_client.lpush(queue, "stale")
+    QueueWatch(app, client).check()
+    app.conf.task_routes = {}
+    assert LostTurns(app, client)._empty_queues({None})

@@ -136,7 +136,7 @@ def test_turn_in_the_broker_stays_and_is_counted(app, mail, limited, crm, ran):
     crm.release()
     dispatch(app)
     assert "broker" not in purge(app, "bill")[1]
-    assert "\n1 call already went to the broker" in purge(app, "mail")[1]
+    assert "\n1 call is in the broker" in purge(app, "mail")[1]
     run_next(mail)
     assert (ran, parked(app)) == (["1"], 0)
 
@@ -194,7 +194,27 @@ def test_spare_goes_with_its_task(app, declare):
             app.send_task("sync", (1,))
             run_next(sync)
         assert parked(app) == 2
-        assert (purge(app)[0], parked(app)) == (0, 0)
+        assert (purge(app), parked(app)) == (ONE_PURGED, 0)
+
+
+def test_state_of_a_running_task_that_has_only_a_rate_stays(app):
+    @limited_task(app, name="hourly", shared=False, acks_late=True, rate_limit="1/h")
+    def task():
+        """A task without work."""
+
+    park(task)
+    result = task.delay()
+    run(task, take(task), redelivered=True)
+    app.backend.store_result(result.id, None, "PROGRESS")
+    assert (purge(app), result.state) == (ONE_PURGED, "PROGRESS")
+
+
+def test_turn_that_a_dispatcher_has_yet_to_send_is_counted_once(app, mail, crm, lot):
+    park(mail)
+    crm.release()
+    with lot.consume() as pieces:
+        next(pieces)
+        assert purge(app)[1].count("1 call") == 1
 
 
 def test_copy_of_a_running_message_stays_until_its_worker_is_dead(app, declare):
@@ -260,6 +280,7 @@ def test_body_is_not_decoded_unless_the_app_accepts_its_type(app, mail, lot):
 def test_call_of_another_project_stays(app, mail, lot):
     result = park(mail)
     rewrite(app, lot, {PROJECT_HEADER: "app@elsewhere:1/7"}, {})
+    assert "left alone: 1 waiting call of the project app@elsewhere:1/7" in purge(app)[1]
     assert (purge(app)[0], parked(app), result.state) == (0, 1, "WAITING")
 
 

@@ -18,6 +18,7 @@ from coord_celery.commands.pause import find_limit
 from coord_celery.commands.purged_calls import Purger
 from coord_celery.commands.table import table
 from coord_celery.monitoring.problem import plural
+from coord_celery.paths import is_spare
 from coord_celery.reports.queues import declared_queues
 from coord_celery.waiting.purge import Backlog, Selection, WaitingCall, limits_by_task
 from coord_core import errors
@@ -91,10 +92,10 @@ def _check_names(kind: str, names: frozenset[str] | None, *, known: set[str]) ->
 
 
 def _confirm(calls: Sequence[WaitingCall]) -> None:
-    counts = Counter(call.task for call in calls)
+    counts = Counter(call.task for call in calls if not is_spare(call.piece.id))
     for line in table(("task", "waiting"), ([escaped(name), f"{count:,}"] for name, count in counts.most_common())):
         click.echo(line)
-    click.confirm(f"Delete {_waiting_calls(len(calls))}? This cannot be undone", abort=True)
+    click.confirm(f"Delete {_waiting_calls(counts.total())}? This cannot be undone", abort=True)
 
 
 def _delete(app: Celery, calls: Sequence[WaitingCall]) -> None:
@@ -155,7 +156,9 @@ def _report_remaining(backlog: Backlog) -> None:
     count, is_exact = backlog.count_turns()
     if count:
         bound = "" if is_exact else "up to "
-        click.echo(f"{bound}{plural(count, 'call', 'calls')} already went to the broker, and can still run")
+        click.echo(f"{bound}{plural(count, 'call is', 'calls are')} in the broker or about to be sent there, and can still run")
+    for project, count in backlog.of_other_projects.items():
+        click.echo(escaped(f"left alone: {_waiting_calls(count)} of the project {project}; this app belongs to {backlog.project}"))
     if backlog.refused:
         ((reason, _),) = backlog.refused.most_common(1)
         advice = "Use the workers' coord_signing_key, or let them refuse the calls: see `refused ls`"

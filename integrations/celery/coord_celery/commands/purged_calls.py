@@ -70,10 +70,18 @@ class Purger:
                 self.unfinished = []
             raise
         self.unfinished = [call for call, is_removed in zip(calls, removed, strict=False) if is_removed]
-        self.deleted += removed.count(True)
-        self.missed += removed.count(False)
+        for call, is_removed in zip(calls, removed, strict=False):
+            self._count(call, is_removed=is_removed)
         self._end_deleted()
         return len(removed)
+
+    def _count(self, call: WaitingCall, *, is_removed: bool) -> None:
+        if is_spare(call.piece.id):  # its own call has ended as skipped
+            return
+        if is_removed:
+            self.deleted += 1
+        elif not call.has_turn:  # turns have their own count
+            self.missed += 1
 
     def _end_deleted(self) -> None:
         deleted = [(call, request_of(self._app, call)) for call in self.unfinished]
@@ -116,7 +124,7 @@ class Purger:
         if holders.is_running(call) and not _follows_own_run(request):
             return False
         state = self._state_of(call)
-        is_revoked = not _is_of_another_run(state, request)
+        is_revoked = not _is_of_another_run(state, request, takes_lock=_takes_lock(self._app.tasks.get(call.task)))
         if is_revoked:
             self._store_result(call, request, state)
         if stamp := stamp_in(vars(request)):
@@ -178,15 +186,23 @@ def _follows_own_run(request: Context) -> bool:
     return bool(request.retries or request.replaced_task_nesting)
 
 
-def _is_of_another_run(state: str | None, request: Context) -> bool:
+def _takes_lock(task: Any) -> bool:
+    """Return whether the cluster would know if the task ran.  It does not for one that has only a rate."""
+    options = getattr(task, "coord_options", None)
+    return options is not None and bool(options._locks or options.limits)
+
+
+def _is_of_another_run(state: str | None, request: Context, *, takes_lock: bool) -> bool:
     """Return whether a stored state belongs to another message with this task id."""
     if state in _UNSTARTED_STATES:
         return False
     if state in states.READY_STATES:
         return True
     # STARTED, or a state that the task has set.  It can also be left from a worker that has died with this message.
-    if _follows_own_run(request) or HELD_HEADER in request.headers or stamp_in(vars(request)):
+    if _follows_own_run(request) or stamp_in(vars(request)):
         return False
+    if HELD_HEADER in request.headers:
+        return not takes_lock
     return may_share_id(request.headers)
 
 

@@ -4,7 +4,8 @@ import math
 import os
 from typing import Any
 
-_VARIABLE = "COORD_CELERY_TIME_LIMITS"
+#: With an underscore, because a node that inherits an unknown variable `COORD_...` takes it for a mistyped setting.
+_VARIABLE = "_COORD_CELERY_TIME_LIMITS"
 
 
 def pass_on(worker: Any) -> None:

@@ -19,7 +19,7 @@ from coord_celery.adapter.request import prefetched_here, runs_tasks
 from coord_celery.messages import TaskMessage, queue_of
 from coord_celery.paths import is_lock_of
 from coord_celery.reports.queue_lengths import QueueLengths
-from coord_celery.reports.queues import AppReport, report_path
+from coord_celery.reports.queues import AppReport, QueueReport, declared_queues, report_path
 from coord_celery.waiting.parking import parking_path
 from coord_celery.worker.watch import Watch
 from coord_core import Client
@@ -29,6 +29,8 @@ logger = logging.getLogger("coord.celery")
 #: In seconds: how long after it was sent a message can count as lost, how often that is checked, and how long workers can reply.
 LOST_S, CHECK_S, _REPLY_TIMEOUT_S = 60.0, 5.0, 2.0
 _KEYS_MAX = 1_000
+#: A queue that the app does not declare is ignored when it has had no worker for this many seconds.  It may never be empty again.
+_ABANDONED_S = 600.0
 
 
 class _Sent(NamedTuple):
@@ -92,11 +94,11 @@ class LostTurns(Watch):
         return empty
 
     def _all_queues(self) -> list[str]:
-        """Return the queues that this worker knows, and those of the app's report, which has those of other workers."""
-        names = set(self._app.amqp.queues)
+        """Return the queues that the app declares, and those that any of its workers has consumed lately."""
+        names = {*self._app.amqp.queues, *declared_queues(self._app)}
         stored = self._report.get()
         if stored is not None and (report := AppReport.decode(stored.value)):
-            names.update(queue.name for queue in report.queues)
+            names.update(queue.name for queue in report.queues if _is_in_use(queue))
         return sorted(names)
 
     def _prefetched_task_names(self) -> set[str] | None:
@@ -109,3 +111,9 @@ class LostTurns(Watch):
         if not replies and runs_tasks():
             return None
         return {request["name"] for requests in replies if isinstance(requests, list) for request in requests}
+
+
+def _is_in_use(queue: QueueReport) -> bool:
+    if queue.left_at is None:
+        return False
+    return queue.left_at == 0 or time.time() < queue.left_at + _ABANDONED_S

@@ -84,10 +84,11 @@ class Backlog:
         self._app = app
         self._selection = selection
         self._client: Client = app.coord_link.client()
-        self._project: Project = app.coord_link.settings.project
+        self.project: Project = app.coord_link.settings.project
         self._keyring = Keyring.read(app)
         self._holders = Holders(self._client)
-        self._has_other_project = False
+        #: How many calls of each other project wait in the same lot.
+        self.of_other_projects = Counter[str]()
         #: The selected calls, the newest first.  If they are deleted in this order, none moves up and gets a turn.
         self.calls: list[WaitingCall] = []
         #: The numbers of messages that may be selected but cannot be trusted, by the reason.
@@ -101,7 +102,7 @@ class Backlog:
         lot = parking_path(self._app)
         for piece, has_turn in self._pieces_of(lot):
             self._add(lot, piece, key=piece.key, has_turn=has_turn)
-        kept = project_path(lot, self._project.name)
+        kept = project_path(lot, self.project.name)
         for piece, has_turn in self._pieces_of(kept):
             self._add(kept, piece, key=piece.key.partition(" ")[2], has_turn=has_turn)
         self.calls.sort(key=lambda call: call.piece.ticket, reverse=True)
@@ -116,8 +117,9 @@ class Backlog:
     def _add(self, lot: str, piece: Delivery, *, key: str, has_turn: bool) -> None:
         try:
             message = decode_message(piece.message)
-            if self._project.differs_from(Project.parse(message.headers.get(PROJECT_HEADER))):
-                self._has_other_project = True
+            owner = Project.parse(message.headers.get(PROJECT_HEADER))
+            if self.project.differs_from(owner):
+                self.of_other_projects[str(owner)] += 1
                 return
             check_signature(piece.message, self._keyring, location_of(self._app, key, piece.id))
             names = message.headers if "task" in message.headers else _read_old_body(self._app, message)
@@ -146,7 +148,7 @@ class Backlog:
         unsent = (piece for piece in Jobs(self._client).uncommitted(lot.path) if not piece.expired)
         of_others = Counter(piece.key for piece in unsent if piece.id not in selected)
         count, after = 0, ""
-        is_exact = self._selection.queues is None and not self._has_other_project
+        is_exact = self._selection.queues is None and not self.of_other_projects
         while (status := lot.info(PIECES_NAMED_MAX, after)) is not None and status.keys:
             for each in status.keys:
                 turns = each.called - of_others[each.key]

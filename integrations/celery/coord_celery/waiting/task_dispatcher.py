@@ -25,7 +25,7 @@ from celery import Celery
 from kombu.messaging import Producer
 
 from coord_celery import connections
-from coord_celery.adapter.broker_errors import is_outage, is_permanent
+from coord_celery.adapter.broker_errors import is_denied, is_outage, is_permanent
 from coord_celery.adapter.redis_writing import FrontWriter, write_messages_with
 from coord_celery.messages import CONFIRM_S, PROJECT_HEADER, TaskMessage, top_priority
 from coord_celery.paths import app_path
@@ -104,6 +104,8 @@ class TaskDispatcher:
         #: The task that a working broker rejects, and since when.  This outlasts a term, because dispatchers take turns with it.
         self._rejected: Piece | None = None
         self._rejected_since_s = 0.0
+        #: When a task was last refused because RabbitMQ has denied it.
+        self._denied_s = -math.inf
         #: Other projects without a worker, and when that was noticed.
         self._absent: dict[Project, float] = {}
         self._stopping = threading.Event()
@@ -304,7 +306,15 @@ class TaskDispatcher:
         piece = replace(piece, waited=0)  # the only field that differs each time that it is handed out
         if piece != self._rejected:
             self._rejected, self._rejected_since_s = piece, time.monotonic()
-        return time.monotonic() >= self._rejected_since_s + REJECTED_S
+        now_s = time.monotonic()
+        is_too_long = now_s >= self._rejected_since_s + REJECTED_S
+        if not is_denied(error) or connections.driver_of(self._producer.connection) != "amqp":
+            return is_too_long
+        # If no worker has had the permission for one task, the next ones do not hold up all others again.
+        if is_too_long or now_s < self._denied_s + REJECTED_S:
+            self._denied_s = now_s
+            return True
+        return False
 
     def _publish(self, message: TaskMessage, *, expired: bool) -> None:
         """Publish before the messages of its priority, where the broker can.  An expired task has no room that would be idle."""

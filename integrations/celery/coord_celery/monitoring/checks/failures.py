@@ -38,7 +38,10 @@ RETRIES, POLLS = 5, 100
 
 #: For each outcome that is neither a success nor a failure: what has happened to the calls, and the advice.
 _NOT_RUN: Mapping[str, tuple[str, str]] = {
-    Outcome.REVOKED: ("were revoked", "Find what calls `revoke` or `celery coord purge`. Workers also drop a new call that has the id of a revoked one"),
+    Outcome.REVOKED: (
+        "were revoked",
+        "Find what calls `revoke` or `celery coord purge`. Workers also drop a new call that has the id of a revoked one",
+    ),
     Outcome.SKIPPED: ("were skipped", "Its options say to skip a call whose lock or limit is not free"),
     Outcome.RETRIED: ("ended with a retry", "Each retry repeats what the task has done before the error"),
     Outcome.IGNORED: ("raised `Ignore`, or replaced themselves", "Check the task's code: it has no result, and no next step"),
