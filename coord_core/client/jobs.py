@@ -154,14 +154,14 @@ class Jobs:
     def release(self, parts: Sequence[Part], *, quarantine: float = 0, done: tuple[str, float] | None = None, wait: bool) -> None:
         """Release what is still held of these parts, even if the caller is interrupted.  Raises as `DistributedLock.release` does.
 
-        The first part is released last: with a quarantine if it is a lock, and with the path and the TTL of the job's mark.
+        The first part is released with a quarantine if it is a lock, and with the path and the TTL of the job's mark.
         """
         quarantine_ms = arguments.closed_ms("quarantine", quarantine)
         self._client.run(partial(self._release, parts, quarantine_ms, done, wait=wait), finish=True, wait=wait)
 
     async def _release(self, parts: Sequence[Part], quarantine_ms: int, done: tuple[str, float] | None, *, wait: bool) -> None:
         driver, answers, lost = self._core.driver(), [], None
-        for part in reversed(parts):
+        for part in _in_release_order(parts):
             grant, path = part.grant, self._core.full_path(part.grant.path)
             if driver.session.session_id != grant.session_id:
                 driver.let_go(path, grant.token)
@@ -242,3 +242,14 @@ class Jobs:
 
     def _run(self, operation: Recheck | Expire | Pause | Purge) -> Any:
         return self._client.run(lambda: self._core.driver().run(operation, operation.path))
+
+
+def _in_release_order(parts: Sequence[Part]) -> list[Part]:
+    """Return further permits, the first part, and then further locks, each from the last to the first.
+
+    Each release is an entry.  If the next job of a shared lock found its other needs still held, a later job would overtake it.
+    """
+    further = list(reversed(parts[1:]))
+    permits = [part for part in further if not part.is_lock]
+    locks = [part for part in further if part.is_lock]
+    return [*permits, *parts[:1], *locks]

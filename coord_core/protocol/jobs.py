@@ -39,6 +39,8 @@ class Need(msgspec.Struct, frozen=True, array_like=True, gc=False):
     per_ms: int = 0
     #: The job does not start while one of these paths is paused.
     pauses: tuple[str, ...] = ()
+    #: For a lock: the job keeps its order with the jobs of all groups there, as if it had no group (`Wait.group`).
+    ignores_group: bool = False
 
 
 class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -53,8 +55,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: For how long a late turn is remembered after its commit.  An ordered queue waits that long.
     grace_ms: int = GRACE_MS_DEFAULT
     #: The jobs of a group have one place together among those that wait for the same need.  Empty: its key is its group.
-    #: Jobs that need one lock start in their order, unless their groups differ.  An empty group, or the end of the lock's path,
-    #: differs from none.
+    #: Jobs that need one lock start in their order, unless both have a group, and these differ.
     group: str = ""
     #: Park it even if it could start, and replace the message of a waiting job with this id.
     replace: bool = False

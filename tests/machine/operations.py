@@ -375,6 +375,7 @@ def _need(it: "Everything") -> Need:
     lock = Need(LOCK, it.path("lock", 6), pauses=pauses)
     permits = Need(PERMITS, it.path("semaphore", 6), draw.randint(1, 2), draw.randint(2, 4), pauses=pauses)
     rate = Need(RATE, it.path("rate"), draw.randint(1, 3), draw.choice((3, 5)), 1, draw.choice((10, 100)), pauses)
+    lock = replace(lock, ignores_group=draw.random() < 0.3)
     return draw.choice((lock, permits, permits, rate, rate))
 
 

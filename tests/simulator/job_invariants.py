@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from operator import attrgetter
 
-from coord_core.machine.base.bounds import DELAYED_TURNS_MAX, SLICE_EVERY_MS
+from coord_core.machine.base.bounds import DELAYED_TURNS_MAX, RATE_MISSES_MAX, SLICE_EVERY_MS
 from coord_core.machine.machine import Machine
 from coord_core.machine.parking.jobs import CONTEST, Job, JobQueue, contest_path, delayed_path
 from coord_core.machine.parking.lock_order import entries_of
@@ -80,6 +80,8 @@ def _check_counts(rooms: dict[str, Room], jobs: list[Job]) -> None:
         if job.progress.contest:
             claims[job.progress.contest] = 1
         claimed.update(claims)
+        if job.progress.in_rate_lane and job.delivery is not None and job.progress.early_returns < RATE_MISSES_MAX:
+            claims = {need.path: need.amount for need in job.terms.needs if need.kind != RATE}
         firm.update(claims if job.progress.is_firm else {})
     assert all(claimed[delayed_path(job.route)] <= DELAYED_TURNS_MAX for job in jobs)
     late = Counter(job.route for job in jobs if job.progress.is_late)

@@ -111,8 +111,8 @@ MOVES_MAX = 2
 COLLECT_MS_MIN, COLLECT_MS_MAX = 10_000, 3_600_000
 #: A job that has come back this often without finding room gets firm claims.
 MISSES_MAX = 2
-#: So does a job in a lane for rates that has come back this often too early for a rate.
-EARLY_RETURNS_MAX = 4
+#: In a lane for rates, it takes this many while another job has firm claims; or this many turns that were too early for a rate.
+RATE_MISSES_MAX = 4
 #: In a lane for rates: for how long a turn can be delayed before it is late, and how many turns can be delayed at a time.
 DELAYED_MS_MAX = 15_000
 DELAYED_TURNS_MAX = 48

@@ -217,8 +217,7 @@ class Admission:
         return bucket.ms_until((bucket.wanted + self._with_firm_claims(rate)) * bucket.per_ms)
 
     def _with_firm_claims(self, need: Need) -> int:
-        room = self._rooms.by_path.get(need.path)
-        return need.amount if room is None else need.amount + room.firm
+        return need.amount + self._rooms.firm_claims(need.path)
 
     def _find_earlier_job_of_lock(self, operation: AcquireAll) -> Blocked | None:
         """Return the answer if a new job has to wait behind one of another key that needs the same lock."""

@@ -51,7 +51,7 @@ class LockOrder:
         for lock in _locks_in(needs):
             own = _list_of(group, lock)
             names = (_ALL,) if own == _NO_GROUP else (own, _NO_GROUP)
-            lists += [self._before(arrival, lock, name) for name in names]
+            lists += [self._before(arrival, lock.path, name) for name in names]
         return iter(merge(*lists, key=attrgetter("arrival")))
 
     def _before(self, arrival: tuple[int, int], lock: str, list_name: str) -> Iterator[ListedJob]:
@@ -63,17 +63,15 @@ class LockOrder:
 
 def entries_of(job: Job) -> Iterator[ListedJob]:
     for lock in _locks_in(job.terms.needs):
-        yield ListedJob(lock, _ALL, job.arrival, job)
-        yield ListedJob(lock, _list_of(job.terms.group, lock), job.arrival, job)
+        yield ListedJob(lock.path, _ALL, job.arrival, job)
+        yield ListedJob(lock.path, _list_of(job.terms.group, lock), job.arrival, job)
 
 
-def _locks_in(needs: tuple[Need, ...]) -> list[str]:
-    return [need.path for need in needs if need.kind == LOCK]
+def _locks_in(needs: tuple[Need, ...]) -> list[Need]:
+    return [need for need in needs if need.kind == LOCK]
 
 
-def _list_of(group: str, lock: str) -> str:
-    """A group that is named after the lock does not tell its jobs from the others there.  Its name lacks the namespace."""
-    is_named_after_lock = group.startswith("/") and lock.endswith(group)
-    if not group or is_named_after_lock:
+def _list_of(group: str, lock: Need) -> str:
+    if not group or lock.ignores_group:
         return _NO_GROUP
     return f"group {group}"

@@ -268,6 +268,10 @@ class Rooms(WithoutHolders):
     def is_claimed(self, path: str) -> bool:
         return path in self.by_path and self.by_path[path].claimed > 0
 
+    def firm_claims(self, path: str) -> int:
+        room = self.by_path.get(path)
+        return 0 if room is None else room.firm
+
     def is_slow(self, route: str) -> bool:
         """Return whether a turn of a route is late, and nothing has shown since that turns arrive in time."""
         return route in self.by_path and self.by_path[route].backoff_ms > 0

@@ -28,10 +28,10 @@ from coord_core.machine.base.bounds import (
     COLLECT_MS_MIN,
     DELAYED_MS_MAX,
     DELAYED_TURNS_MAX,
-    EARLY_RETURNS_MAX,
     LOCK_ORDER_WORK_MAX,
     MISSES_MAX,
     MOVES_MAX,
+    RATE_MISSES_MAX,
     ROUTE_PAUSE_MS_MAX,
     SLICE_EVERY_MS,
     TURNS_ENDED_MAX,
@@ -241,9 +241,18 @@ class Scheduler(WithoutHolders):
             self._set_late(job, is_late=True)
             self._end_claims(job)
             self._start_grace(job)
+        elif self._stays_late(job):
+            self._start_grace(job)
         else:
             self.drop(job)
             self._tables.drop_if_empty(job.queue.path, lot)
+
+    def _stays_late(self, job: Job) -> bool:
+        """The many turns of a lane for rates can outlast their grace period.  If they were forgotten, more would follow them."""
+        if not (job.progress.in_rate_lane and job.progress.is_late):
+            return False
+        holds_up_others = bool(job.queue.waiting) or job.name in self._rooms.by_path
+        return not holds_up_others and self._entry.time_ms < job.progress.called_ms + CLAIM_MS_MAX
 
     def _set_late(self, job: Job, *, is_late: bool) -> None:
         """A late turn pauses its route.  The route is as fast as before when no turn is late any more."""
@@ -506,7 +515,7 @@ class Scheduler(WithoutHolders):
             self._rooms.charge_pace(need)
             if is_lane_delayed and self._has_sleepers(job.route, need):
                 self._rooms.charge_pace(need)  # At half the pace, other messages get between the turns, and fewer processes sleep.
-        is_firm = progress.misses >= MISSES_MAX or progress.early_returns >= EARLY_RETURNS_MAX
+        is_firm = self._gets_firm_claims(job)
         self._claim(job, len(needs), is_firm=is_firm)
         # Behind delayed turns, this one would not arrive before its claims end.  They would only keep locks and permits idle.
         claims_in_vain = is_lane_delayed and len(rates) < len(needs)
@@ -517,6 +526,17 @@ class Scheduler(WithoutHolders):
         if is_firm:
             claim_ms = max(claim_ms, min(CLAIM_MS_MAX, 2 * progress.trip_ms))
         job.timer = self._timers.set(self._entry.time_ms + claim_ms, partial(self._on_timer, job))
+
+    def _gets_firm_claims(self, job: Job) -> bool:
+        progress = job.progress
+        if max(progress.misses, progress.early_returns) >= RATE_MISSES_MAX:
+            return True
+        if progress.misses < MISSES_MAX:
+            return False
+        if not progress.in_rate_lane:
+            return True
+        # This lane has many turns at a time, whose firm claims could keep all permits of a limit idle.
+        return not any(self._rooms.firm_claims(need.path) for need in job.terms.needs)
 
     def _has_sleepers(self, route: str, rate: Need) -> bool:
         """Whether a job of a lane sleeps before it asks again, or any job after it was granted this rate."""
@@ -573,10 +593,9 @@ class Scheduler(WithoutHolders):
 
     def _count_claims(self, job: Job, *, sign: int) -> None:
         for path, amount in _claims_of(job):
-            room = self._rooms.touch(path)
-            room.claimed += sign * amount
-            if job.progress.is_firm:
-                room.firm += sign * amount
+            self._rooms.touch(path).claimed += sign * amount
+        for path, amount in _firm_claims_of(job):
+            self._rooms.touch(path).firm += sign * amount
 
     def _cancel(self, timer: Timer | None) -> Timer | None:
         if timer is not None:
@@ -617,9 +636,9 @@ class Scheduler(WithoutHolders):
             if job.progress.is_late:
                 self._rooms.restored(job.route).late += 1
             for path, amount in _claims_of(job):
-                room = self._rooms.restored(path)
-                room.claimed += amount
-                room.firm += amount * job.progress.is_firm
+                self._rooms.restored(path).claimed += amount
+            for path, amount in _firm_claims_of(job):
+                self._rooms.restored(path).firm += amount
             self.needs_bytes += job.needs_bytes
             self._names.restore(job.name, job)
         return len(found)
@@ -667,6 +686,16 @@ def _claims_of(job: Job) -> list[tuple[str, int]]:
     claims = [(need.path, need.amount) for need in job.terms.needs[: job.progress.claims]]
     other = job.route if claims and job.delivery is not None else job.progress.contest
     return [*claims, (other, 1)] if other else claims
+
+
+def _firm_claims_of(job: Job) -> list[tuple[str, int]]:
+    """A firm claim stops a rate for a whole trip.  So a turn in a lane for rates has one only if it was often too early."""
+    progress = job.progress
+    if not progress.is_firm:
+        return []
+    if not progress.in_rate_lane or job.delivery is None or progress.early_returns >= RATE_MISSES_MAX:
+        return _claims_of(job)
+    return [(need.path, need.amount) for need in job.terms.needs if need.kind != RATE]
 
 
 def _restored_queue(tables: ParkingTables, path: str, key: str) -> JobQueue:

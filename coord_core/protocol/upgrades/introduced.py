@@ -249,6 +249,7 @@ ParkedScan path start
 ScanCursor key order
 AcquireAll sleep_ms_max
 Blocked sleep_ms
+Need ignores_group
 """
 
 INTRODUCED: Mapping[int, str] = {

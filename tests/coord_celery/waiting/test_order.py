@@ -99,6 +99,32 @@ def test_tasks_of_a_shared_lock_keep_their_order_although_they_have_further_limi
     assert ran == [*range(len(calls))]
 
 
+@pytest.mark.parametrize(
+    ("own", "further"),
+    [
+        ({"limit": 1, "key": "{repo}"}, []),
+        ({}, [Limit("branch", limit=1, key="{repo}")]),
+        ({}, [Limit("disk", limit=2, cost=2, key="{repo}")]),
+        ({}, [Limit("user", rate_limit="100/s", burst=9, key="{user}")]),
+    ],
+)
+def test_tasks_of_a_shared_lock_keep_their_order_although_the_last_one_had_their_further_limit(app, own, further):
+    repository, ran = Limit("repository", limit=1, key="{repo}"), []
+
+    def work(repo, user, number):
+        ran.append(number)
+
+    commit = limited_task(app, name="commit", shared=False, limits=[repository])(work)
+    push = limited_task(app, name="push", shared=False, limits=[repository, *further], **own)(work)
+    with app.coord_link.client().lock(repository.path("shop", app)):
+        for number, (task, user) in enumerate(zip([push] * 4 + [commit] * 2, "aaabbb", strict=True)):
+            task.delay("shop", user, number)
+            run_next(task)
+    for _ in range(6):
+        run_next(app.tasks[dispatch(app).headers["task"]])
+    assert ran == [*range(6)]
+
+
 def test_waiting_task_keeps_its_place_for_a_day_after_it_is_sent_to_the_broker(book, monkeypatch):
     asked, acquire = [], Jobs.acquire
     monkeypatch.setattr(Jobs, "acquire", lambda jobs, job, *more: asked.append(job.wait) or acquire(jobs, job, *more))

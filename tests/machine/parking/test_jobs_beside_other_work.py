@@ -145,6 +145,29 @@ def test_plain_task_starts_although_the_workers_cannot_keep_up_with_a_rate() -> 
     assert max(task.waited_ms for task in plain[:12]) < 40_000
 
 
+@pytest.mark.more
+def test_turns_that_outlast_their_grace_period_are_not_followed_by_more() -> None:
+    world, route = World(rate("api", 10), *(lock(f"key{number}") for number in range(400))), Route(workers=4, prefetch=16)
+    world.pause("api", 500)
+    for number in range(400):
+        world.send(route, f"key{number} api", world.random.randint(5_000, 15_000))
+    world.run(20_000)
+    plain = world.send(route, "")
+    world.run(5 * MINUTE_MS)
+    assert plain.end == "done"
+
+
+@pytest.mark.more
+def test_tenant_that_is_short_of_permits_leaves_a_shared_rate_to_others() -> None:
+    world, idle, others = World(rate("api", 10), limit("tenant", 4)), Route("idle"), []
+    route = busy_route(world, workers=8, varies=True)
+    for _ in range(300):
+        world.send(route, "tenant api", 3_000)
+    world.keep_sending(500, lambda: others.append(world.send(idle, "api")))
+    world.run(2 * MINUTE_MS)
+    assert max(task.waited_ms for task in others[:-2]) < 1_000
+
+
 def test_task_of_a_busy_route_gets_a_slow_rate_that_a_fast_route_always_uses() -> None:
     world, fast, busy = World(rate("api", 1)), Route("fast"), Route("busy", trip_ms=5_500, sleep_ms=0)
     for _ in range(100):
@@ -174,7 +197,7 @@ def test_tasks_of_a_lock_start_in_order_whatever_else_they_need(seed: int) -> No
 
     def send() -> None:
         own, further = draw.choice(("", "", f"own{len(tasks)}")), draw.choice(("", "", "server", "fast", "server fast"))
-        group = draw.choice(("", "/repository", "tenant"))
+        group = draw.choice(("", "", "tenant"))
         tasks.append(world.send(draw.choice(routes), f"{own} repository {further} {common}", draw.choice((10, 700)), group=group))
 
     for at_ms in draw.sample(range(0, draw.choice((500, 5_000, 30_000)), 10), 20):

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from coord_celery.definition.limit import Limit
 from coord_celery.definition.options import GuardOptions
 from coord_celery.paths import queue_key, rate_path, shared_path, shared_rate_path
@@ -37,6 +39,7 @@ class _Tenant(NamedTuple):
 
     limit: int
     rate: float
+    #: It does not name the limit, so a tenant's calls of different tasks are in one group.
     group: str
 
 
@@ -65,8 +68,9 @@ def demand_of(
     own_rate = None
     if rate:
         own_rate = rate_need(rate_path(name, key), rate, options._starts_at_once)
-    needs = _in_claim_order(own, own_rate, uses)
-    group = _tenant_of(options, key, limit, rate, uses)
+    tenant = _tenant_of(options, key, limit, rate, uses)
+    needs = _in_claim_order(own, own_rate, uses, tenant)
+    group = tenant.group
     route_id = _digest(route)
 
     # With a lock of its own, all calls of the key wait in one queue.
@@ -97,23 +101,20 @@ def _own_need(options: GuardOptions, path: str, limit: int | None) -> Need | Non
     return None
 
 
-def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use]) -> tuple[Need, ...]:
+def _in_claim_order(own: Need | None, own_rate: Need | None, uses: Sequence[Use], tenant: _Tenant) -> tuple[Need, ...]:
     ranked = []
     if own is not None:
         ranked.append((_OWN_LIMIT, own))
     if own_rate is not None:
         ranked.append((_KEYED_RATE, own_rate))
     for use in uses:
-        ranked.extend(_needs_of(use))
+        ranked.extend(_needs_of(use, tenant))
     ranked.sort(key=lambda each: (each[0], each[1].path))
     return tuple(need for _, need in ranked)
 
 
-def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, uses: Sequence[Use]) -> str:
-    """Return the group of a call: its key with the highest limit above 1, or else with the highest rate; empty if it has none.
-
-    The group does not name the limit, so a tenant's calls of different tasks have the same one.
-    """
+def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, uses: Sequence[Use]) -> _Tenant:
+    """Return a call's key with the highest limit above 1, or else with the highest rate."""
     candidates = []
     has_key = options.key or options._key_names != ()
     can_have_backlog = limit or rate or options._keeps_order
@@ -122,19 +123,17 @@ def _tenant_of(options: GuardOptions, key: str, limit: int | None, rate: float, 
     for use in uses:
         if use.key is not None:
             candidates.append(_tenant_of_limit(use.limit, use.key))
-    if not candidates:
-        return ""
-    return max(candidates, key=attrgetter("limit", "rate")).group
+    return max(candidates, key=attrgetter("limit", "rate"), default=_Tenant(limit=1, rate=0, group=""))
 
 
 def _tenant_of_limit(limit: Limit, key: str) -> _Tenant:
-    if limit.limit != 1:
-        return _Tenant(limit=limit.limit or 1, rate=limit._starts_a_second, group=_digest(key))
-    # With the lock's path as its group, a call keeps its order with all others at that lock: see `Wait.group`.
-    return _Tenant(limit=1, rate=max(_RATE_OF_LOCK, limit._starts_a_second), group=shared_path(limit.name, key))
+    rate = limit._starts_a_second
+    if limit.limit == 1:
+        rate = max(rate, _RATE_OF_LOCK)
+    return _Tenant(limit=limit.limit or 1, rate=rate, group=_digest(key))
 
 
-def _needs_of(use: Use) -> list[tuple[int, Need]]:
+def _needs_of(use: Use, tenant: _Tenant) -> list[tuple[int, Need]]:
     limit = use.limit
     pauses = use.limit._pause_paths(use.key)
     is_keyed = use.key is not None
@@ -142,6 +141,8 @@ def _needs_of(use: Use) -> list[tuple[int, Need]]:
     if limit.limit is not None:
         size = int(limit.limit)  # it may be an integer of a library
         need = Need(LOCK if size == 1 else PERMITS, shared_path(limit.name, use.key), use.cost, size, pauses=pauses)
+        if size == 1 and is_keyed and tenant.limit == 1:  # at a lock with a key, only tenants with permits take turns
+            need = replace(need, ignores_group=True)
         found.append((_KEYED_LIMIT if is_keyed else _SHARED_LIMIT, need))
     if rate := limit._starts_a_second:
         rank = _KEYED_RATE if is_keyed else _SLOW_SHARED_RATE if rate < _SLOW_RATE else _SHARED_RATE

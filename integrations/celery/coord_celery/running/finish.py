@@ -36,7 +36,7 @@ from coord_celery.running.decide import Action, Outcome, fail, requeue
 from coord_celery.running.run_state import Run
 from coord_celery.waiting import parking
 from coord_core import errors
-from coord_core.client.jobs import Jobs
+from coord_core.client.jobs import Jobs, Part
 
 logger = logging.getLogger("coord.celery")
 
@@ -215,12 +215,13 @@ def release_at_start(run: Run) -> None:
 
 
 def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False) -> None:
-    """Release what the run holds, its own lock last.  With that, record that the message with this `number` has run.
+    """Release what the run holds.  With its own lock, record that the message with this `number` has run.
 
     `wait`: until the cluster has confirmed the release.  Otherwise the client logs errors.
     """
     own = [part for part in run.held if part is run.lock]
     shared = [part for part in run.held if part not in own]
+    shared.sort(key=partial(_place_in_limits, run))
     if not (only_own and shared):
         run.remove_fence()
     done = None if number is None else (run_record_path(run.task, number), remembered_s(run.task, number))
@@ -237,6 +238,14 @@ def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, w
     else:
         run.held = []
         run.borrowed = []
+
+
+def _place_in_limits(run: Run, part: Part) -> int:
+    """The first lock in `limits` is released last, which keeps the order of the tasks that wait for it."""
+    for place, limit in enumerate(run.options.limits):
+        if f"{part.grant.path}/".startswith(f"{limit._root}/"):
+            return place
+    return 0
 
 
 def _number_to_record(run: Run) -> str | None:
