@@ -101,6 +101,9 @@ VERSION_PROMISES = 5
 #: From this version on, the jobs that need one lock start in their order, even if they are in different queues.
 VERSION_LOCK_ORDER = 6
 
+#: From this version on, a job that joins its group in a line does not give the group an earlier place.
+VERSION_GROUP_PLACES = 6
+
 #: From this version on, jobs with a rate have a lane of their own in each route, where turns may take longer.
 VERSION_RATE_LANES = 6
 

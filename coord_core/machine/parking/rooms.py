@@ -22,6 +22,7 @@ from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.sorted_list import SortedList
 from coord_core.machine.base.timers import Timer, TimerRow
+from coord_core.machine.base.versions import VERSION_GROUP_PLACES
 from coord_core.machine.locks.limiters import Limiter
 from coord_core.machine.locks.locks import Lock
 from coord_core.machine.locks.semaphores import Semaphore
@@ -184,7 +185,22 @@ class Rooms(WithoutHolders):
     def join_line(self, path: str, job: Job) -> None:
         job.progress.room = path
         with self.touch(path).changing(job) as line:
+            if self._entry.version >= VERSION_GROUP_PLACES:
+                self._keep_place_of_group(line, job)
             line.add(job)
+
+    def _keep_place_of_group(self, line: Line, job: Job) -> None:
+        """A job from another line can go before its group, but does not move the group forward: that would be an extra turn."""
+        group = line.groups.get(_group_of(job))
+        if group is None:
+            return
+        first = group[0]
+        if job.progress.rank > first.progress.rank or job.progress.place > first.progress.place:
+            return
+        self._names.will_change(first.name, first)
+        line.places.remove((first.progress.place,))
+        job.progress.place, first.progress.place = first.progress.place, job.progress.place
+        line.places.add((first.progress.place, first))
 
     def leave_line(self, job: Job) -> None:
         """Take a job out of its line.  The next one of its group goes to the end of the line."""
