@@ -15,6 +15,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from coord_core.machine.base import failures
+from coord_core.machine.base.bounds import MOVES_MAX
 from coord_core.machine.base.context import Context
 from coord_core.machine.base.names import Named
 from coord_core.machine.base.resources import OperationHandler, QueryHandler, StateOf, WithoutHolders
@@ -191,6 +192,8 @@ class Rooms(WithoutHolders):
 
     def _keep_place_of_group(self, line: Line, job: Job) -> None:
         """A job from another line can go before its group, but does not move the group forward: that would be an extra turn."""
+        if job.progress.moves >= MOVES_MAX:
+            return  # It needs its early place to collect, or it would starve.
         group = line.groups.get(_group_of(job))
         if group is None:
             return

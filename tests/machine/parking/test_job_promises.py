@@ -276,7 +276,7 @@ def test_backlog_of_one_tenant_does_not_delay_another(shared: Need, has_keys: bo
 
 @pytest.mark.quick(1, more=1)
 @pytest.mark.parametrize(("permits", "run_ms"), [(2, 400), (1, 200), (3, 350), (3, 500)])
-def test_tenants_get_equal_shares_although_their_keys_move_between_their_permits_and_a_rate(permits: int, run_ms: int) -> None:
+def test_tenants_get_similar_shares_although_their_keys_move_between_their_permits_and_a_rate(permits: int, run_ms: int) -> None:
     recipients = [rate(f"recipient{number}", 1) for number in range(450)]
     world, route = World(rate("provider", 8), *(limit(tenant, permits) for tenant in "abc"), *recipients), Route()
     for number, tenant in enumerate("a" * 250 + "b" * 100 + "c" * 100):
@@ -284,7 +284,7 @@ def test_tenants_get_equal_shares_although_their_keys_move_between_their_permits
         world.after(5 * number, partial(world.send, route, f"{tenant} recipient{number} provider", length_ms, group=tenant))
     world.run(20_000)
     shares = [sum(task.group == tenant for task in world.starts(4_000)) for tenant in "abc"]
-    assert max(shares) - min(shares) <= 2
+    assert max(shares) <= 1.25 * min(shares), "only a job that collects goes out of turn"
 
 
 def compete(first: Need, second: Need, keys: int) -> tuple[World, list[Task], list[Task]]:
