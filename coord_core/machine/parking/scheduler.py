@@ -340,7 +340,7 @@ class Scheduler(WithoutHolders):
         """Return in how long a need has room that no other job claims.  0: it has.  None: only when something is released.
 
         `own`: the amount that the job itself claims.  `ahead_ms`: a rate has room this much earlier.
-        `arrives_later`: the job needs seconds to reach a worker, so it does not matter who has just used a rate.
+        `arrives_later`: the job needs seconds to reach a worker, so only the pace of a rate counts, and not its bucket.
         """
         room = self._rooms.by_path.get(need.path)
         claimed, firm = (0, 0) if room is None else (room.claimed - own, room.firm - own)

@@ -106,7 +106,8 @@ def give_ticket(request: Any) -> None:
     facts, task, order = request.request_dict, request.task, ArrivalOrder.of_worker
     shares_lock = any(limit.limit == 1 for limit in task.coord_options.limits)
     has_order = task.coord_options._keeps_order or shares_lock
-    is_in_order = has_order and not (request.eta or task.rate_limit or PARKED_HEADER in facts)
+    is_held_back = request.eta or task.rate_limit
+    is_in_order = has_order and not is_held_back and PARKED_HEADER not in facts
     facts[TICKET] = order.new_ticket() if order is not None and is_in_order else None
 
 
