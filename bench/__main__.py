@@ -15,6 +15,8 @@ from dataclasses import dataclass
 
 from bench.cluster import Cluster
 from bench.processes import cpu_seconds_of, resident_mb
+from bench.scale_nodes import ScaleCluster, running_cluster
+from bench.tls import OPTION_HELP
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +31,7 @@ class Measurement:
     follower_us: float
 
 
-def measure(cluster: Cluster, workload: str, handles: int, seconds: float) -> Measurement:
+def measure(cluster: Cluster | ScaleCluster, workload: str, handles: int, seconds: float) -> Measurement:
     leader = cluster.leader()
     pids = [node.pid for node in cluster.nodes]
     command = [sys.executable, "-m", "bench.workload", cluster.url, workload, str(handles), str(seconds)]
@@ -74,10 +76,12 @@ def main() -> None:
     parser.add_argument("--workloads", default="locks,writes", help="locks, writes or both (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
+    parser.add_argument("--tls", action="store_true", help=OPTION_HELP)
     options = parser.parse_args()
     handles = [int(word) for word in options.sessions.split(",")]
     runs: dict[tuple[str, int], list[Measurement]] = defaultdict(list)
-    with Cluster() as cluster:
+    with running_cluster(has_tls=options.tls) as cluster:
+        print(f"TLS: {cluster.describe_tls()}")
         for _ in range(options.rounds):
             for workload in options.workloads.split(","):
                 for number in handles:

@@ -9,6 +9,11 @@ from types import TracebackType
 COORD = [sys.executable, "-m", "coord_core.cli.main"]
 
 
+def with_option(url: str, option: str) -> str:
+    separator = "&" if "?" in url else "?"
+    return f"{url}{separator}{option}"
+
+
 @dataclass(frozen=True, slots=True)
 class Node:
     name: str
@@ -35,6 +40,9 @@ class Cluster:
         out = subprocess.run([*COORD, "--url", self.url, "-o", "json", "status"], capture_output=True, text=True, check=True)
         name = json.loads(out.stdout)["leader"]
         return next(node for node in self.nodes if node.name == name)
+
+    def describe_tls(self) -> str:
+        return "none"
 
     def __enter__(self) -> "Cluster":
         return self

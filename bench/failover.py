@@ -16,7 +16,9 @@ import signal
 import statistics
 import time
 
-from bench.cluster import Cluster
+from bench.cluster import with_option
+from bench.scale_nodes import running_cluster
+from bench.tls import OPTION_HELP
 from coord_core import AsyncClient
 
 #: Number of warm-up writes before the leader dies.
@@ -39,7 +41,7 @@ async def write(client: AsyncClient, entries: int) -> None:
 
 async def trial(url: str, leader_pid: int, signum: int, entries: int) -> float:
     """Return the seconds from the signal until a write that started after it is acknowledged."""
-    async with AsyncClient(f"{url}?timeout={WAIT_S_MAX:g}s") as client:
+    async with AsyncClient(with_option(url, f"timeout={WAIT_S_MAX:g}s")) as client:
         await write(client, entries)
         value = client.value("/bench/failover")
         for _ in range(WARM_WRITES):
@@ -54,17 +56,20 @@ async def trial(url: str, leader_pid: int, signum: int, entries: int) -> float:
         return time.perf_counter() - began
 
 
-def measure(trials: int, nodes: int, signum: int, engine: str, entries: int) -> list[float]:
+def measure(trials: int, nodes: int, signum: int, engine: str, entries: int, *, has_tls: bool) -> tuple[list[float], str]:
+    """Return the seconds of each trial, and a description of the TLS in use."""
     found = []
+    tls = ""
     for _ in range(trials):
-        with Cluster(nodes, engine) as cluster:
+        with running_cluster(nodes, has_tls=has_tls, engine=engine) as cluster:
+            tls = cluster.describe_tls()
             leader = cluster.leader()
             try:
                 found.append(asyncio.run(trial(cluster.url, leader.pid, signum, entries)))
             finally:
                 if signum == signal.SIGSTOP:
                     os.kill(leader.pid, signal.SIGCONT)
-    return found
+    return found, tls
 
 
 def main() -> None:
@@ -72,14 +77,17 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=20)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--signal", choices=("KILL", "STOP"), default="KILL")
-    parser.add_argument("--engine", default="", help="URL of a database for the data of the nodes")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--tls", action="store_true", help=OPTION_HELP)
+    kind.add_argument("--engine", default="", help="URL of a database for the data of the nodes")
     parser.add_argument("--entries", type=int, default=0, help="length of the log when the leader dies")
     options = parser.parse_args()
     signum = signal.Signals[f"SIG{options.signal}"]
-    seconds = measure(options.trials, options.nodes, signum, options.engine, options.entries)
+    seconds, tls = measure(options.trials, options.nodes, signum, options.engine, options.entries, has_tls=options.tls)
     report = {
         "signal": options.signal,
         "nodes": options.nodes,
+        "tls": tls,
         "entries": options.entries,
         "trials": options.trials,
         "median_s": round(statistics.median(seconds), 4),

@@ -22,6 +22,8 @@ from coord_celery.reports.reporter import TICK_S, Reporter
 import coord_core
 from bench.cluster import COORD, Cluster
 from bench.processes import cpu_seconds, written_bytes
+from bench.scale_nodes import ScaleCluster, running_cluster
+from bench.tls import OPTION_HELP
 
 _KINDS = 200
 #: The workers share this many connections.
@@ -53,7 +55,7 @@ def _run_tasks(batches: list[Batch], *, tasks_per_s: float, seconds: float) -> N
         batches[worker].add(kind_key(f"shop.tasks.kind_{random.randrange(_KINDS)}"), Runs.of_kind(run))
 
 
-def _counters(cluster: Cluster, pid: int) -> tuple[float, ...]:
+def _counters(cluster: Cluster | ScaleCluster, pid: int) -> tuple[float, ...]:
     status = subprocess.run([*COORD, "--url", cluster.url, "-o", "json", "status"], capture_output=True, check=True)
     entries = max(node["commit_index"] for node in json.loads(status.stdout)["nodes"])
     sent = written_bytes(pid, thread=pid)  # a node's main thread has the sockets, and other threads write its files
@@ -66,9 +68,10 @@ def main() -> None:
     parser.add_argument("--tasks", type=float, default=2, help="a second, for each worker; default: %(default)s")
     parser.add_argument("--warm-up", type=float, default=60, help="in seconds; default: %(default)s")
     parser.add_argument("--seconds", type=float, default=200, help="default: %(default)s")
+    parser.add_argument("--tls", action="store_true", help=OPTION_HELP)
     options = parser.parse_args()
     tasks_per_s = options.workers * options.tasks
-    with Cluster() as cluster, ExitStack() as stack:
+    with running_cluster(has_tls=options.tls) as cluster, ExitStack() as stack:
         clients = [stack.enter_context(coord_core.connect(cluster.url)) for _ in range(_CLIENTS)]
         batches = []
         for number in range(options.workers):

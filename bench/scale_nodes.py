@@ -4,18 +4,19 @@ import contextlib
 import os
 import re
 import shutil
-import ssl
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 
-from bench.cluster import COORD
+from bench.cluster import COORD, Cluster
+from bench.tls import Secret, describe, make_secret
 from coord_core.cli.processes import die_with_parent
 from coord_core.server.ports import reserve
 
@@ -28,15 +29,10 @@ TIMEOUT_S = 600.0
 class ScaleNode:
     """One `coord server` process, or none while it is down."""
 
-    def __init__(self, name: str, directory: Path, ports: contextlib.ExitStack, *, has_tls: bool = False) -> None:
-        """`has_tls`: `directory` has an access token and the certificates of `coord tls`."""
+    def __init__(self, name: str, directory: Path, ports: contextlib.ExitStack) -> None:
         self.name = name
         self.data = directory / name
-        self._tls = ssl.create_default_context(cafile=directory / "ca.pem") if has_tls else None
-        self._secrets: list[str] = []
-        if has_tls:
-            files = {"--tls.cert": f"{name}.pem", "--tls.key": f"{name}.key", "--tls.ca": "ca.pem", "--token-file": "token"}
-            self._secrets = [word for option, file in files.items() for word in (option, str(directory / file))]
+        self.secret: Secret | None = None
         self.log = directory / f"{name}.log"
         self.listen, self.http = (f"{HOST}:{ports.enter_context(reserve(HOST)).getsockname()[1]}" for _ in range(2))
         self._process: subprocess.Popen[bytes] | None = None
@@ -49,7 +45,9 @@ class ScaleNode:
     def start(self, membership: list[str]) -> None:
         command = [*COORD, "server", "--name", self.name, "--listen", self.listen, "--http", self.http]
         command += ["--data-dir", str(self.data), "--limits.client-connections-max", str(CONNECTIONS_MAX)]
-        command += [*self._secrets, *membership]
+        command += membership
+        if self.secret is not None:
+            command += ["--secret-file", str(self.secret.file)]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=partial(die_with_parent, os.getpid())
@@ -64,9 +62,9 @@ class ScaleNode:
 
     def get(self, path: str) -> str | None:
         """Return the body of the node's response to a GET request; None if it does not respond with 200."""
+        scheme, context = ("https", self.secret.context) if self.secret else ("http", None)
         try:
-            url = f"{'https' if self._tls else 'http'}://{self.http}{path}"
-            with urllib.request.urlopen(url, timeout=TIMEOUT_S, context=self._tls) as answer:
+            with urllib.request.urlopen(f"{scheme}://{self.http}{path}", timeout=TIMEOUT_S, context=context) as answer:
                 return str(answer.read().decode())
         except (urllib.error.URLError, ConnectionError, TimeoutError):
             return None
@@ -86,17 +84,22 @@ class ScaleCluster:
     """Context manager: its nodes end on exit, and their data are deleted."""
 
     def __init__(self, nodes: int, *, has_tls: bool = False) -> None:
-        """`has_tls`: with an access token and TLS, as in production.  The metrics then require the token."""
+        """`has_tls`: with a secret from `coord init`, as in production.  The metrics then require a token."""
         self._directory = Path(tempfile.mkdtemp(prefix="coord-scale-"))
         self._ports = contextlib.ExitStack()
         names = [f"n{number}" for number in range(1, nodes + 1)]
-        if has_tls:
-            for words in (["init"], *(["node", name, "--host", HOST] for name in names)):
-                subprocess.run([*COORD, "-q", "tls", *words, "--dir", str(self._directory)], check=True, stdout=subprocess.DEVNULL)
-        self.nodes = [ScaleNode(name, self._directory, self._ports, has_tls=has_tls) for name in names]
+        self.nodes = [ScaleNode(name, self._directory, self._ports) for name in names]
         addresses = ",".join(node.listen for node in self.nodes)
-        secrets = f"?ca={self._directory}/ca.pem&token_file={self._directory}/token"
-        self.url = f"coords://{addresses}{secrets}" if has_tls else f"coord://{addresses}"
+        self.url = f"coord://{addresses}"
+        if has_tls:
+            secret = make_secret(self._directory, ",".join(f"{node.name}={node.listen}" for node in self.nodes))
+            self.url = secret.url
+            for node in self.nodes:
+                node.secret = secret
+
+    def describe_tls(self) -> str:
+        node = self.nodes[0]
+        return describe(node.listen) if node.secret else "none"
 
     def write(self, row: str, items: int) -> None:
         """Write the state with which the nodes start: see `scale_state`."""
@@ -140,3 +143,17 @@ class ScaleCluster:
             node.kill()
         self._ports.close()
         shutil.rmtree(self._directory, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def running_cluster(nodes: int = 3, *, has_tls: bool, engine: str = "") -> Iterator[Cluster | ScaleCluster]:
+    """Yield a cluster that is ready.  `engine` works only without TLS."""
+    if not has_tls:
+        with Cluster(nodes, engine) as plain:
+            yield plain
+        return
+    assert not engine
+    with ScaleCluster(nodes, has_tls=True) as cluster:
+        cluster.start()
+        cluster.wait_until_ready()
+        yield cluster
