@@ -178,6 +178,14 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within two weeks. Renew it"
 
+      - alert: CoordTokenExpires
+        expr: min by (namespace, job, token_role) (coord_access_token_expiry_timestamp_seconds) - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            An access token with the role {{ $labels.token_role }} in {{ $labels.job }} expires within two weeks, or has just expired.
+            Replace or revoke it: `coord status` with an administrator's URL names it
+
   # These need the console's /metrics, as a job of its own.
   - name: coord-tasks
     rules:

@@ -23,6 +23,8 @@ HASHES_MAX: Final = 4
 NAMESPACES_MAX: Final = 20
 #: The end of the year 9999, which is the last that `datetime` has.
 EXPIRES_MS_MAX: Final = 253_402_300_799_000
+#: An access token that expires within this time is reported.  The alert `CoordTokenExpires` has the same time.
+EXPIRES_SOON_MS: Final = 14 * 86_400_000
 #: 32 bytes in hexadecimal: a hash, or an access token that a command of coord has made.
 HEX_32: Final = re.compile(r"[0-9a-f]{64}")
 

@@ -4,6 +4,10 @@
     role = "use"
     namespaces = ["/shop"]                 # leave it out for all
     hashes = ["5e88...", "9f86..."]        # SHA-256 of the tokens, in hexadecimal
+
+    [anna]
+    role = "read"
+    hashes = ["2c26..."]
     expires = 2027-06-30T00:00:00Z         # leave it out if the tokens do not expire
 
     # end

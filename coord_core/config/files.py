@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from coord_core.access.entries import EXPIRES_SOON_MS
 from coord_core.config.access import END, is_complete, parse_access, read_access_file, read_access_text
 from coord_core.config.certificates import certificate_error
 from coord_core.config.pem import tls_file_errors
@@ -20,7 +21,7 @@ _TOKEN_CHARACTERS_MIN = 16
 #: Placeholders for access tokens that the documentation uses.
 _PLACEHOLDER_TOKENS = frozenset({"token", "secret", "password"})
 #: `coord config check` warns of access tokens that expire within this time.
-EXPIRES_SOON: Final = timedelta(days=14)
+EXPIRES_SOON: Final = timedelta(milliseconds=EXPIRES_SOON_MS)
 
 
 def file_errors(config: "ServerConfig") -> list[str]:
@@ -106,5 +107,6 @@ def access_warnings(config: "ServerConfig") -> Iterator[str]:
         if ends is not None and ends < now + EXPIRES_SOON:
             yield (
                 f"{file}: the tokens of {name} {'expired' if ends <= now else 'expire'} on {ends:%Y-%m-%d}: "
-                f"make a new one with `coord tokens add {name} --expires 90d`, or remove them with `coord tokens revoke {name}`"
+                f"make a new one with `coord tokens add {name} --expires never` or a later date, "
+                f"or remove them with `coord tokens revoke {name}`"
             )

@@ -18,6 +18,7 @@ from enum import IntEnum, StrEnum
 from functools import cached_property
 
 from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
+from coord_core.protocol.access import IN_FILE, TokenExpiry
 from coord_core.protocol.members import START_EMPTY
 from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
@@ -73,6 +74,7 @@ class FindingKind(StrEnum):
     STATE_REPLACED = "state_replaced"
     LOST_ENTRIES = "lost_entries"
     CERTIFICATE = "certificate_expires"
+    TOKEN = "token_expires"
     CLOCKS = "different_clocks"
     CONNECTIONS = "many_connections"
     ACCESS_FILES = "different_access_files"
@@ -671,6 +673,40 @@ def _check_certificates(facts: _ClusterSummary) -> Iterator[Finding]:
             yield Finding(f"its certificate expires on {day}", "Install a new one", NOTICE, FindingKind.CERTIFICATE, status.node)
 
 
+def _check_tokens(facts: _ClusterSummary) -> Iterator[Finding]:
+    """Yield access tokens that expire soon, or have just expired.  Nodes have the same ones, so one report is enough."""
+    leader_first = sorted(facts.answered, key=lambda status: status is not facts.leader)
+    expiring = next(filter(None, (status._expiring_tokens for status in leader_first)), None)
+    if expiring is None:
+        return
+    for token in expiring.named:
+        what = f"the access token {token.name!r} (role {token.role}) {_describe_expiry(token.expires_ms, facts.now_ms)}"
+        yield Finding(what, _token_advice(token, facts.now_ms), NOTICE, FindingKind.TOKEN)
+    if expiring.unnamed:
+        noun = "other access token" if expiring.named else "access token"
+        subject = f"one {noun}" if expiring.unnamed == 1 else f"{expiring.unnamed} {noun}s are near their expiry: the first"
+        what = f"{subject} {_describe_expiry(expiring.first_unnamed_ms, facts.now_ms)}"
+        yield Finding(what, "An administrator sees which with `coord access ls`", NOTICE, FindingKind.TOKEN)
+
+
+def _describe_expiry(expires_ms: int, now_ms: int) -> str:
+    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_ms // 1000))
+    if expires_ms <= now_ms:
+        return f"expired on {when}, so the nodes refuse its clients"
+    return f"expires on {when}, and the nodes then disconnect its clients"
+
+
+def _token_advice(token: TokenExpiry, now_ms: int) -> str:
+    command = "coord tokens" if token.source == IN_FILE else "coord access"
+    advice = f"If it is still needed, run `{command} add {token.name} --expires never` (or a later date)"
+    if token.expires_ms <= now_ms:
+        advice += ", and give its clients the new token"
+    advice += f".  Otherwise, run `{command} revoke {token.name}`"
+    if token.source == IN_FILE:
+        advice += ".  Then copy the access file to all nodes"
+    return advice
+
+
 def _check_clocks(facts: _ClusterSummary) -> Iterator[Finding]:
     """Yield a warning if the nodes' clocks differ widely."""
     clocks = sorted((status.clock_ms, status.node) for status in facts.answered if status.clock_ms >= 0)
@@ -717,6 +753,7 @@ _CHECKS: tuple[Callable[[_ClusterSummary], Iterator[Finding]], ...] = (
     _check_fault_tolerance,
     _check_long_outages,
     _check_certificates,
+    _check_tokens,
     _check_clocks,
     _check_unloaded_files,
     _check_connections,

@@ -98,6 +98,24 @@ class ListedAccess(msgspec.Struct, frozen=True, array_like=True, gc=False):
     used_ms: tuple[int, ...]
 
 
+class TokenExpiry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    name: str
+    role: str
+    #: As in `ListedAccess`.
+    source: str
+    expires_ms: int
+
+
+class ExpiringTokens(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The names whose access tokens expire soon, or have just expired."""
+
+    #: The first few that the client may see.
+    named: tuple[TokenExpiry, ...]
+    #: The number of the others, and their first expiry (0 if there is none).
+    unnamed: int
+    first_unnamed_ms: int
+
+
 class AccessPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Names that one node knows, in their order."""
 

@@ -11,7 +11,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coord_core.protocol.access import AccessPage
+from coord_core.protocol.access import AccessPage, ExpiringTokens
 from coord_core.protocol.administration import Administration
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.members import Member
@@ -425,6 +425,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     misfit: str = ""
     # The access tokens, if `coord access` has requested them and has full rights.  They are no part of the public interface.
     _access: AccessPage | None = None
+    # None: no access token expires soon, or the node runs an earlier release.
+    _expiring_tokens: ExpiringTokens | None = None
 
     @property
     def votes(self) -> bool:

@@ -297,6 +297,7 @@ class MemberNode:
             process_id=self._identity.process_id,
             client_address=self._identity.client_address,
             copies=self._known_peers.copies(now_ms()),
+            _expiring_tokens=self._credentials.expiring_tokens(),
         )
 
     def lost_entries_deleted(self) -> None:

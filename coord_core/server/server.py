@@ -278,7 +278,8 @@ class Server:
         verdict = None
         with contextlib.suppress(Unavailable):
             verdict = judge_own(self.status() if activity is None else activity.status)
-        return Report(self.progress(), self._lifecycle.storage.writes, ends, activity, hangs_s, verdict, standbys)
+        expiries_ms = self._credentials.expiries_by_role()
+        return Report(self.progress(), self._lifecycle.storage.writes, ends, activity, hangs_s, verdict, standbys, expiries_ms)
 
     def topic_report(self) -> TopicReport:
         return TopicReport({}, more=False) if self._member_node is None else self._member_node.topic_report()

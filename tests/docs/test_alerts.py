@@ -58,6 +58,12 @@ tests:
       - { series: 'coord_findings{job="coord-e", instance="1", kind="database_setting", setting="fsync"}', values: 1x40 }
       - { series: 'coord_findings{job="coord-e", instance="2", kind="database_setting", setting="fsync"}', values: 1x40 }
       - { series: 'coord_findings{job="coord-e", instance="2", kind="database_setting", setting="access"}', values: 1x40 }
+      - series: 'coord_access_token_expiry_timestamp_seconds{job="coord-b", instance="1", token_role="use"}'
+        values: 1200000x40
+      - series: 'coord_access_token_expiry_timestamp_seconds{job="coord-b", instance="2", token_role="use"}'
+        values: 1200000x40
+      - series: 'coord_access_token_expiry_timestamp_seconds{job="coord-c", instance="1", token_role="use"}'
+        values: 1300000x40
       - { series: 'coord_connections{job="coord-b", instance="1"}', values: 9100x40 }
       - { series: 'coord_connections_max{job="coord-b", instance="1"}', values: 10000x40 }
       - { series: 'coord_connections{job="coord-b", instance="2"}', values: 8900x40 }
@@ -124,6 +130,7 @@ tests:
           - { labels: '{alertname="CoordNodeBehind", job="coord-c"}', value: 1 }
           - { labels: '{alertname="CoordMessagesMissed", job="coord-c"}', value: 1 }
           - { labels: '{alertname="CoordNoLeader", job="coord-d"}', value: 1 }
+          - { labels: '{alertname="CoordTokenExpires", job="coord-b"}', value: 1 }
           - { labels: '{alertname="CoordNoStandby", job="coord-e"}', value: 1 }
           - { labels: '{alertname="CoordNodeDown", job="coord_g"}', value: 1 }
           - { labels: '{alertname="CoordQueueWithoutWorker", job="coord-t"}', value: 2 }

@@ -40,8 +40,8 @@ def access() -> None:
 @access.command(
     epilog="""\b
 Examples:
-  coord access add anna --role read
-  coord access add shop-worker --role use --namespace /shop --expires 90d
+  coord access add anna --role read --expires 90d
+  coord access add shop-worker --role use --namespace /shop
   coord access add prometheus --role monitor --out prometheus.token"""
 )
 @click.argument("name")

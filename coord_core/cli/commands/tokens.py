@@ -87,7 +87,7 @@ def _installed_file() -> Path | None:
 @click.group(
     epilog="""\b
 Examples:
-  coord tokens add shop-worker --role use --namespace /shop --expires 90d
+  coord tokens add shop-worker --role use --namespace /shop
   coord tokens ls
   coord tokens revoke shop-worker"""
 )
@@ -104,7 +104,8 @@ def tokens() -> None:
 @tokens.command(
     epilog="""\b
 Examples:
-  coord tokens add shop-worker --role use --namespace /shop --expires 90d
+  coord tokens add shop-worker --role use --namespace /shop
+  coord tokens add anna --role read --expires 90d
   coord tokens add prometheus --role monitor --out prometheus.token"""
 )
 @click.argument("name", type=_TokenName())

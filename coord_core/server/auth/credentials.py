@@ -26,10 +26,11 @@ from coord_core.config import ServerConfig, certificate_error
 from coord_core.config.access import END, NamedToken, hash_of_entries, is_complete, parse_access, read_access_text
 from coord_core.config.stamps import ONCE, Stamp, stamp_of
 from coord_core.errors import AuthenticationFailed, InvalidConfig, Unavailable
-from coord_core.protocol.access import BEHIND, IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, RecordCredentials
+from coord_core.protocol.access import BEHIND, IN_CLUSTER, IN_FILE, IN_SETTINGS, AccessEntry, ExpiringTokens, RecordCredentials
 from coord_core.protocol.messages import ASKS_FOR_TOKEN
 from coord_core.replica.access_view import NO_STATE, AccessView, Freshness
 from coord_core.server.auth.tls_contexts import Contexts, FromSecret, accepting, accepting_anybody, dialling, expires
+from coord_core.server.auth.token_expiries import TokenExpiries
 
 T = TypeVar("T")
 _ListenerKind: TypeAlias = Literal["for_clients", "for_nodes", "for_all"]
@@ -115,6 +116,9 @@ class Credentials:
         self.stored = stored
         #: By the hash of an access token: when its last connection or HTTP request ended, in Unix time.
         self.used_ms: dict[str, int] = {}
+        # A cache, and the table's revision and the access file's hash from which it was made.
+        self._expiries = TokenExpiries((), ())
+        self._expiries_key: tuple[int, str] | None = None
         self._piped: dict[str, str] | None = None
         self._contexts: CredentialFiles[Contexts] | None = None
         self._known_tokens: CredentialFiles[Tokens] | None = None
@@ -279,6 +283,23 @@ class Credentials:
             yield AccessEntry(CLUSTER_TOKEN, "admin", (), own), IN_SETTINGS
         yield from ((entry, IN_CLUSTER) for entry in self.stored().table.by_name.values())
         yield from ((entry, IN_FILE) for entry in self._tokens.entries)
+
+    def expiring_tokens(self, viewer: Rights | None = None) -> ExpiringTokens | None:
+        """Return the access tokens in their last days.  Without `viewer`, the result has no names."""
+        return self._current_expiries().expiring(unix_ms(), viewer)
+
+    def expiries_by_role(self) -> dict[str, int]:
+        return self._current_expiries().earliest_by_role(unix_ms())
+
+    def _current_expiries(self) -> TokenExpiries:
+        table, freshness = self.stored()
+        if freshness is Freshness.BEHIND or not self.need_token:
+            table = NO_STATE.table  # this node does not use its table
+        key = (table.revision, self.access_hash)
+        if key != self._expiries_key:
+            self._expiries = TokenExpiries(table.by_name.values(), self._tokens.entries)
+            self._expiries_key = key
+        return self._expiries
 
     def needed_by_successor(self) -> RecordCredentials:
         """Return what another node needs to accept the programs that this one accepts."""

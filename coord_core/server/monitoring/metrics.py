@@ -53,6 +53,11 @@ class _NodeCollector(Collector):
             yield _gauge(
                 "coord_tls_certificate_expiry_timestamp_seconds", "When the node's certificate expires, in Unix time.", ends
             )
+        yield _labelled_gauge(
+            "coord_access_token_expiry_timestamp_seconds",
+            "When the first access token with this role expires, in Unix time.",
+            [({"token_role": role}, ms / 1000) for role, ms in sorted(self._report.token_expiries_ms.items())],
+        )
         if (standbys := self._report.standbys) is not None:
             yield _gauge("coord_standbys", "Number of nodes that can take over; only on the owner of a database.", standbys)
         if self._report.verdict is not None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from coord_core.health.verdict import FindingKind, Verdict
@@ -44,6 +44,8 @@ class Report:
     verdict: Verdict | None = None
     #: The number of standby nodes.  None unless this is the active node of a shared database.
     standbys: int | None = None
+    #: By role: the first expiry of an access token, in Unix time.
+    token_expiries_ms: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

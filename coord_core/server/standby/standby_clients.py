@@ -137,6 +137,7 @@ class StandbyClients:
             database_problems=self._problems(),
             connections_max=self._clients.limits.client_connections_max,
             misfit=self.misfit,
+            _expiring_tokens=self._credentials.expiring_tokens(),
         )
 
     def _members(self) -> tuple[Member, ...]:

@@ -129,3 +129,29 @@ async def test_node_lists_the_stored_tokens_when_the_old_cluster_token_ends(node
     install(tmp_path / "token", "new")
     node.read_credentials()
     await until_async(lambda: "backdoor has 1 token with the role admin" in caplog.text)
+
+
+@pytest.mark.parametrize("remedy", [RevokeAccess("shop"), AddAccess("shop", ("c" * 64,), expires_ms=0)])
+async def test_every_node_reports_an_expiring_token_without_its_name_until_it_is_replaced(cluster, remedy):
+    added = await cluster.admin.do(AddAccess("shop", (hash_of(BOB),), "use", expires_ms=credentials.unix_ms() + 86_400_000))
+    for server in cluster.servers:
+        await is_current(server, added.revision)
+        text = (await get(server, "/metrics", Authorization=f"Bearer {ANNA}"))[1]
+        assert 'coord_access_token_expiry_timestamp_seconds{token_role="read"} 4e+09' in text
+        assert 'kind="token_expires"' in text
+        assert "shop" not in text + (await get(server, "/", Authorization=f"Bearer {ANNA}"))[1]
+    changed = await cluster.admin.do(remedy)
+    for server in cluster.servers:
+        await is_current(server, changed.revision)
+        assert server.status()._expiring_tokens is None
+        assert server.report().token_expiries_ms == {"read": END_MS}
+
+
+async def test_reported_expiry_follows_the_access_file(nodes, tmp_path):
+    text = f'[shop]\nrole = "use"\nhashes = ["{hash_of(BOB)}"]\n'
+    file = install(tmp_path / "access", f"{text}expires = 2100-01-01T00:00:00Z\n# end\n")
+    [server] = await nodes.cluster("n1", token="root", access_file=file)
+    assert server.report().token_expiries_ms == {"use": 4_102_444_800_000}
+    install(file, f"{text}# end\n")
+    server.read_credentials()
+    await until_async(lambda: not server.report().token_expiries_ms)
