@@ -18,7 +18,8 @@ from coord_core.config.pem import ignore_invalid_server_names
 from coord_core.server import gc_tuning
 from coord_core.server.bootstrap.joining import JOINERS_MAX
 from coord_core.server.net.connections import OPEN_HANDSHAKES_MAX, REFUSED_MAX
-from coord_core.server.net.peers import BACKOFF_S_MAX, CONNECT_TIMEOUT_S
+from coord_core.server.net.outgoing import CONNECT_TIMEOUT_S
+from coord_core.server.net.peers import BACKOFF_S_MAX
 from coord_core.server.server import Server
 from coord_core.server.systemd import Reporter
 from coord_core.system.event_loop import loop_factory

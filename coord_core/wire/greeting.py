@@ -10,6 +10,7 @@ processes of a message bus authenticate each other in another way: `protocol/bus
 import asyncio
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeAlias, cast
 
 from coord_core.access.identity import CertificateNames, named_in
@@ -18,6 +19,7 @@ from coord_core.protocol.messages import MAGIC, Hello, Refused, Welcome
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
 from coord_core.wire.happy_eyeballs import connection_arguments
+from coord_core.wire.keepalive import set_socket_keepalive
 
 CertificateNameCheck: TypeAlias = Callable[[CertificateNames], str]
 
@@ -128,20 +130,26 @@ async def greet(
     tls: ssl.SSLContext | None,
     *,
     server_name: str = "",
-    connect_s: float | None = None,
+    connect_s: float,
+    silence_s: int | None = None,
 ) -> tuple[OutgoingConnection, Welcome]:
     """Connect, do the handshake, and return the connection.  The caller sets the time limit for all of it.
 
     `server_name`: what the certificate must name, if not `host`.
     `connect_s`: the longest time until the other machine accepts the connection.
+    `silence_s`: the connection ends if that machine acknowledges nothing for this time, also during the handshake.
 
     Raises `OSError` if no connection can be made, `NoWelcome` if the other side closes it, or the error with which it has refused.
     """
+    arguments = await connection_arguments(host, port, connect=True, connect_s=connect_s)
+    if silence_s is not None:
+        with suppress(OSError):  # macOS refuses this if the other side has closed the connection already
+            set_socket_keepalive(arguments["sock"], silence_s)
     connection: OutgoingConnection | None = None
     try:
         _, connection = await asyncio.get_running_loop().create_connection(
             make,
-            **await connection_arguments(host, port, connect=connect_s is not None, connect_s=connect_s),
+            **arguments,
             ssl=tls,
             server_hostname=(server_name or host) if tls else None,
         )

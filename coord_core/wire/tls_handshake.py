@@ -14,6 +14,7 @@ import os
 import select
 import socket
 import ssl
+import time
 from collections.abc import Callable
 from typing import cast
 
@@ -21,17 +22,31 @@ from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolEr
 from coord_core.wire.certificates import explain_verify_error
 from coord_core.wire.connection_limiter import ConnectionLimiter, source_of
 
+#: While new connections keep coming, a handshake starts after this much processor time at the latest.
+ACCEPT_FIRST_S = 0.01
+
 
 class HandshakeQueue:
     """Starts one TLS handshake in each iteration of the event loop, so that the node can do its other work in between.
 
     The newest connection is the first.  A client waits only for about 2 s, then it connects again.  In order of arrival, the node
     would always serve the clients that are about to give up.
+
+    That works only if connections wait here, and not in the kernel's backlog.  uvloop accepts one connection in each iteration, so
+    handshakes pause while it does.
     """
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
         self._is_due = False
+        # Whether a connection was accepted in the last iteration.
+        self._is_accepting = False
+        # The thread's processor time when the last handshake started.
+        self._started_s = 0.0
+
+    def accepted(self) -> None:
+        """A connection was accepted, so the kernel may have more."""
+        self._is_accepting = True
 
     async def wait(self) -> None:
         turn = asyncio.get_running_loop().create_future()
@@ -46,6 +61,11 @@ class HandshakeQueue:
 
     def _start_one_handshake(self) -> None:
         self._is_due = False
+        is_accepting, self._is_accepting = self._is_accepting, False
+        if is_accepting and time.thread_time() - self._started_s < ACCEPT_FIRST_S:
+            self._schedule_next_handshake()
+            return
+        self._started_s = time.thread_time()
         while self._waiting:
             turn = self._waiting.pop()
             if not turn.done():  # a future that is already done belongs to a cancelled waiter
@@ -84,6 +104,7 @@ class TlsHandshake(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._peer_address = address_of(transport)
+        self._queue.accepted()
         try:
             if not self._limiter.add(self, self._limit, source_of(host_of(self._peer_address))):
                 return

@@ -91,7 +91,7 @@ class Script:
     def dial(self) -> str:
         """Wait until the session connects somewhere; let it, and return where."""
         self.take()
-        for _ in range(1_000):
+        for _ in range(10_000):
             if self.at:
                 break
             self.sleep(1)

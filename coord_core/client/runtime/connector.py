@@ -180,8 +180,9 @@ class Connector:
         if self.connection is not connection:
             return
         self.drop()
-        self.outage_log.no_connection(connection.address, reason)
         self.session.disconnected(clock_ms(), reason)
+        if self.session.is_searching:
+            self.outage_log.no_connection(connection.address, reason)
         self._failed()
         self.flush()
 

@@ -14,6 +14,9 @@ Otherwise it tries every known address once, and then waits longer after each at
 little time: it may be stopped, while the others elect a leader within a second. If they are all slow, each attempt gets more time
 than the last.
 
+A client without a lease has nothing to lose, so it waits longer still if the outage lasts.  That leaves the nodes time to elect a
+leader, and to answer the clients that have a lease (ADR 102).
+
 Pure: the random source and the time are arguments.
 """
 
@@ -85,7 +88,11 @@ class LastConnectError:
     @property
     def details(self) -> dict[str, Any]:
         """The `details` for an error with this reason."""
-        return {"certificate": True} if self.by_certificate else {}
+        if self.by_certificate:
+            return {"certificate": True}
+        if self.by_cluster:
+            return {"outage": True}
+        return {}
 
 
 #: A node that failed within this time is tried after the others, because a frozen process still accepts connections, and trying it
@@ -96,6 +103,9 @@ _RECENT_FAILURE_MS = 1_000
 #: each node that did not answer.
 _RESPONSE_TIMEOUT_MS = 500
 _BACKOFF_FACTOR = 1.6
+#: After this time without a leader, a client without a lease backs off further.  So a usual failover is not delayed, and a program
+#: that has just started comes before those that have waited through the outage.
+_LONG_OUTAGE_MS = 10_000
 #: A timer that fires this late shows that this process is busy.
 _LATE_MS = 20
 #: An attempt gets this many further turns of a busy process after its time.  To connect and get a Welcome takes about six, and
@@ -111,10 +121,16 @@ class LeaderLink:
         self.route = Route(config, rng)
         self.phase = Phase.IDLE
         self.until_ms = 0
-        # Number of TLS handshakes that failed since a node last answered; and whether the current attempt has reached its
+        # Number of TLS handshakes that failed on the way to the present leader; and whether the current attempt has reached its
         # handshake.
         self._failed_handshakes = 0
         self._is_securing = False
+        # When the present search for a leader began; None if there is none.
+        self._search_began_ms: int | None = None
+        # Whether a node has accepted the last attempt, and so has had work with it.
+        self._was_accepted = False
+        # When the present delay would end if the client had a lease.
+        self._soonest_ms = 0
         # How many turns the current attempt has got after its time.
         self._late_turns = 0
         #: The node that is connected or being connected to; the last one otherwise.
@@ -153,15 +169,34 @@ class LeaderLink:
 
     # --- connecting ---------------------------------------------------------------------------------------------------------------
 
-    def try_next(self, now_ms: int) -> None:
+    def searched_ms(self, now_ms: int) -> int:
+        """Return for how long the client has looked for a leader without finding one."""
+        return 0 if self._search_began_ms is None else now_ms - self._search_began_ms
+
+    def try_next(self, now_ms: int, *, has_lease: bool = False) -> None:
         """Go to the next address in turn."""
         busy_ms = 0
         # Back off for longer after failed TLS handshakes, because an overloaded node closes connections during the handshake.
         if self._is_securing and self._failed_handshakes:
             busy_ms = self._config.dial_ms_max // 2 << min(self._failed_handshakes - 1, _TIMEOUT_DOUBLINGS_MAX)
-        self._dial_after_delay(*self.route.advance(now_ms, busy_ms), now_ms)
+        address, delay_ms = self.route.advance(now_ms, busy_ms)
+        outage_delay_ms = 0
+        if self._was_accepted and not has_lease:
+            outage_delay_ms = self.route.outage_delay_ms(self.searched_ms(now_ms))
+        self._dial_after_delay(address, delay_ms, now_ms, outage_delay_ms)
 
-    def follow(self, leader: str, now_ms: int) -> None:
+    def hurry(self) -> None:
+        """Wait no longer than a client with a lease.  Otherwise a new call could time out although the cluster works again."""
+        if self.phase is Phase.RESTING:
+            self.until_ms = self._soonest_ms
+
+    def stop(self) -> None:
+        """End the search.  The next one tries the other nodes before the last one."""
+        self.leave()
+        self._search_began_ms = None
+        self.route.continue_after(self.address)
+
+    def follow(self, leader: str, now_ms: int, *, has_lease: bool) -> None:
         """Leave a node that does not lead.  Connect to the leader that it names if the hint is usable, else to the next node."""
         left = self.address
         self.leave()
@@ -170,12 +205,13 @@ class LeaderLink:
         else:
             if not self.last_error.by_cluster:
                 self.last_error = LastConnectError(f"{left}: the node does not lead and knows no leader")
-            self.try_next(now_ms)
+            self.try_next(now_ms, has_lease=has_lease)
 
     def dial(self, now_ms: int) -> None:
         self.phase, self.until_ms = Phase.DIALING, now_ms + self.route.answer_ms_max()
         self.connect_to = self.address
         self._is_securing, self._late_turns = False, 0
+        self._was_accepted = False
 
     def waits_longer(self, now_ms: int) -> bool:
         """The time of the attempt is over.  Return whether it gets another turn, because this process is the one that is slow.
@@ -194,7 +230,7 @@ class LeaderLink:
         If thousands of clients connect at once, or hundreds in this process, it can take longer than the usual limit.  Restarting
         it would only add work.  So each attempt gets more time than the last, until a node answers.
         """
-        self._is_securing = True
+        self._is_securing = self._was_accepted = True
         self.until_ms = now_ms + (self._config.dial_ms_max << min(self._failed_handshakes, _TIMEOUT_DOUBLINGS_MAX))
 
     def unanswered(self) -> None:
@@ -227,10 +263,14 @@ class LeaderLink:
             self.route.silences += self.phase is not READY
         self.route.failed(self.address, now_ms, silent_ms)
 
-    def _dial_after_delay(self, address: str, delay_ms: int, now_ms: int) -> None:
+    def _dial_after_delay(self, address: str, delay_ms: int, now_ms: int, outage_delay_ms: int = 0) -> None:
         self.address = address
-        if delay_ms > 0:
-            self.phase, self.until_ms = Phase.RESTING, now_ms + delay_ms
+        if self._search_began_ms is None:
+            self._search_began_ms = now_ms
+        self._soonest_ms = now_ms + delay_ms
+        until_ms = now_ms + max(delay_ms, outage_delay_ms)
+        if until_ms > now_ms:
+            self.phase, self.until_ms = Phase.RESTING, until_ms
         else:
             self.dial(now_ms)
 
@@ -239,6 +279,7 @@ class LeaderLink:
     def hello(self) -> Hello:
         """The connection is open: return the first message to send."""
         self.phase = Phase.GREETING
+        self._was_accepted = True
         return make_hello(CLIENT, self.cluster_id, self.token.text)
 
     def is_foreign(self, welcome: Welcome) -> bool:
@@ -258,7 +299,10 @@ class LeaderLink:
 
     def welcomed(self, welcome: Welcome) -> bool:
         """Store the cluster information from a node's Welcome; return whether the node leads."""
-        self._failed_handshakes = self.route.silences = 0
+        self.route.silences = 0
+        # A follower that answers at once says nothing about its leader, at which all clients queue.
+        if not welcome.leader or leads(welcome, self.address):
+            self._failed_handshakes = 0
         self._accepted = self.token
         if self.last_error.by_token:
             self.last_error = LastConnectError()
@@ -271,6 +315,7 @@ class LeaderLink:
         if not leads(welcome, self.address):
             return False
         self.phase = Phase.READY
+        self._search_began_ms = None
         return True
 
     def readable(self, body: Command | Query) -> Any:
@@ -367,6 +412,11 @@ class Route:
         self._silent_since_ms.clear()
         self.refusals.clear()
 
+    def continue_after(self, address: str) -> None:
+        """Make this address the last in turn."""
+        if address in self.addresses:
+            self._next = (self.addresses.index(address) + 1) % len(self.addresses)
+
     def exhausted(self) -> bool:
         """Return whether every known address was tried since a leader last answered."""
         return self._attempts >= len(self.addresses)
@@ -402,6 +452,12 @@ class Route:
         """Draw a delay. Its limit grows with the number of attempts."""
         bound = min(self._config.backoff_ms_max, self._config.backoff_ms_min * _BACKOFF_FACTOR ** min(attempts, 30))
         return int(self._rng.uniform(0, bound))
+
+    def outage_delay_ms(self, searched_ms: int) -> int:
+        """Draw the delay of a client without a lease, which has found no leader for `searched_ms`."""
+        if searched_ms < _LONG_OUTAGE_MS:
+            return 0
+        return int(self._rng.uniform(0, self._config.outage_backoff_ms_max))
 
     def _next_attempt_delay_ms(self, bound_ms: int) -> int:
         """Draw the delay before an attempt; `bound_ms`: the limit for delays in the first round."""

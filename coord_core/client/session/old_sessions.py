@@ -14,6 +14,8 @@ class OldSessions:
         self._new_id = new_id
         #: The close requests, each with the time until which it is worth sending.  `done` means: sent on the current connection.
         self.closes: list[tuple[Request, int]] = []
+        # Whether other clients may wait for any close of this client.
+        self._is_awaited = False
         # After the cluster has revoked a session, other clients wait until this process reports that its work has stopped. This
         # field holds the command that reports it. The command is sent when the application has closed the client, or has released
         # all of `_unreleased_grants`.
@@ -22,11 +24,18 @@ class OldSessions:
         # when the client closes.
         self._unreleased_grants: set[tuple[str, FencingToken]] | None = None
 
-    def close(self, command: CloseSession | CloseAttachment, ttl_ms: int, now_ms: int) -> None:
-        """Close a session, or an attachment of it, as soon as a leader is reached.  `ttl_ms`: the session's TTL."""
+    def close(self, command: CloseSession | CloseAttachment, ttl_ms: int, now_ms: int, *, is_awaited: bool = True) -> None:
+        """Close a session, or an attachment of it, as soon as a leader is reached.  `ttl_ms`: the session's TTL.
+
+        `is_awaited`: other clients may wait for what this frees.  If not, it is no reason to connect.
+        """
+        self._is_awaited |= is_awaited
         request = Request(self._new_id(), Kind.CLOSE, command)
         # By this time the session has expired, even if a new leader gave every session a full TTL in between.
         self.closes.append((request, now_ms + 2 * ttl_ms + 10_000))
+
+    def wants_link(self) -> bool:
+        return self._is_awaited and bool(self.closes)
 
     def to_send(self) -> Iterable[Request]:
         """Return the requests to send on the current connection."""

@@ -35,12 +35,13 @@ Duties of the driver (`driver` is one, the simulator's client another):
 5. When the connection ends by itself, call `disconnected` once, or `repeat_connection`.
 6. Call `tick` when `next_wakeup_ms` passes, or soon after. Being late costs liveness, never safety.
 7. `now_ms` never falls, and counts a pause of the machine as soon as any of its clocks does (`clocks.Clock`).
-8. Attached clients: call `update_shared_lease` at the start, before each `tick`, and every LEASE_POLL_INTERVAL_MS.
+8. Attached clients: call `update_shared_lease` at the start, and before each `tick`. Tick every LEASE_POLL_INTERVAL_MS.
 9. After `close`, continue until `ClientEffects.finished`, or for as long as is worth waiting; then drop the connection.
 
 The parts of a session: `calls` has the calls that wait to be sent or answered, `leader_link` finds the leader, `keep_alives`
 detects that it is silent, `subscriptions` has the changes to deliver, `revocations` has the revoked locks, `old_sessions` closes
-lost sessions, and `stalls` detects that the process did not run.
+lost sessions, `idle_attachment` has the state of an attached client that needs no connection, and `stalls` detects that the process
+did not run.
 
 Pure: no clock, no randomness of its own.
 """
@@ -52,6 +53,7 @@ from typing import get_args
 from coord_core.client.arguments import check_command, check_query
 from coord_core.client.session.calls import Calls, Outcome, can_resume
 from coord_core.client.session.effects import CLOSED, ClientEffects, SessionState, StateChange
+from coord_core.client.session.idle_attachment import IDLE_MS_MAX, IDLE_MS_MIN, IdleAttachment
 from coord_core.client.session.keep_alives import KeepAlives, Step
 from coord_core.client.session.leader_link import READY, SILENT, LastConnectError, LeaderLink, Phase
 from coord_core.client.session.old_sessions import OldSessions
@@ -144,6 +146,7 @@ class ClientSession:
         # The command that opens a session, or attaches this process to one. It is the same each time.
         self._open_command = _open_command(config)
         check_command(self._open_command)
+        self._rng = rng
         self._link = LeaderLink(config, rng)
         self._calls = Calls(config, self._link)
         self._subscriptions = Subscriptions()
@@ -163,8 +166,10 @@ class ClientSession:
         self._old_sessions = OldSessions(self._calls.new_id)
 
         self._generation = ATTACHED
-        # Whether `open` has requested a session, even without a pending call.
+        # Whether `open` has requested a session and a connection, even without a pending call.
         self._wanted = False
+        # None unless this is an attached client that has not replaced its last connection at once.
+        self._idle: IdleAttachment | None = None
         self._opening: Request | None = None
         self._keep_alives = KeepAlives(config, now_ms)
         #: Records stalls of the process, to explain a lost lease in the error message.
@@ -182,12 +187,16 @@ class ClientSession:
     # --- calls of the application ------------------------------------------------------------------------------------------------
 
     def open(self, now_ms: int) -> None:
-        """Open the session (or attachment) now, not with the first call."""
+        """Open the session (or attachment) and the connection now, not with the next call."""
         self.check_usable()
         self.now_ms = now_ms
         self._restart_session_if_lost()
-        self._wanted = self.session_id is None
+        if self._idle is not None:
+            self._idle = None
+            self._set_state(SessionState.SUSPENDED)
+        self._wanted = self.state is not SessionState.CONNECTED
         self.refusal = None
+        self._link.hurry()
 
     def call(
         self,
@@ -308,6 +317,7 @@ class ClientSession:
         self._end_session(error, SessionState.CLOSED, remotely=remotely, reads_too=True)
         self._over = error
         self._old_sessions.client_closed(self.ttl_ms, now_ms)
+        self._link.hurry()
 
     def update_shared_lease(self, deadline_ms: int | None, now_ms: int, *, is_tagged: bool = True) -> None:
         """For attached clients: set the lease deadline that the session's owner reports.
@@ -411,6 +421,11 @@ class ClientSession:
     def leader_address(self) -> str | None:
         """Address of the connected leader; None without one."""
         return self._link.address if self._link.phase is Phase.READY else None
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether the client looks for a leader."""
+        return self._link.is_limited
 
     def show(self, token: Token) -> None:
         """Send this access token to the nodes from the next Hello on."""
@@ -538,6 +553,8 @@ class ClientSession:
         elif self._link.is_limited and now_ms >= self._link.until_ms:
             self._on_link_timeout()
         self._old_sessions.expire(now_ms)
+        if self._idle is not None:
+            self._set_state(self._idle.state(self.lease_deadline_ms, self._link.searched_ms(now_ms), now_ms))
 
     def _keep_alive_reasons(self) -> tuple[bool, bool]:
         """Return whether this client waits for answers or changes, and whether it must ask for revocations."""
@@ -584,6 +601,7 @@ class ClientSession:
 
     def _mark_session_alive(self) -> None:
         self._link.route.arrived()
+        self._wanted = False
         if self.state is SessionState.SUSPENDED:
             self._set_state(SessionState.CONNECTED)
 
@@ -724,6 +742,7 @@ class ClientSession:
     def _end_session(self, error: LostError, state: SessionState, *, remotely: bool = False, reads_too: bool = False) -> None:
         """End the session: drop its grants, and fail its calls and subscriptions."""
         resumes = state is SessionState.LOST and self._loses_nothing()
+        was_idle = self._is_idle()
         if state is SessionState.LOST:
             self.loss = error
             self.losses += not resumes
@@ -731,7 +750,8 @@ class ClientSession:
         self._revocations = Revocations()
         if remotely and self.session_id is not None and self.attachment_id is not None:
             if self.config.attached:
-                self._close_remotely(CloseAttachment(self.session_id, self.attachment_id))
+                close = CloseAttachment(self.session_id, self.attachment_id)
+                self._old_sessions.close(close, self.ttl_ms, self.now_ms, is_awaited=not was_idle)
             else:
                 generation = self.attachment_id if self.config.detached is not None else AttachmentId(0)
                 self._close_remotely(CloseSession(self.session_id, generation))
@@ -745,6 +765,7 @@ class ClientSession:
             self._opening = None
         self._keep_alives.unanswered = None
         self._wanted = False
+        self._idle = None
         self._lost_at_ms = self.lease_deadline_ms = None
         self._set_state(state)
         self.session_id = self.attachment_id = None
@@ -754,7 +775,18 @@ class ClientSession:
     def _loses_nothing(self) -> bool:
         """Return whether another session can replace this one without harm to those who wait."""
         is_own = not self.config.attached and self.config.detached is None
-        return is_own and not (self._held or self._revocations.grants or self.holds_more())
+        return is_own and not self._holds_something()
+
+    def _holds_something(self) -> bool:
+        return bool(self._held or self._revocations.grants or self.holds_more())
+
+    def _is_idle(self) -> bool:
+        """Return whether this client holds nothing and waits for nothing, so that the cluster has nothing to tell it."""
+        if self._calls.wants_link():
+            return False
+        if self._subscriptions.followed or self._revocations.candidates:
+            return False
+        return not self._holds_something()
 
     def _close_remotely(self, command: CloseSession | CloseAttachment) -> None:
         self._old_sessions.close(command, self.ttl_ms, self.now_ms)
@@ -771,22 +803,54 @@ class ClientSession:
         elif not self._link.welcomed(welcome):
             self._follow_redirect(welcome.leader)
         else:
-            self._paused_until_ms = 0
-            if self.session_id is not None:
-                self._send_keep_alive()  # Send this first: the response shows whether the session still exists.
+            self._on_leader_reached()
+
+    def _on_leader_reached(self) -> None:
+        self._paused_until_ms = 0
+        was_idle, self._idle = self._idle is not None, None
+        if was_idle and self._can_rely_on_owner():
+            # If the attachment has ended meanwhile, the answer to the new call says so.  The answer to a keep-alive could come
+            # first, and would leave the outcome of that call unknown.
+            self._mark_session_alive()
+        elif self.session_id is not None:
+            self._send_keep_alive()  # Send this first: the response shows whether the session still exists.
+
+    def _can_rely_on_owner(self) -> bool:
+        """Return whether another process keeps the session alive, and its lease shows when the session ends."""
+        return not self._keep_alives.are_regular and self.lease_deadline_ms is not None
 
     def _needs_connection(self) -> bool:
         if self.state is SessionState.CLOSED:
             return bool(self._old_sessions.closes) or self._opening is not None
-        return self.session_id is not None or self._wanted or bool(self._old_sessions.closes) or self._calls.wants_link()
+        if self._wanted or self._old_sessions.wants_link():
+            return True
+        if self.session_id is None:
+            return self._calls.wants_link()
+        if self._idle is not None and self.now_ms >= self._idle.until_ms:
+            return True
+        if self._can_rely_on_owner():
+            return not self._is_idle()
+        return True
 
     def _try_next_node(self) -> None:
         if self._needs_connection():
-            self._link.try_next(self.now_ms)
+            self._link.try_next(self.now_ms, has_lease=self.session_id is not None)
+        else:
+            self._stop_searching()
+
+    def _stop_searching(self) -> None:
+        """Stay without a connection until a call needs one."""
+        self._link.stop()
+        if self.session_id is not None:
+            until_ms = self.now_ms + self._rng.randint(IDLE_MS_MIN, IDLE_MS_MAX)
+            self._idle = IdleAttachment(self.config, self.ttl_ms, since_ms=self.now_ms, until_ms=until_ms)
 
     def _on_link_timeout(self) -> None:
         if self._link.phase is Phase.RESTING:
-            self._link.dial(self.now_ms)
+            if self._needs_connection():
+                self._link.dial(self.now_ms)
+            else:
+                self._stop_searching()
         elif not self._link.waits_longer(self.now_ms):
             is_connected = self._link.phase is Phase.GREETING
             self._link.unanswered()
@@ -801,9 +865,13 @@ class ClientSession:
 
     def _follow_redirect(self, leader: str) -> None:
         """This node is not the leader: connect to the leader that it names, or to the next node."""
-        if self._link.is_open:
-            self._on_connection_lost()
-            self._link.follow(leader, self.now_ms)
+        if not self._link.is_open:
+            return
+        self._on_connection_lost()
+        if self._needs_connection():
+            self._link.follow(leader, self.now_ms, has_lease=self.session_id is not None)
+        else:
+            self._stop_searching()
 
     def _on_connection_refused(self, refused: Refused) -> None:
         if self._link.is_open:
@@ -829,7 +897,7 @@ class ClientSession:
         self._old_sessions.connection_lost()
         self._calls.connection_lost()
         self._subscriptions.connection_lost()
-        if self.state is SessionState.CONNECTED:
+        if self.state is SessionState.CONNECTED and self._idle is None:
             self._set_state(SessionState.SUSPENDED)
 
     # --- sending -----------------------------------------------------------------------------------------------------------------
@@ -896,6 +964,8 @@ class ClientSession:
         deadlines = self._calls.deadlines
         if deadlines.new:
             deadlines.start(self.now_ms)
+            if self._link.phase is not READY:
+                self._link.hurry()
         link, effects = self._link, self._effects
         if link.phase is READY:
             self._send_due_requests()

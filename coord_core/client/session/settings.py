@@ -68,6 +68,8 @@ class SessionConfig:
     #: Delays between attempts are drawn from 0 to a bound that grows from min to max (full jitter).
     backoff_ms_min: int = 25
     backoff_ms_max: int = 1_000
+    #: The bound of a client without a lease in a long outage.
+    outage_backoff_ms_max: int = 8_000
 
     @property
     def attached(self) -> bool:

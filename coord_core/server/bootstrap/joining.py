@@ -40,7 +40,6 @@ logger = logging.getLogger("coord.server")
 #: How long a joining node waits for an answer before it connects again.  Without this timeout, it would not notice a connection
 #: that the network has silently dropped.
 ANSWER_TIMEOUT_S = 5.0
-CONNECT_TIMEOUT_S = 2.0
 #: How long a node whose address has changed waits for an answer from its old address, to find out whether it is a copy of a running
 #: node.  This wait can delay the node's start.
 ORIGINAL_TIMEOUT_S = 1.0
@@ -238,7 +237,6 @@ class ClusterSearch:
                 address,
                 make_hello(JOIN, self._settings.cluster_id, peer=own),
                 self._settings.credentials,
-                timeout_s=CONNECT_TIMEOUT_S,
                 frame_bytes_max=self._settings.limits.client_frame_bytes_max,
                 on_payload=take,
                 check_names=self._certificate_names_error,

@@ -3,7 +3,6 @@
 import asyncio
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -15,11 +14,15 @@ from coord_core.protocol.messages import Hello, Welcome
 from coord_core.server.auth.credentials import Credentials, Login
 from coord_core.wire.certificates import explain_verify_error, has_other_authority
 from coord_core.wire.greeting import NoWelcome, OutgoingConnection, greet
-from coord_core.wire.keepalive import set_keepalive
 
 #: A connection is closed if the other kernel has not acknowledged data for this time.  Otherwise, after a minute without a
 #: network, TCP would wait for up to another minute before it sends again.
 NODE_SILENCE_S_MAX = 3
+#: How long a node waits until the other machine accepts the connection.  Its kernel does that, however busy the other node is.
+CONNECT_TIMEOUT_S = 2.0
+#: How long a node waits for Welcome.  Its connection may wait among those of thousands of clients, and a new attempt would only
+#: start at the end of that queue (ADR 102).
+HANDSHAKE_TIMEOUT_S = 20.0
 
 
 async def connect_to_node(
@@ -27,7 +30,7 @@ async def connect_to_node(
     hello: Hello,
     credentials: Credentials,
     *,
-    timeout_s: float,
+    timeout_s: float = HANDSHAKE_TIMEOUT_S,
     frame_bytes_max: int,
     on_payload: Callable[[bytes], None],
     check_names: Callable[[CertificateNames], str],
@@ -66,11 +69,20 @@ async def _connect(
         host, port = parse_address(address)
     except ValueError as error:
         raise Unavailable(f"{address!r} is not an address: {error}") from error
+    whole = asyncio.timeout(timeout_s)
     try:
-        async with asyncio.timeout(timeout_s):
-            connection, welcome = await greet(make, host, port, login.tls, server_name=login.server_name)
+        async with whole:
+            return await greet(
+                make,
+                host,
+                port,
+                login.tls,
+                server_name=login.server_name,
+                connect_s=CONNECT_TIMEOUT_S,
+                silence_s=NODE_SILENCE_S_MAX,
+            )
     except TimeoutError as error:
-        raise Unavailable(f"{address} did not answer within {timeout_s:g} s") from error
+        raise no_answer_error(address, timeout_s if whole.expired() else CONNECT_TIMEOUT_S) from error
     except CoordError:
         raise  # pass on the other node's refusal; an `InvalidRequest` would otherwise be caught below as a `ValueError`
     except NoWelcome as error:
@@ -89,12 +101,15 @@ async def _connect(
     except (OSError, ValueError) as error:  # ValueError means that the host name is invalid for `getaddrinfo` or TLS
         why = getattr(error, "strerror", None) or error
         raise Unavailable(f"{address} cannot be reached: {why}") from error
-    with suppress(OSError):  # macOS refuses this if the other side has closed the connection already
-        set_keepalive(connection.transport, NODE_SILENCE_S_MAX)
-    return connection, welcome
+
+
+def no_answer_error(address: str, seconds: float) -> Unavailable:
+    return Unavailable(f"{address} did not answer within {seconds:g} s")
 
 
 def _handshake_closed_error(error: NoWelcome, *, has_tls: bool) -> Unavailable:
+    if isinstance(error.reason, TimeoutError):
+        return Unavailable("the other machine stopped answering during the handshake")
     what = f"the other side closed the connection during the handshake: {error}"
     if isinstance(error.reason, ssl.SSLError):
         return Unavailable(f"{what}; it may need a certificate from this cluster's authority (tls.cert, tls.ca)", tls=True)

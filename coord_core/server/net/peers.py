@@ -30,7 +30,7 @@ from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.loop import now_ms
 from coord_core.server.net.connections import AcceptedConnection
 from coord_core.server.net.handshake import check_welcome
-from coord_core.server.net.outgoing import NODE_SILENCE_S_MAX, connect_to_node
+from coord_core.server.net.outgoing import NODE_SILENCE_S_MAX, connect_to_node, no_answer_error
 from coord_core.types import NodeId
 from coord_core.wire import codec
 from coord_core.wire.frames import encode_frames
@@ -41,7 +41,6 @@ logger = logging.getLogger("coord.server")
 
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
-CONNECT_TIMEOUT_S = 2.0
 #: Pause between two log lines about the same refusal of a peer.
 REPEAT_S = 600.0
 
@@ -399,7 +398,8 @@ class PeerLink:
                 self._log_failure(error)
                 self._on_peer_reached(self.member, None)
                 # One failure is not enough: the peer may only be slow.
-                self.is_silent = failures > 0 and is_temporary(error)
+                has_failed_before = failures > 0 or self.is_silent
+                self.is_silent = has_failed_before and is_temporary(error)
                 await self._back_off(failures)
                 failures += 1
                 continue
@@ -431,13 +431,23 @@ class PeerLink:
     async def _connect(self) -> "asyncio.Future[Exception | None]":
         """Connect and check the other node.  Returns a future that is set when the connection is lost."""
         member = self.member
-        connection, process_id = await connect_to_member(self._settings, member)
+        report = asyncio.get_running_loop().call_later(NODE_SILENCE_S_MAX, self._report_silence)
+        try:
+            connection, process_id = await connect_to_member(self._settings, member)
+        finally:
+            report.cancel()
         self._on_peer_reached(member, process_id)
         lost: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         connection.watch(lambda error: None if lost.done() else lost.set_result(error))
         self._connection = connection
         logger.info("the connection to node %s at %s is up", member.name, member.peer_address)
         return lost
+
+    def _report_silence(self) -> None:
+        """Show in the status and the log that the peer does not answer, while the attempt goes on."""
+        if not self.is_silent:
+            self.is_silent = True
+            self._log_failure(no_answer_error(self.member.peer_address, NODE_SILENCE_S_MAX))
 
     def _log_failure(self, error: CoordError) -> None:
         """Log each reason once, so that a node that is down for long does not fill the log.
@@ -463,7 +473,6 @@ async def connect_to_member(settings: ConnectionSettings, member: Member) -> tup
         member.peer_address,
         make_hello(PEER, settings.cluster_id, peer=settings.own),
         settings.credentials,
-        timeout_s=CONNECT_TIMEOUT_S,
         frame_bytes_max=settings.limits.client_frame_bytes_max,
         on_payload=_raise_refusal,
         check_names=lambda names: names.mismatch_for(member.name, must_name=settings.credentials.nodes_need_names),

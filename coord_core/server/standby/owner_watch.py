@@ -23,7 +23,6 @@ from coord_core.wire import codec
 
 logger = logging.getLogger("coord.server")
 
-CONNECT_TIMEOUT_S = 2.0
 #: Pause before another attempt to connect.  After a lost connection, the pause starts at the minimum and doubles each time.  The
 #: quick retries detect the active node's exit early: an exiting process may close its connections a moment before its port refuses
 #: new ones.
@@ -125,7 +124,6 @@ class OwnerWatch:
             owner.address,
             make_hello(STANDBY, owner.cluster_id, peer=self._own),
             self._credentials,
-            timeout_s=CONNECT_TIMEOUT_S,
             frame_bytes_max=self._limits.client_frame_bytes_max,
             on_payload=self._receive,
             check_names=lambda names: names.mismatch_for(owner.name, must_name=False),

@@ -8,6 +8,7 @@ from coord_celery.pool.shared_state import LeaseFence, SharedState
 from coord_celery.worker.session import WorkerSession
 
 from coord_core import errors
+from coord_core.client.session.leader_link import LastConnectError
 
 OLD, NEW = 100, 200
 
@@ -59,6 +60,19 @@ def test_connection_error_is_logged_once_and_then_rate_limited(monkeypatch: pyte
     monkeypatch.setattr("coord_celery.worker.session._LOG_INTERVAL_S", 0.0)
     session._open_session()
     assert [record.message.rpartition(": ")[2] for record in caplog.records] == ["refused", "away", "away"]
+
+
+def test_worker_keeps_its_client_while_the_nodes_report_an_outage(monkeypatch: pytest.MonkeyPatch):
+    """A new client would not have backed off."""
+    troubles = [errors.Unavailable("no majority", **LastConnectError(by_cluster=True).details)] * 3
+
+    def wait_connected(timeout: float) -> None:
+        if troubles:
+            raise troubles.pop()
+
+    client = SimpleNamespace(wait_connected=wait_connected)
+    monkeypatch.setattr("coord_celery.worker.session.Client", lambda cluster: client)
+    assert WorkerSession(SimpleNamespace(cluster=None), None)._open_session() is client
 
 
 def test_worker_that_cannot_raise_lock_lost_in_its_tasks_logs_that_once(caplog: pytest.LogCaptureFixture):

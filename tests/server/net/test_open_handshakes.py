@@ -4,6 +4,7 @@ import asyncio
 import errno
 import itertools
 import logging
+import math
 import os
 import socket
 import ssl
@@ -14,11 +15,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from coord_core.config import LimitsConfig, ServerConfig, TlsConfig
+from coord_core.config import LimitsConfig, ServerConfig, TlsConfig, parse_address
 from coord_core.protocol.messages import MAGIC, Welcome
 from coord_core.server.net import connections
 from coord_core.server.process import reserve_files_for_nodes
-from coord_core.wire import codec
+from coord_core.wire import codec, tls_handshake
 from coord_core.wire.frames import encode_frame
 from coord_core.wire.tls_handshake import HandshakeQueue
 from tests.support.authority import Authority
@@ -95,6 +96,42 @@ async def test_one_tls_handshake_starts_in_each_event_loop_iteration() -> None:
         others.append(len(started))
     assert started == [9, 8, 7, 6, 4, 3, 2, 1, 0]
     assert all(after - before <= 1 for before, after in itertools.pairwise(others))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_newest_connection_in_the_kernels_backlog_is_served_before_the_oldest(run, tmp_path, authority, monkeypatch) -> None:
+    monkeypatch.setattr(tls_handshake, "ACCEPT_FIRST_S", math.inf)
+
+    async def serve_backlog() -> list[int]:
+        nodes = Nodes(tmp_path)
+        (node,) = await nodes.cluster("n1", tls=authority.issue("n1"))
+        started = []
+        monkeypatch.setattr(node._registry.open_handshakes, "start", lambda each: started.append(each._copy.getpeername()))
+        # The node's loop does not run meanwhile.
+        clients = [socket.create_connection(parse_address(node.client_address)) for _ in range(30)]
+        for client in clients:
+            client.send(b"\x16\x03\x01")
+        await until_async(lambda: len(started) == len(clients), "all handshakes")
+        places = [started.index(client.getsockname()) for client in clients]
+        for client in clients:
+            client.close()
+        await nodes.stop_all()
+        return places
+
+    places = run(serve_backlog())
+    assert places[-1] < places[0]
+
+
+async def test_handshakes_start_although_new_connections_keep_coming() -> None:
+    turns = HandshakeQueue()
+    for _ in range(2):
+        waiting = asyncio.create_task(turns.wait())
+        async with asyncio.timeout(60):
+            while not waiting.done():
+                turns.accepted()
+                await asyncio.sleep(0)
+        assert waiting.exception() is None
 
 
 async def test_no_tls_handshake_is_done_for_a_client_that_has_disconnected(

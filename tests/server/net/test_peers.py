@@ -28,7 +28,7 @@ from coord_core.server.net.peers import ConnectionSettings, PeerLink, Peers, dec
 from coord_core.server.server import Server
 from coord_core.storage.snapshots import SnapshotInfo
 from coord_core.types import LogIndex, NodeId, Term
-from coord_core.wire import codec
+from coord_core.wire import codec, greeting
 from coord_core.wire.frames import FrameParser, encode_frame
 from tests.support.servers import Nodes, RawClient, hello
 from tests.support.waiting import until_async
@@ -249,6 +249,8 @@ class FakePeer:
     def __init__(self) -> None:
         self.connections: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
         self.answer: Welcome | Refused | None = None
+        self.may_answer = asyncio.Event()
+        self.may_answer.set()
         self._server: asyncio.Server | None = None
 
     async def listen(self) -> Member:
@@ -267,6 +269,7 @@ class FakePeer:
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert self.answer is not None
         self.connections.append((reader, writer))
+        await self.may_answer.wait()
         writer.write(encode_frame(codec.encode(self.answer)))
 
 
@@ -364,14 +367,30 @@ async def test_a_peer_that_closes_right_after_its_welcome_does_not_stop_a_node(
 ) -> None:
     """On macOS, such a connection refuses all options."""
 
-    def refuse(_transport: asyncio.BaseTransport, _seconds: int) -> None:
+    def refuse(_socket: object, _seconds: int) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
-    monkeypatch.setattr(outgoing, "set_keepalive", refuse)
+    monkeypatch.setattr(greeting, "set_socket_keepalive", refuse)
     _, links, recorder = fake
     links.start()
     await until_async(lambda: recorder.unreachable_peers == [2] or recorder.errors, "the link")
     assert recorder.errors == []
+
+
+@pytest.mark.more
+async def test_busy_peer_is_reported_as_silent_and_its_late_welcome_counts(fake) -> None:
+    """A second connection would start at the end of the queue of clients."""
+    assert outgoing.CONNECT_TIMEOUT_S < outgoing.NODE_SILENCE_S_MAX, "so the Welcome comes after the time to connect"
+    fake_peer, links, _ = fake
+    fake_peer.may_answer.clear()
+    links.start()
+    await until_async(links.silent, "the report")
+    assert "did not answer" in links.connection_errors()["n2"]
+    fake_peer.may_answer.set()
+    await until_async(lambda: link_of(links).is_up, "the link")
+    assert len(fake_peer.connections) == 1
+    assert not links.silent()
+    assert not links.connection_errors()
 
 
 async def test_buffer_for_a_peer_that_does_not_read_is_bounded(

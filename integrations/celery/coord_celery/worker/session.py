@@ -151,14 +151,20 @@ class WorkerSession:
 
     def _open_session(self) -> Client | None:
         client = Client(self.settings.cluster)
-        try:
-            client.wait_connected(timeout=_OPEN_TIMEOUT_S)
-        except errors.CoordError as error:
-            self._log_connect_error(error.message)
-            self._close(client)
-            self._changed.wait(_RETRY_S)
-            return None
-        return client
+        while not self._stopping:
+            try:
+                client.wait_connected(timeout=_OPEN_TIMEOUT_S)
+            except errors.CoordError as error:
+                self._log_connect_error(error.message)
+                # While its nodes report an outage, keep the client, which has backed off.  Otherwise the cluster may have been
+                # replaced, and only a new client accepts another one.
+                if not error.details.get("outage"):
+                    break
+            else:
+                return client
+        self._close(client)
+        self._changed.wait(_RETRY_S)
+        return None
 
     def _log_connect_error(self, reason: str) -> None:
         logged, at = self._last_logged_error
