@@ -162,7 +162,8 @@ class NoHandlers(RetryableError):
 class DiskFull(RetryableError):
     """The cluster accepts no new writes: too many nodes have full disks, or disks that do not answer.
 
-    Free space on the nodes that the message names, or check their disks. Releases, reads and leases still work.
+    Free space on the nodes that the message names, or check their disks. Reads and leases still work. While the nodes have their
+    reserve, you can also release locks, delete topics, values and waiting work, and lower a retention.
     """
 
 

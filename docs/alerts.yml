@@ -97,10 +97,10 @@ groups:
             `coord status` says which, and what to do
 
       - alert: CoordDiskLow
-        expr: coord_storage_shortage > 0
+        expr: coord_storage_runs_low > 0 or coord_storage_shortage > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has little disk space left. If this happens to a majority of the nodes, the cluster refuses new commands"
+          summary: "{{ $labels.instance }} is running out of disk space. Free some, or let topics keep less, before the cluster refuses new commands"
 
       - alert: CoordCommandsRefused
         expr: coord_commands_refused > 0

@@ -64,6 +64,7 @@ class FindingKind(StrEnum):
     UNREACHABLE_HERE = "unreachable_here"
     DISK_HANGS = "disk_hangs"
     DISK_SLOW = "disk_slow"
+    DISK_RUNS_LOW = "disk_runs_low"
     DISK_LOW = "disk_low"
     DISK_FULL = "disk_full"
     NO_STATE = "no_state"
@@ -599,6 +600,10 @@ def _check_disks(facts: _ClusterSummary) -> Iterator[Finding]:
         elif status.disk == "full":
             to_do = f"{room}.  Until then, this node stores nothing and only votes.  {_LOWER_RETENTION_ADVICE}"
             yield Finding(f"its disk is full: {_describe_free_space(status)}", to_do, WARNING, FindingKind.DISK_FULL, name)
+    for name, status in sorted(statuses.items()):
+        if status.disk_runs_low and name not in facts.low:
+            space = f"it is running out of disk space: {mebibytes(status.disk_free_bytes)} free"
+            yield Finding(space, f"{room}.  {_LOWER_RETENTION_ADVICE}", NOTICE, FindingKind.DISK_RUNS_LOW, name)
 
 
 def _check_slow_disks(facts: _ClusterSummary) -> Iterator[Finding]:

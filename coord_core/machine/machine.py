@@ -367,6 +367,14 @@ class Machine:
         """Return the number of waiting requests for each kind of resource with queues."""
         return {claims.named.kind: claims.waiters_total for claims in self._claimed}
 
+    def estimate_snapshot_bytes(self) -> int:
+        """Return about how large a snapshot would be.  It uses only totals, so it misses long labels and the like."""
+        capacities = self.capacities()
+        contents = capacities["value_bytes"].used + capacities["path_bytes"].used + self._streams.ring_bytes
+        small_rows = capacities["paths"].used + self._published.count
+        large_rows = self.session_count() + sum(self.waiters_by_kind().values()) + self._parking.tables.pieces
+        return contents + 24 * small_rows + 128 * large_rows
+
     def capacities(self) -> Mapping[str, Capacity]:
         """Return the usage of the limits that stored data can fill.  The keys are label values of metrics: don't rename them."""
         topics = Capacity(len(self._topics.by_number), TOPICS_MAX)

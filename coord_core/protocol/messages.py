@@ -348,7 +348,7 @@ class NodeStatus(_Message, frozen=True, tag=24):
     matched: dict[NodeId, int] = {}
     #: The free space on the node's disk: ample, low (refuses new commands) or full (accepts no entries).  Empty: not measured.
     disk: str = ""
-    #: The free space on the node's disk, in bytes.  -1: not measured.
+    #: The free space on the node's disk and inside its database file, in bytes.  -1: not measured.
     disk_free_bytes: int = -1
     #: From a leader: why it refuses new commands.  Empty: it accepts them.
     refuses: str = ""
@@ -427,6 +427,8 @@ class NodeStatus(_Message, frozen=True, tag=24):
     _access: AccessPage | None = None
     # None: no access token expires soon, or the node runs an earlier release.
     _expiring_tokens: ExpiringTokens | None = None
+    #: Whether the node's disk is low or full, or will be low soon.
+    disk_runs_low: bool = False
 
     @property
     def votes(self) -> bool:

@@ -150,8 +150,8 @@ class Proposals:
             self._work.add(Proposals)
 
     def stored(self) -> None:
-        """A write is durable: continue to fill the log.  Without this pause, one write could get a million entries."""
-        if self._log_target > self._raft.last_index:
+        """A write is durable: continue with the empty entries and commands that were delayed to keep writes small."""
+        if self._log_target > self._raft.last_index or self._commands.waiting:
             self._work.add(Proposals)
 
     # --- a turn of a ready leader ------------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ class Proposals:
         if self._raft.transferee:
             return
         if self._admission.is_short:
-            self._refuse_for_lack_of_space(effects)
+            self._refuse_for_lack_of_space(machine, effects)
             if self._admission.refuses_control:
                 return
         stamp_ms = leader_state.stamp_ms(now_ms)
@@ -178,8 +178,12 @@ class Proposals:
         for queue in (self._control, self._commands):
             if not queue.waiting:
                 continue
+            if queue is self._commands and self._admission.delays_commands:
+                continue  # until the next write or tick
             taken = queue.take(self._limits.turn_commands_max, self._limits.turn_bytes_max)
             taken = self._refuse_unsupported(self._rights_check.commands(taken, machine), machine.version, effects)
+            if self._admission.is_short and queue is self._commands:
+                self._admission.cleanup.spend(taken)
             if self._lease_ms_max and machine.version >= VERSION_LIMITED_LEASES:
                 self._limit_leases(taken)
             if queue.waiting:
@@ -265,11 +269,16 @@ class Proposals:
         self._proposed.extend(zip(count(index), repeat(term), repeat(stamp_ms), proposals, strict=False))
         return True
 
-    def _refuse_for_lack_of_space(self, effects: Effects) -> None:
+    def _refuse_for_lack_of_space(self, machine: Machine, effects: Effects) -> None:
         """Refuse the waiting commands for which the disks have no space."""
         if not self._admission.refuses_commands:
             return
-        refused = _drain_origins(self._commands)
+        refused = []
+        for proposal in self._commands.take(len(self._commands), 1 << 62):
+            if self._admission.is_cleanup(proposal, machine.topics):
+                self._commands.put(proposal)
+            else:
+                refused.append(proposal.origin)
         if self._admission.refuses_control:
             refused += _drain_origins(self._control)
         if refused:

@@ -138,6 +138,10 @@ class RecordBuffer:
         """Whether the records need a write of their own.  Deletions can wait for another write."""
         return bool(self._waiting) and self.is_due
 
+    @property
+    def has_trims(self) -> bool:
+        return bool(self._trims)
+
     def take(self, write_kind: WriteKind, index: LogIndex, *, trim: bool) -> RecordWrite:
         """Return the records for the next write.  `index`: the last applied entry.  `trim`: add the deletions."""
         records, self._waiting = self._waiting, []

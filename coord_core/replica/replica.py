@@ -55,6 +55,7 @@ from coord_core.protocol.messages import (
     StateHashes,
     Submit,
 )
+from coord_core.protocol.parking import Purge
 from coord_core.protocol.remote_calls import WorkAwait, WorkSubmit
 from coord_core.protocol.results import DetachedOpened, Failed, SessionOpened
 from coord_core.protocol.streams import AnnouncedStruct
@@ -723,10 +724,12 @@ class Replica:
         # On a full disk, topic records are not written: they stay in the log and in memory.  No new messages are published
         # meanwhile.
         is_due = records.is_due and snapshots.space.level is not SpaceLevel.FULL
+        # Deletions usually wait for another write.  If commands are refused, there may be none.
+        frees_space = trim and records.has_trims and snapshots.space.runs_low
         if effects.persist is not None and (is_due or effects.publish is not None):
             snapshot = effects.persist.snapshot
             effects.taken = records.take("persist", self._applied if snapshot is None else snapshot.index, trim=trim)
-        elif effects.stage is None and is_due and records.wants_write:
+        elif effects.stage is None and is_due and (records.wants_write or frees_space):
             effects.stage = snapshots.start_empty_write()
         # Write the topic records of applied entries before the records that came with a snapshot.  A storage ignores records that
         # are out of order within their topic.
@@ -840,6 +843,8 @@ class Replica:
                 changes += self._dispatch_side_effects(index, command, applied, lease_ms, effects)
             if type(command) is not Call:
                 self._on_leader_command(index, command, effects)
+            elif type(command.operation) is Purge:
+                self._admission.cleanup.purged(command.attachment, command.operation)
             if self._leader_state is not None:
                 self._answer_command(origin, command, applied, lease_ms, effects)
             if changes >= CHANGES_PER_TURN:

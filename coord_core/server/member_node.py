@@ -272,6 +272,7 @@ class MemberNode:
             disk_free_bytes=free_space.free_bytes,
             refuses=known.refuses,
             unreached=self._peers.connection_errors(),
+            disk_runs_low=free_space.runs_low,
             disk_needed_bytes=free_space.needed_bytes,
             certificate_ends_ms=-1 if ends is None else round(ends * 1000),
             disk_hangs_ms=known.disk_hangs_ms,

@@ -16,7 +16,7 @@ from typing import Protocol, TypeAlias, TypeVar, TypeVarTuple, runtime_checkable
 from coord_core.protocol.topics import TopicRecord
 from coord_core.server.loop_stats import Histogram
 from coord_core.storage.api import Batch, Storage
-from coord_core.storage.disk_space import UNMEASURED, DiskSpace, SpaceLevel
+from coord_core.storage.disk_space import UNMEASURED, DiskSpace
 from coord_core.storage.snapshots import Chunk, Staging
 from coord_core.types import TopicNumber
 
@@ -32,7 +32,7 @@ IDLE_AFTER_S = 0.02
 
 #: How often an idle thread checks the free disk space, which other processes change, too.
 POLL_INTERVAL_S = 0.25
-#: While disk space is low, each change by this many bytes is reported.
+#: While disk space runs low, each change by this many bytes is reported.
 REPORTED_BYTES = 1024 * 1024
 
 
@@ -95,9 +95,7 @@ class StorageThread:
         await self.run(work)
 
     def watch_disk_space(self, changed: Callable[[DiskSpace], None], failed: OnError | None = None) -> None:
-        """Call `changed` on the loop: soon, after each change of the level, and, if space is not ample, after each change by 1
-        MiB.  Call `failed` if the storage fails between writes.
-        """
+        """Call `changed` on the loop: soon, and after relevant changes.  Call `failed` if the storage fails between writes."""
 
         def begin() -> None:
             self._on_disk_space_changed, self._failed, self._reported = changed, failed, None
@@ -234,9 +232,7 @@ class StorageThread:
         if free_space is self.free_space and reported is not None:
             return  # the free space was not measured again
         self.free_space = free_space
-        is_news = reported is None or free_space.level is not reported.level
-        if free_space.level is not SpaceLevel.AMPLE and reported is not None:
-            is_news = is_news or abs(free_space.free_bytes - reported.free_bytes) >= REPORTED_BYTES
+        is_news = reported is None or _has_changed(free_space, reported)
         if is_news and self._on_disk_space_changed is not None:
             self._reported = free_space
             self._call_on_loop(self._on_disk_space_changed, free_space)
@@ -257,6 +253,18 @@ class StorageThread:
         except RuntimeError:
             # The loop is closed, so nobody needs the result.
             self._queue.put(None)
+
+
+def _has_changed(space: DiskSpace, reported: DiskSpace) -> bool:
+    """Whether the replica needs this measurement."""
+    if space.level is not reported.level or space.runs_low != reported.runs_low:
+        return True
+    if abs(space.wal_room_bytes - reported.wal_room_bytes) > abs(reported.wal_room_bytes) // 4:
+        return True
+    change = abs(space.free_bytes - reported.free_bytes)
+    if space.runs_low:
+        return change >= REPORTED_BYTES
+    return change > abs(reported.free_bytes) // 4
 
 
 def _housekeeping_of(storage: object) -> Housekeeping | None:

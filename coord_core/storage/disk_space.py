@@ -4,6 +4,8 @@
     LOW     new commands are refused.  Commands that free something, and what the cluster needs to run, are accepted
     FULL    no entry is stored, not even from a leader.  The rest of the space is for votes and terms, a few pages at a time
 
+Well before LOW, the space *runs low*: the node warns, and frees early what it does not need.
+
 The module `reserve` measures the space.
 """
 
@@ -11,6 +13,12 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 _MIB = 1024 * 1024
+
+#: What an entry takes on the disk besides its content, if it has a row of its own.
+ENTRY_ROW_BYTES = 64
+
+#: The space runs low in the last quarter of what a volume has beyond the needed bytes, but only within this distance of them.
+WARNING_MARGIN_BYTES_MAX = 4096 * _MIB
 
 
 class SpaceLevel(IntEnum):
@@ -26,14 +34,26 @@ class DiskSpace:
     """The last measurement of free space."""
 
     level: SpaceLevel
-    #: Free bytes of the file system or of the quota, whichever is less, without the reserve.  -1: not known.
+    #: Free bytes of the file system or of the quota, whichever is less, without the reserve.  Includes the free pages of the
+    #: database, if they count.  -1: not known.
     free_bytes: int
-    #: The free bytes needed to reach `SpaceLevel.AMPLE`; -1: not known.  Used only in messages.
+    #: The free bytes needed to reach `SpaceLevel.AMPLE`; -1: not known.
     needed_bytes: int = field(default=-1, compare=False)
     #: Advice on how to get more space, for a storage that is not a local disk.
     advice: str = field(default="", compare=False)
     #: A topic of this size accepts no more messages; 0: no limit.
     topic_bytes_max: int = field(default=0, compare=False)
+    #: `DiskSpaceLimits.low_bytes`; 0: not known.
+    low_bytes: int = field(default=0, compare=False)
+    #: Whether LOW is near.
+    warns: bool = field(default=False, compare=False)
+    #: The size to which the write-ahead log can grow; -1: not known.
+    wal_room_bytes: int = field(default=-1, compare=False)
+
+    @property
+    def runs_low(self) -> bool:
+        """Whether LOW is near, or reached."""
+        return self.warns or self.level is not SpaceLevel.AMPLE
 
 
 #: The value for a storage that does not measure its free space.
@@ -72,6 +92,21 @@ class DiskSpaceLimits:
         """
         low_bytes = self.low_bytes + self.reserve_bytes
         return low_bytes + low_bytes // 4
+
+    @property
+    def wal_room_bytes_min(self) -> int:
+        """Free pages count only while the write-ahead log, which cannot use them, can grow to this size."""
+        return 2 * self.reserve_bytes + self.low_bytes // 4
+
+    @property
+    def wal_room_warning_bytes(self) -> int:
+        """With less room for the write-ahead log, the node warns.  Free pages that do not count need this much to count again."""
+        return self.wal_room_bytes_min + self.low_bytes // 8
+
+    def warning_bytes(self, volume_bytes: int) -> int:
+        """Return the space, including the reserve, below which a volume of this size runs low."""
+        usable_bytes = max(volume_bytes - self.ample_again_bytes, 0)
+        return self.ample_again_bytes + min(usable_bytes // 4, WARNING_MARGIN_BYTES_MAX)
 
     def level(self, left_bytes: int, before: SpaceLevel) -> SpaceLevel:
         """Return the level for `left_bytes`, including the reserve."""

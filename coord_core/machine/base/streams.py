@@ -388,6 +388,11 @@ class Streams:
         found = self._subscriptions.get(number)
         return found if found is not None and found.attachment.alive else None
 
+    @property
+    def ring_bytes(self) -> int:
+        """The size of the records that are kept for subscribers."""
+        return self._bytes
+
     def read(self, name: StreamName, after: LogIndex, records_max: int, bytes_max: int) -> RecordBatch | CurrentState:
         """Return the records after a revision, within both limits, but at least one if there is any."""
         stream = self.by_name[name]

@@ -107,6 +107,9 @@ VERSION_GROUP_PLACES = 6
 #: From this version on, jobs with a rate have a lane of their own in each route, where turns may take longer.
 VERSION_RATE_LANES = 6
 
+#: From this version on, a lower retention also deletes a part of a topic's oldest segment.
+VERSION_CUT_SEGMENT = 6
+
 
 def check_known(version: int, what: str) -> None:
     """Raise `ReleaseTooOld` if `what` needs a version of the machine that this release does not know."""

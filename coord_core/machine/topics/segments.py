@@ -7,6 +7,7 @@ Rules:
 - Offsets start at 0, rise by one, and are never used twice.
 - If a topic has too many bytes, it deletes a segment at once, but never the newest record.  If it has too many records, it
   deletes a segment as soon as enough records are left without it.  By age, it deletes a segment when its last record is too old.
+- A lower retention can leave one segment that is far too large.  `cut` shortens it.
 - There are at most SEGMENTS_MAX.  Above, the two oldest are merged.
 """
 
@@ -19,6 +20,9 @@ from coord_core.protocol.topics import Retention
 
 #: A segment is full when it reaches 1/_SEGMENTS_PER_LIMIT of any retention limit.
 _SEGMENTS_PER_LIMIT = 64
+
+#: A smaller segment is not cut: that would free little, and make its size inexact.
+_CUT_BYTES_MIN = 1024 * 1024
 
 #: A segment in a snapshot: first offset, records, bytes, cluster time of its first and of its last record.
 SegmentRow: TypeAlias = tuple[int, int, int, int, int]
@@ -90,6 +94,26 @@ class Segments:
         while segments and self._exceeds_retention(segments[0], retention, time_ms):
             self.bytes -= segments.popleft().bytes
         return len(segments) != before
+
+    def cut(self) -> bool:
+        """After `trim`: delete the oldest records of a large segment that exceeds the retention.  Return whether there were any.
+
+        The sizes of single records are not known, so each counts with the segment's average.
+        """
+        if not self._segments or self._segments[0].bytes < _CUT_BYTES_MIN:
+            return False
+        oldest = self._segments[0]
+        kept = max(1, oldest.count * self.retention.bytes // oldest.bytes)
+        if self.retention.records is not None:
+            later_records = self.end - oldest.first - oldest.count
+            kept = min(kept, self.retention.records - later_records)
+        if kept >= oldest.count:
+            return False
+        kept_bytes = oldest.bytes * kept // oldest.count
+        self.bytes -= oldest.bytes - kept_bytes
+        oldest.first += oldest.count - kept
+        oldest.count, oldest.bytes = kept, kept_bytes
+        return True
 
     def expires_at_ms(self) -> int | None:
         """Return the cluster time at which the oldest segment will be too old.  None: never."""

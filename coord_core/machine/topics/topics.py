@@ -27,7 +27,7 @@ from coord_core.machine.base.resources import OperationHandler, QueryHandler, St
 from coord_core.machine.base.sessions import Attachment
 from coord_core.machine.base.snapshot_format import decode
 from coord_core.machine.base.timers import Timer, TimerRow
-from coord_core.machine.base.versions import VERSION_MISSED, VERSION_PUBLISHED_ONCE, VERSION_TOPIC_NUMBERS
+from coord_core.machine.base.versions import VERSION_CUT_SEGMENT, VERSION_MISSED, VERSION_PUBLISHED_ONCE, VERSION_TOPIC_NUMBERS
 from coord_core.machine.topics import consumer_groups
 from coord_core.machine.topics.consumer_groups import ConsumerGroup, ConsumerGroupRow, ConsumerGroups
 from coord_core.machine.topics.segments import SegmentRow, Segments
@@ -195,6 +195,8 @@ class Topics:
             return topic
         topic.kept.configure(operation.retention)
         self._trim_old_records(topic)
+        if self._entry.version >= VERSION_CUT_SEGMENT and topic.kept.cut():
+            self._entry.effects.trimmed.append((topic.number, topic.kept.earliest))
         self._cancel_timer(topic)
         self._set_timer(operation.path, topic)
         return _DONE
@@ -430,6 +432,11 @@ class Topics:
         """Return the size of all messages of a topic; 0 if there is none."""
         topic = self._names.find(path, Topic)
         return topic.kept.bytes if isinstance(topic, Topic) else 0
+
+    def retention_of(self, path: str) -> Retention | None:
+        """Return the retention of a topic; None if there is no such topic."""
+        topic = self._names.find(path, Topic)
+        return topic.kept.retention if isinstance(topic, Topic) else None
 
     def holdings(self, attachment: Attachment) -> int:
         return len(self._consumer_groups.of_attachment(attachment))

@@ -1,7 +1,8 @@
 """Decides from the state of the disks whether a leader accepts new commands, and whether another node should lead.
 
 A command must be durable on a majority.  So the leader accepts new commands only while this node and a majority of voters have
-enough free space.  Control commands, which free something, are accepted until this node's disk is *full*.
+enough free space.  Control commands, which free something, are accepted until this node's disk is *full*.  While a majority of the
+disks is only *low*, an operator can also delete data (`cleanup_commands`).
 
 A disk that hangs (`hung_disk`) stores nothing, like a full one, but the others commit without it.  So a leader with such a disk
 goes on if no other node can lead, and keeps in memory the entries that its disk lacks.  It refuses new commands when they reach
@@ -29,7 +30,9 @@ from coord_core.raft.quorum import active
 from coord_core.raft.refusals import RaftRefused
 from coord_core.raft.state import RaftRole
 from coord_core.replica.facts import CommandsAccepted, CommandsRefused
+from coord_core.replica.health.cleanup_commands import CleanupCommands
 from coord_core.replica.health.health_reports import STALE_TICKS, ClusterHealth
+from coord_core.replica.request_queues import Proposal
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.types import NodeId
 
@@ -40,6 +43,13 @@ HAND_OVER_TICKS = 40
 HAND_OVER_TIMEOUTS = 4
 HAND_OVER_PAUSES_MAX = 16
 
+#: New commands wait while the entries in flight exceed the room of the write-ahead log divided by this.  A message is stored
+#: twice, and several writes are under way before a measurement shows the first.
+IN_FLIGHT_SHARE = 32
+
+_CLEANUP_ADVICE = "Or delete a topic, values or waiting work, or lower a retention (`coord topic ls` shows the sizes)"
+_ALLOWANCE_ADVICE = "New sessions and deletions have used up their share of the space; restart the leader to allow more"
+
 
 class DiskAdmission:
     """Admission control of one node.  Its decisions apply only while the node leads."""
@@ -49,6 +59,10 @@ class DiskAdmission:
         self._health = health
         #: Whether disk space is too low.  `refuses_commands` and `refuses_control` show which commands are refused.
         self.is_short = False
+        self.cleanup = CleanupCommands()
+        #: The free bytes of the lowest disk that must store deletions.  None: no disk is low, or too few can store anything.
+        self._cleanup_bytes: int | None = None
+        self._log_start = raft.first_index
         #: Nodes with a full disk.  They drop entries, so none are sent to them.
         self.full: frozenset[NodeId] = frozenset()
         #: The tick of the next attempt to transfer leadership, and the length of the last pause between attempts.
@@ -65,6 +79,18 @@ class DiskAdmission:
     def refuses_control(self) -> bool:
         """Whether control commands are refused too."""
         return self._health.is_full and self.refuses_commands
+
+    @property
+    def delays_commands(self) -> bool:
+        """Whether new commands wait for earlier ones, so that a burst cannot fill a small disk before it is measured again."""
+        room_bytes = self._health.space.wal_room_bytes
+        if room_bytes < 0 or self._health.disk.hangs:
+            return False
+        return max(self._raft.unstored_bytes, self._raft.uncommitted_bytes) > room_bytes // IN_FLIGHT_SHARE
+
+    def is_cleanup(self, proposal: Proposal, topics: Topics) -> bool:
+        """Whether to accept a command although new ones are refused."""
+        return self._cleanup_bytes is not None and self.cleanup.accepts(proposal, topics, self._cleanup_bytes)
 
     def role_changed(self, members: Mapping[NodeId, Member]) -> None:
         self._hand_over_at = self._pause_ticks = 0
@@ -84,6 +110,10 @@ class DiskAdmission:
         has_backlog = disk.hangs and disk.has_backlog and not self._health.waits_for_disk
         is_short = self._health.space.level is not SpaceLevel.AMPLE or has_backlog
         self.is_short = is_short or not self._majority_has_space()
+        self._cleanup_bytes = self._space_for_cleanup() if self.is_short else None
+        if not self.is_short or self._log_start != self._raft.first_index:
+            self._log_start = self._raft.first_index
+            self.cleanup.renew_allowance()
         if self.refuses_commands and not self._is_reported:
             self._health.add_facts(CommandsRefused(self.reason(members)))
             self._is_reported = True
@@ -128,6 +158,8 @@ class DiskAdmission:
         works = "Reads and leases" if self.refuses_control else "Releases, reads and leases"
         lacking = "too few disks take new commands" if hung else "no room on disk for new commands"
         advice = (short and not hung and self._health.space.advice) or _advice_for_causes(short, silent, hung)
+        if self._cleanup_bytes is not None:
+            advice += f". {_CLEANUP_ADVICE if self.cleanup.has_allowance(self._cleanup_bytes) else _ALLOWANCE_ADVICE}"
         return f"{lacking}: {', '.join(reasons)}. {advice}. {works} still work"
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
@@ -153,6 +185,16 @@ class DiskAdmission:
         with_space = [voter for voter, space in spaces.items() if space is not None and space.level is SpaceLevel.AMPLE]
         configuration = self._raft.configuration
         return active(configuration.voters, configuration.outgoing, with_space)
+
+    def _space_for_cleanup(self) -> int | None:
+        if self._health.usable_space.level is SpaceLevel.FULL:
+            return None
+        spaces = {voter: self._disk_space_of(voter) for voter in self._voters()}
+        storing = {voter: space for voter, space in spaces.items() if space is not None and space.level is not SpaceLevel.FULL}
+        configuration = self._raft.configuration
+        if not active(configuration.voters, configuration.outgoing, list(storing)):
+            return None
+        return min((space.free_bytes for space in storing.values() if space.level is SpaceLevel.LOW), default=None)
 
     def _electable_voters(self) -> Sequence[NodeId]:
         """Return the voters that could take over from this node."""

@@ -1,6 +1,7 @@
 """A node's own snapshot: decides when to take one, and encodes the state in slices, between turns.
 
-A snapshot is taken after enough entries since the last one, and only if the disk has space for it.
+A snapshot is taken after enough entries since the last one, and only if the disk has space for it.  If the space runs low,
+it is taken as soon as it frees enough: only a snapshot frees the log, and deleted values.
 
 The capture is as fast as the disk: it limits the bytes that are encoded but not staged.  It cannot limit what the machine must
 encode at once because it is about to change.  If too much of that gathers (a disk that does not answer under full load), the node
@@ -18,7 +19,7 @@ from coord_core.replica.config import SnapshotConfig
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
 from coord_core.storage.snapshots import Chunk, SnapshotInfo, SnapshotSum, Staging, chunk_crc
 
-#: On a disk that fills up, a snapshot is taken only if the log has grown by at least this much.
+#: On a disk that fills up, a snapshot is taken early only if it frees at least this much.
 EARLY_BYTES = 1024 * 1024
 
 
@@ -36,15 +37,17 @@ class Growth:
 
 
 def is_due(growth: Growth, config: SnapshotConfig, space: DiskSpace, machine: Machine) -> bool:
-    """Whether to take a snapshot now."""
+    """Whether to take a snapshot now, because the log is long or a follower needs one."""
     entries, size, last_size = growth.entries, growth.size, growth.last_size
     if entries <= 0:
         return False
     if growth.entries_wanted is not None and entries >= growth.entries_wanted:
         return fits(size if last_size is None else 2 * last_size, space)
     if space.level is not SpaceLevel.AMPLE:
-        return _should_snapshot_on_low_disk(size, last_size, space)
+        return False
     if entries < config.entries and size < config.bytes:
+        return False
+    if space.low_bytes and machine.estimate_snapshot_bytes() > _snapshot_bytes_max(space):
         return False
     if last_size is None or size < last_size:
         return last_size is None
@@ -54,15 +57,27 @@ def is_due(growth: Growth, config: SnapshotConfig, space: DiskSpace, machine: Ma
     return is_cheap or growth.entries_wanted is not None
 
 
-def _should_snapshot_on_low_disk(size: int, last_size: int | None, space: DiskSpace) -> bool:
-    """Whether to take a snapshot on a disk that fills up.  `size`: bytes in the log since the last one.
+def is_due_early(size: int, freed_bytes: int, space: DiskSpace) -> bool:
+    """Whether to take a snapshot of about `size` bytes on a disk that runs low.  `freed_bytes`: what it gains in the end.
 
-    A snapshot needs space before it frees any.  (The log reuses the space of removed entries; the file does not shrink.)  So take
-    it early if it frees much and needs little, and not at all if it might use up the disk.
+    A snapshot needs space before it frees any.  So take it if it frees much, and not at all if it might use up the disk.
     """
-    if last_size is None:
-        return size >= EARLY_BYTES and fits(size, space)
-    return size >= max(EARLY_BYTES, 4 * last_size) and fits(2 * last_size, space)
+    if space.level is SpaceLevel.FULL or freed_bytes < EARLY_BYTES or size > _snapshot_bytes_max(space):
+        return False
+    if freed_bytes >= space.free_bytes // 8:
+        return True
+    if space.level is SpaceLevel.AMPLE:
+        return False
+    ends_shortage = 0 <= space.needed_bytes <= space.free_bytes + freed_bytes
+    return ends_shortage or freed_bytes >= size
+
+
+def _snapshot_bytes_max(space: DiskSpace) -> int:
+    """A snapshot may take half of the free space, or all but half of `low_bytes`."""
+    half = (space.free_bytes - EARLY_BYTES) // 2
+    if not space.low_bytes:
+        return half
+    return max(half, space.free_bytes - space.low_bytes // 2)
 
 
 def fits(size: int, space: DiskSpace) -> bool:
@@ -82,6 +97,7 @@ class SnapshotCapture:
     ) -> None:
         self.staging = staging
         self.metadata = metadata
+        self.estimated_bytes = machine.estimate_snapshot_bytes()
         self._config = config
         self._members = tuple(members)
         self._machine = machine
@@ -107,6 +123,10 @@ class SnapshotCapture:
     @property
     def has_chunks(self) -> bool:
         return bool(self._chunks)
+
+    def outgrows(self, space: DiskSpace) -> bool:
+        """Whether the snapshot is about to take the room of the write-ahead log, which the database would never give back."""
+        return space.level is SpaceLevel.LOW and space.free_bytes < min(self._sum.size, 3 * space.low_bytes // 8)
 
     def step(self, items: int) -> None:
         """Encode about `items` items."""

@@ -37,12 +37,12 @@ from coord_core.replica.snapshot_transfer import (
     SnapshotOffer,
     TransferMessage,
 )
-from coord_core.replica.snapshots.snapshot_capture import Growth, SnapshotCapture, fits, is_due
+from coord_core.replica.snapshots.snapshot_capture import Growth, SnapshotCapture, fits, is_due, is_due_early
 from coord_core.replica.snapshots.snapshot_loader import SnapshotLoader
 from coord_core.replica.snapshots.snapshot_receiver import SnapshotReceiver, acknowledgement
 from coord_core.replica.snapshots.snapshot_sender import SnapshotSender
 from coord_core.storage.api import Batch, Restored
-from coord_core.storage.disk_space import UNMEASURED, DiskSpace, SpaceLevel
+from coord_core.storage.disk_space import ENTRY_ROW_BYTES, UNMEASURED, DiskSpace, SpaceLevel
 from coord_core.storage.snapshots import Chunk, Publish, SnapshotInfo, Staging
 from coord_core.types import LogIndex, NodeId, TopicNumber
 
@@ -55,6 +55,12 @@ _CHECK_INTERVAL_ENTRIES = 64
 
 #: A follower stops waiting for the rest of a snapshot after this many retry intervals.
 _RECEIVE_TIMEOUT_RETRIES = 20
+
+#: On a disk that runs low, the log that is kept for followers takes at most the free space divided by this.
+_TRAILING_SHARE = 64
+
+#: After a snapshot has turned out too large for the disk, the next one waits for this long.
+_TOO_LARGE_PAUSE_TICKS = 200
 
 MakeMachine = Callable[[], Machine]
 
@@ -90,6 +96,10 @@ class Snapshots:
         # Approximate size of the entries since the snapshot that this node applied while it was a standby.  These entries are not
         # in its log.
         self._followed_bytes = 0 if restored.reached is None else restored.reached.log_bytes
+        # The estimate for the current snapshot if this process has taken it, else its size.  The difference of two estimates shows
+        # how much the state has shrunk, even if both are too low.
+        self._state_bytes = 0 if stored is None else stored.info.size
+        self._pause_ticks = 0
         self._record_ends = record_ends
         #: The free space on the disk.
         self.space: DiskSpace = UNMEASURED
@@ -206,6 +216,9 @@ class Snapshots:
 
     def tick(self) -> None:
         self._sender.tick()
+        self._pause_ticks = max(self._pause_ticks - 1, 0)
+        if self.space.runs_low:
+            self.check_at = self.index  # do not wait for more entries: they may be refused
         receiver = self._receiver
         if receiver is not None:
             receiver.idle_ticks += 1
@@ -323,7 +336,9 @@ class Snapshots:
         self.check_at = LogIndex(index + min(self._config.entries, _CHECK_INTERVAL_ENTRIES))
         if self._capture is not None or self._receiver is not None or self._installing is not None:
             return
-        if self.is_loading or self._when_staged is not None or not is_due(self._log_growth(), self._config, self.space, machine):
+        if self.is_loading or self._when_staged is not None or self._pause_ticks:
+            return
+        if not is_due(self._log_growth(), self._config, self.space, machine) and not self._frees_space(machine):
             return
         self.is_active = True
         term = self._raft.term_at(index)
@@ -410,6 +425,24 @@ class Snapshots:
         entries_wanted = None if self._wanted_from is None else self._wanted_from - self.index
         return Growth(self._raft.applied_index - self.index, size, last_size, entries_wanted)
 
+    def _frees_space(self, machine: Machine) -> bool:
+        """Whether the disk runs low, and a snapshot would help."""
+        raft = self._raft
+        if not self.space.runs_low or raft.applied_index <= self.index or raft.first_index <= self._compact_to:
+            return False
+        start, end = LogIndex(raft.first_index - 1), self._trailing_index()
+        log_bytes = raft.bytes_since(start) - raft.bytes_since(end) + ENTRY_ROW_BYTES * (end - start) + self._followed_bytes
+        size = machine.estimate_snapshot_bytes()
+        return is_due_early(size, log_bytes + self._state_bytes - size, self.space)
+
+    def _trailing_index(self) -> LogIndex:
+        """Return the index up to which a snapshot would compact the log."""
+        entries, size = self._config.trailing_entries, self._config.trailing_bytes
+        if self.space.runs_low:
+            share = self.space.free_bytes // _TRAILING_SHARE
+            entries, size = min(entries, share // ENTRY_ROW_BYTES), min(size, share)
+        return self._raft.trailing_index(entries, size)
+
     def _write_own_snapshot(self) -> Batch | None:
         capture = self._capture
         if capture is None:
@@ -422,9 +455,8 @@ class Snapshots:
         return self._write_snapshot_completion(capture)
 
     def _write_snapshot_completion(self, capture: SnapshotCapture) -> Batch:
-        config, info = self._config, capture.info()
-        trailing = self._raft.trailing_index(config.trailing_entries, config.trailing_bytes)
-        log_index = LogIndex(min(info.metadata.index, trailing))
+        info = capture.info()
+        log_index = LogIndex(min(info.metadata.index, self._trailing_index()))
         log_term = self._raft.term_at(log_index)
         assert log_term is not None, "what is kept is held"
         self._when_staged = lambda: self._on_snapshot_published(capture, info, log_index)
@@ -434,6 +466,7 @@ class Snapshots:
         assert self._capture is capture, "a snapshot is not given up while it is published"
         self._capture = None
         self._set_current_snapshot(capture.staging, info)
+        self._state_bytes = capture.estimated_bytes
         self._raft.snapshot_taken(info.metadata)
         self._compact_to = log_index
         self._facts.append(SnapshotTaken(self.index, info.size, log_index))
@@ -443,6 +476,9 @@ class Snapshots:
             return
         if self.space.level is SpaceLevel.FULL and not self._capture.is_encoded:
             self._abandon_own_snapshot("the disk is full")
+        elif self._capture.outgrows(self.space) and not self._capture.is_encoded:
+            self._abandon_own_snapshot("it is too large for the free disk space")
+            self._pause_ticks = _TOO_LARGE_PAUSE_TICKS
         elif self._capture.exceeds_pending_limit:
             self._abandon_own_snapshot("the disk is slower than the changes of the state")
 
@@ -505,6 +541,7 @@ class Snapshots:
             self._unneeded.append(self._published[0])
         self._published = (staging, info)
         self.index = info.metadata.index
+        self._state_bytes = info.size
         self._followed_bytes = 0
         self._wanted_from = None
 

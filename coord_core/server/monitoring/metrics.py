@@ -159,7 +159,8 @@ def _disk_metrics(activity: Activity) -> Iterator[Metric]:
     status = activity.status
     yield _gauge("coord_storage_size_bytes", "Size of the node's database.", status.storage_bytes)
     if status.disk:
-        yield _gauge("coord_storage_free_bytes", "Free space on the node's disk.", status.disk_free_bytes)
+        yield _gauge("coord_storage_free_bytes", "Free space on the node's disk and in its database file.", status.disk_free_bytes)
+        yield _gauge("coord_storage_runs_low", "1 if the node's disk is low or full, or will be low soon.", status.disk_runs_low)
         yield _gauge("coord_storage_shortage", "Disk space of the node: 0 enough, 1 low, 2 full.", _DISK_SPACE_LEVELS[status.disk])
     yield _gauge(
         "coord_commands_refused",

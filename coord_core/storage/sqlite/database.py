@@ -97,6 +97,13 @@ class SqliteDatabase:
         finally:
             os.close(fd)
 
+    def unused_bytes(self) -> int:
+        """Return how much the file can take without growing.  Negative: pages in the WAL will make it grow by that much."""
+        [(pages,)] = self.cursor.execute("PRAGMA page_count").fetchall()
+        [(free_pages,)] = self.cursor.execute("PRAGMA freelist_count").fetchall()
+        [(page_bytes,)] = self.cursor.execute("PRAGMA page_size").fetchall()
+        return file_size(self._path) - int((pages - free_pages) * page_bytes)
+
     def wal_bytes(self) -> int:
         return file_size(self._wal)
 

@@ -7,6 +7,9 @@ When there is enough space again, it allocates a new one.
 Another program may use up those bytes in the same moment.  For this case, the write-ahead log has as much preallocated space in its
 own file.  All entries in flight fit in there, and so do any number of terms and votes.
 
+The database file never shrinks, but SQLite reuses its free pages.  They count as free space while the file system has room for the
+write-ahead log.  They never keep a disk from being full.
+
 A measurement is cheap and valid for a short time (`POLL_INTERVAL_S`) and a number of written bytes (`POLL_INTERVAL_BYTES`).
 If the disk fills up faster, SQLite reports it, and the reserve is given up at once (`sqlite`).
 
@@ -21,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coord_core.storage.directory import DATABASE, DISK_FULL_ERRNOS, DIVERGED, WAL, allocate, file_size
-from coord_core.storage.disk_space import UNMEASURED, DiskSpace, DiskSpaceLimits
+from coord_core.storage.disk_space import UNMEASURED, DiskSpace, DiskSpaceLimits, SpaceLevel
 from coord_core.system.atomic_file import sync_directory
 
 RESERVE = "reserve"
@@ -68,6 +71,9 @@ class Reserve:
     ) -> None:
         """`limits`: None: measure and reserve nothing."""
         self.space: DiskSpace = UNMEASURED
+        #: `SqliteDatabase.unused_bytes`; None until the database is verified.
+        self._unused_bytes: Callable[[], int] | None = None
+        self._counts_pages = True
         self._data_dir = data_dir
         self._path = data_dir / RESERVE
         #: A temporary file that exists during a test allocation.
@@ -94,6 +100,13 @@ class Reserve:
             # The reserve file is incomplete, or was made with another configured size.
             self.give_up()
         self.measure_space()
+
+    def count_pages(self, unused_bytes: Callable[[], int]) -> None:
+        """Count the free pages of the database from now on.  The level so far has ignored them, so it is forgotten."""
+        self._unused_bytes = unused_bytes
+        if self._limits is not None:
+            self.space = UNMEASURED
+            self._measure(self._limits)
 
     def wrote(self, count: int) -> None:
         """Record that about `count` bytes were written."""
@@ -156,9 +169,27 @@ class Reserve:
             free = self._free_bytes(limits)
             if not is_taken and free >= 2 * limits.reserve_bytes:
                 self._distrusts_statvfs, free = True, 0
-        self.space = DiskSpace(
-            limits.level(free + self._reserved_bytes, self.space.level), free, limits.ample_again_bytes - self._reserved_bytes
-        )
+        self.space = self._space_for(limits, free)
+
+    def _space_for(self, limits: DiskSpaceLimits, file_system_free: int) -> DiskSpace:
+        reserved = self._reserved_bytes
+        wal_room = file_system_free + reserved + file_size(self._data_dir / WAL)
+        wal_room_min = limits.wal_room_bytes_min if self._counts_pages else limits.wal_room_warning_bytes
+        self._counts_pages = wal_room >= wal_room_min and not self._distrusts_statvfs
+        free = file_system_free
+        level = limits.level(free + reserved, self.space.level)
+        if level is not SpaceLevel.FULL and self._counts_pages and self._unused_bytes is not None:
+            free = max(free + self._unused_bytes(), 0)
+            level = min(limits.level(free + reserved, self.space.level), SpaceLevel.LOW)
+        warns = free + reserved < limits.warning_bytes(self._volume_bytes(limits)) or wal_room < limits.wal_room_warning_bytes
+        needed = limits.ample_again_bytes - reserved
+        return DiskSpace(level, free, needed, low_bytes=limits.low_bytes, warns=warns, wal_room_bytes=wal_room)
+
+    def _volume_bytes(self, limits: DiskSpaceLimits) -> int:
+        found = os.statvfs(self._data_dir)
+        size_max, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+        sizes = (found.f_blocks * found.f_frsize, limits.quota_bytes, size_max)
+        return min((size for size in sizes if size > 0), default=0)
 
     def _retry_allocation(self, limits: DiskSpaceLimits) -> None:
         """Allocate the reserve again, and test whether there is enough space besides it."""

@@ -70,6 +70,8 @@ _CHECKPOINT_IDLE = {
 #: Chunks of old snapshots that an idle node deletes at a time, and how soon it tries again if the disk was full.
 IDLE_CHUNKS = 16
 CLEAN_UP_AGAIN_SECONDS = 1.0
+#: About how much such a deletion writes to the WAL.
+_CLEAN_UP_WAL_BYTES = 64 << 10
 
 
 class SqliteStorage:
@@ -158,8 +160,10 @@ class SqliteStorage:
                 self._files.check_if_due()
                 self._marker.touch(MarkerValue(writer.tail.commit_seq, writer.tail.chain))
                 return
-            if self._wal_bytes >= CHECKPOINT_BUSY_BYTES:
+            if self._wal_bytes >= self._wal_bytes_max():
                 self._checkpoint()
+            if self._reserve.space.runs_low and self._can_clean_up():
+                self._clean_up()  # a busy node may never be idle
             with self._without_readers() if self._restarts_wal else nullcontext():
                 written = self._retry_if_disk_full(writer.write, batch)
             self._files.committed()
@@ -204,11 +208,8 @@ class SqliteStorage:
         with self._final_errors:
             if self._wal_bytes >= _CHECKPOINT_IDLE[self._reserve.space.level]:
                 self._checkpoint()
-            writer = self._writer
-            # Do not delete on a full disk: a deletion frees space in the end, but first needs space in the WAL.
-            if writer is not None and writer.has_leftovers and self._reserve.space.level is not SpaceLevel.FULL:
-                is_done = self._run_unless_disk_full(lambda: self._run_deletion(lambda: writer.clean_up(IDLE_CHUNKS)))
-                return 0.0 if is_done else CLEAN_UP_AGAIN_SECONDS
+            if self._can_clean_up():
+                return 0.0 if self._clean_up() else CLEAN_UP_AGAIN_SECONDS
             return self._marker.sync_if_due()
 
     def measure_space(self) -> DiskSpace:
@@ -293,6 +294,7 @@ class SqliteStorage:
         """Create the writer, which continues after the durable transaction `tail`."""
         self._writer = SqliteWriter(self._database, self._path, bootstrap.identity, first, tail)
         self._writer.leftovers += leftovers
+        self._reserve.count_pages(self._database.unused_bytes)
         self._marker.advance(MarkerValue(tail.commit_seq, tail.chain))
         self._marker.sync_if_written()
         return self._writer
@@ -343,6 +345,28 @@ class SqliteStorage:
                 self._checkpointed.add()
                 self._wal_bytes = 0
                 self._restarts_wal = True
+
+    def _wal_bytes_max(self) -> int:
+        """Return the size of the WAL at which a busy node makes a checkpoint.  Its file never gives space back."""
+        room_bytes = self._reserve.space.wal_room_bytes
+        if room_bytes < 0:
+            return CHECKPOINT_BUSY_BYTES
+        return min(CHECKPOINT_BUSY_BYTES, room_bytes // 8)
+
+    def _can_clean_up(self) -> bool:
+        """Not on a full disk: a deletion frees space in the end, but first needs space in the WAL."""
+        return self._writer is not None and self._writer.has_leftovers and self._reserve.space.level is not SpaceLevel.FULL
+
+    def _clean_up(self) -> bool:
+        """Delete some chunks and records that are not needed any more.  Return False if the disk was full."""
+        writer, before = self._require_writer(), self._database.changed_rows
+        with self._without_readers() if self._restarts_wal else nullcontext():
+            if not self._run_unless_disk_full(lambda: self._run_deletion(lambda: writer.clean_up(IDLE_CHUNKS))):
+                return False
+        if self._database.changed_rows != before:
+            self._restarts_wal = False
+            self._wal_bytes += _CLEAN_UP_WAL_BYTES
+        return True
 
     def _run_deletion(self, transaction: Callable[[], object]) -> bool:
         """Run a transaction that deletes rows.  If it finds none, it writes nothing."""

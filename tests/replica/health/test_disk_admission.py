@@ -32,9 +32,9 @@ MIB = 1024 * 1024
 AMPLE, LOW, FULL = DiskSpace(SpaceLevel.AMPLE, 500 * MIB), DiskSpace(SpaceLevel.LOW, 3 * MIB), DiskSpace(SpaceLevel.FULL, 100_000)
 
 
-def cluster_with_leader(nodes: int = 3) -> tuple[Driver, int, list[int]]:
+def cluster_with_leader(nodes: int = 3, version: int = 1) -> tuple[Driver, int, list[int]]:
     """Return a cluster, its leader and its followers.  All disks have ample space."""
-    driver = Driver(nodes)
+    driver = Driver(nodes, version=version)
     leader = driver.elect()
     for replica in driver.replicas.values():
         replica.disk_space_changed(AMPLE)
@@ -360,19 +360,15 @@ def test_disk_report_from_another_term_or_a_non_member_is_ignored():
 
 
 def test_low_disk_space_triggers_a_snapshot_if_that_frees_space():
-    """The freed pages of the log are reused.  But a state as large as the log would use up the remaining space."""
+    """The freed pages of the log are reused.  The snapshot waits for no further entry."""
     snapshots = replace(SMALL_SNAPSHOTS, entries=100_000, chunk_bytes=4_096, stage_bytes=8_192)
     nodes = Nodes(1, snapshots)
     nodes.load(300, size=10_000, paths=2)
     assert not nodes.facts_of(SnapshotTaken)
-    nodes.replicas[1].disk_space_changed(DiskSpace(SpaceLevel.LOW, 2 * MIB))
-    leader = nodes.elect()
-    nodes.ask(leader, nodes.session(leader), LockRelease("/none", 1))  # type: ignore[arg-type]
+    nodes.replicas[1].disk_space_changed(DiskSpace(SpaceLevel.LOW, MIB))
     nodes.advance(500)
-    assert not nodes.facts_of(SnapshotTaken), "its size is not known yet: it could be all of the log"
+    assert not nodes.facts_of(SnapshotTaken), "there is no room for it"
     nodes.replicas[1].disk_space_changed(DiskSpace(SpaceLevel.LOW, 30 * MIB))
-    for number in range(70):
-        nodes.ask(leader, nodes.session(leader), LockRelease("/none", number + 1))  # type: ignore[arg-type]
     nodes.advance(500)
     (taken,) = nodes.facts_of(SnapshotTaken)
     assert taken.size < 100_000

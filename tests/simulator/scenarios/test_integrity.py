@@ -197,9 +197,11 @@ def disks_fill_up(patch: pytest.MonkeyPatch) -> None:
         if node.simulator.now_us > FAULTS_US:
             node.replica.disk_space_changed(DiskSpace(SpaceLevel.AMPLE, 10**9))
         elif rng.random() < 0.05:
-            node.replica.disk_space_changed(DiskSpace(rng.choice(list(SpaceLevel)), rng.randint(0, 10**8)))
+            level, free = rng.choice(list(SpaceLevel)), 10 ** rng.randint(2, 8)
+            node.replica.disk_space_changed(DiskSpace(level, free, low_bytes=10**4, warns=rng.random() < 0.5, wal_room_bytes=free))
         tick(node)
 
+    patch.setattr("coord_core.replica.snapshots.snapshot_capture.EARLY_BYTES", 500)
     patch.setattr(Node, "_tick", tick_with_disk_space)
 
 

@@ -385,3 +385,21 @@ def test_file_size_limit_is_treated_as_the_size_of_the_disk(tmp_path: Path) -> N
     (tmp_path / "coord.db").write_bytes(bytes(10 * MIB))
     with file_size_limit(20 * MIB):
         assert disk.reserve(tmp_path).space == DiskSpace(LOW, 10 * MIB)
+
+
+def test_free_pages_count_only_while_the_write_ahead_log_has_room(tmp_path: Path) -> None:
+    disk = Disk()
+    reserve = disk.reserve(tmp_path)
+    reserve.count_pages(lambda: 10_000 * MIB)
+    seen = []
+    for free in (12, 9, 7, 9, 12, -3):
+        disk.leave(free * MIB)
+        seen.append((measure_space(reserve, disk), reserve.space.runs_low))
+    assert seen == [(AMPLE, False), (AMPLE, True), (LOW, True), (LOW, True), (AMPLE, False), (FULL, True)]
+
+
+@pytest.mark.parametrize(("volume", "low"), [(130, 64), (130, 16), (1024, 64), (10_000, 2_000), (1_000_000, 64)])
+def test_warning_comes_well_before_refusals_but_not_on_an_empty_volume(volume: int, low: int) -> None:
+    limits = DiskSpaceLimits(low_bytes=low * MIB)
+    free = (limits.warning_bytes(volume * MIB) - limits.reserve_bytes) // MIB
+    assert low + min(volume // 5, 4096) <= free < volume - 32

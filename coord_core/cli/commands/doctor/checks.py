@@ -37,7 +37,7 @@ from coord_core.config.pem import load_authorities, load_pair
 from coord_core.config.validation import host_of
 from coord_core.config.values import is_loopback
 from coord_core.errors import AuthenticationFailed, RetryableError
-from coord_core.health.report import is_tunnelled
+from coord_core.health.report import ClusterReport, is_tunnelled
 from coord_core.health.verdict import (
     CERTIFICATE_DAYS,
     CLUSTER_KINDS,
@@ -49,6 +49,7 @@ from coord_core.health.verdict import (
     Level,
     database_finding,
 )
+from coord_core.storage.disk_space import DiskSpaceLimits
 from coord_core.text import user_name
 
 #: Clock differences below this many seconds are harmless, and are not reported.
@@ -355,7 +356,7 @@ def _check_disk(facts: Facts) -> Iterator[CheckResult]:
             *_check_ownership(found),
             *_check_files_readable(node, found),
             *_check_file_system(found),
-            *_check_free_space(node, found),
+            *_check_free_space(node, found, facts.cluster),
         ]
         yield from faults
         if not faults:
@@ -406,12 +407,18 @@ def _check_file_system(found: DataDir) -> Iterator[Finding]:
         yield Finding(what, "Use a faster disk, or move other programs away from it", level=WARNING)
 
 
-def _check_free_space(node: OwnNode, found: DataDir) -> Iterator[Finding]:
+def _check_free_space(node: OwnNode, found: DataDir, cluster: ClusterReport) -> Iterator[Finding]:
+    ample = {each.status.node for each in cluster.nodes if each.status is not None and each.status.disk == "ample"}
+    if found.pid and node.config.name in ample:
+        return  # the running node knows its free pages better than its file does
     storage = node.config.storage
+    free_bytes = found.free_bytes
+    if free_bytes + 2 * storage.reserve_bytes >= DiskSpaceLimits(storage.reserve_bytes, storage.low_bytes).wal_room_bytes_min:
+        free_bytes += found.unused_bytes
     # A node that has run before has already allocated its reserve (a file of spare disk space).
     needed = storage.low_bytes + (0 if found.has_data else 2 * storage.reserve_bytes)
-    if found.free_bytes < needed:
-        what = f"{found.path}: {found.free_bytes // _MIB} MiB are free, but the node needs {needed // _MIB} MiB to accept commands"
+    if free_bytes < needed:
+        what = f"{found.path}: {free_bytes // _MIB} MiB are free, but the node needs {needed // _MIB} MiB to accept commands"
         yield Finding(what, "Free some space")
 
 

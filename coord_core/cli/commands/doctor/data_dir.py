@@ -40,6 +40,8 @@ class DataDir:
     hangs: bool = False
     file_system: str = ""
     free_bytes: int = -1
+    #: The free pages in the database file, as of its last checkpoint.
+    unused_bytes: int = 0
     #: How long it takes until a small write is durable, typically.
     write_ms: float = -1.0
     #: User ID and permissions of the directory.
@@ -102,6 +104,14 @@ def _record_error(found: DataDir, error: OSError) -> DataDir:
     return found
 
 
+def _unused_bytes(database: Path) -> int:
+    """Read the page size and the number of free pages from SQLite's header, because a node may have locked the database."""
+    with suppress(OSError), database.open("rb") as file:
+        header = file.read(40)
+        return int.from_bytes(header[16:18], "big") * int.from_bytes(header[36:40], "big")
+    return 0
+
+
 def _inspect_contents(path: Path, found: DataDir) -> None:
     for file in sorted(path.iterdir()):
         with suppress(FileNotFoundError):  # a running node removes files
@@ -111,6 +121,7 @@ def _inspect_contents(path: Path, found: DataDir) -> None:
             if file.is_file() and there.st_mode & 0o004:
                 found.readable.append(file.name)
     found.has_data = (path / DATABASE).exists()
+    found.unused_bytes = _unused_bytes(path / DATABASE)
     try:
         refuse_suspect(path)
     except NodeSuspect as error:

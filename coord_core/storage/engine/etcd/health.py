@@ -133,7 +133,8 @@ class Health:
 
     def _set_space(self, free: int) -> None:
         level, needed = self._limits.level(free, self.space.level), self._limits.ample_again_bytes
-        self.space = DiskSpace(level, max(free, 0), needed, ADVICE, self._quota_bytes // TOPIC_SHARE)
+        warns = free < self._limits.warning_bytes(self._quota_bytes)
+        self.space = DiskSpace(level, max(free, 0), needed, ADVICE, self._quota_bytes // TOPIC_SHARE, warns=warns)
 
     def _find_quota(self, metrics: str) -> None:
         found = _QUOTA_METRIC.search(metrics)
