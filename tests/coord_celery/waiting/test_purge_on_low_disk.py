@@ -24,12 +24,15 @@ async def purge(nodes, tmp_path, app):
     (node,) = await nodes.cluster("n1", storage=StorageConfig(quota_bytes=disk.size), open_storage=None)
     app.conf.coord_url = f"coord://{node.client_address}"
 
+    def refuses():
+        return app.coord_link.client().status().leader.refuses
+
     def purge():
         disk.fill(20 * MIB)
-        until(lambda: node.status().refuses, what="refusals")
+        until(refuses, what="refusals")
         assert invoke(app, "purge", "-f") == (0, "purged 1 waiting call\n")
         disk.clear()
-        until(lambda: not node.status().refuses, what="room")
+        until(lambda: not refuses(), what="room")
 
     yield purge
     await asyncio.to_thread(app.coord_link.close)

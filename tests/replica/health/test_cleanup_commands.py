@@ -12,9 +12,11 @@ from coord_core.protocol.results import Failed
 from coord_core.protocol.topics import Retention, TopicConfigure, TopicCreate, TopicDelete, TopicGroupDelete, TopicPublish
 from coord_core.protocol.values import ValueDelete, ValueSet
 from coord_core.replica.health.cleanup_commands import ALLOWANCE_BYTES_MIN, COMMAND_BYTES_MAX, WRITES_PER_PIECE
-from tests.replica.harness import OWNER, call
-from tests.replica.health.test_disk_admission import AMPLE, FULL, LOW, MIB, cluster_with_leader
+from coord_core.storage.disk_space import DiskSpace, SpaceLevel
+from tests.replica.harness import OWNER, Driver, call
 
+MIB = 1024 * 1024
+AMPLE, LOW, FULL = DiskSpace(SpaceLevel.AMPLE, 500 * MIB), DiskSpace(SpaceLevel.LOW, 3 * MIB), DiskSpace(SpaceLevel.FULL, 0)
 RETENTION = Retention(1024 * MIB, None, 60_000)
 PURGE = Purge("/lot", (PieceName("key", "id", 1),))
 
@@ -23,7 +25,9 @@ class Cluster:
     """Three nodes with a topic, whose disks have become low."""
 
     def __init__(self, space=LOW, messages=0):
-        self.driver, self.leader, self.followers = cluster_with_leader(version=VERSION_MAX)
+        self.driver = Driver(3, version=VERSION_MAX)
+        self.leader = self.driver.elect()
+        self.followers = [node for node in self.driver.replicas if node != self.leader]
         self.session = self.driver.open(self.leader, ttl_ms=600_000)
         self._numbers = count(1)
         for operation in [TopicCreate("/t", RETENTION), *[TopicPublish("/t", bytes(50_000))] * messages]:

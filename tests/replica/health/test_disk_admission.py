@@ -32,9 +32,9 @@ MIB = 1024 * 1024
 AMPLE, LOW, FULL = DiskSpace(SpaceLevel.AMPLE, 500 * MIB), DiskSpace(SpaceLevel.LOW, 3 * MIB), DiskSpace(SpaceLevel.FULL, 100_000)
 
 
-def cluster_with_leader(nodes: int = 3, version: int = 1) -> tuple[Driver, int, list[int]]:
+def cluster_with_leader(nodes: int = 3) -> tuple[Driver, int, list[int]]:
     """Return a cluster, its leader and its followers.  All disks have ample space."""
-    driver = Driver(nodes, version=version)
+    driver = Driver(nodes)
     leader = driver.elect()
     for replica in driver.replicas.values():
         replica.disk_space_changed(AMPLE)
