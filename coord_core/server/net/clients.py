@@ -20,7 +20,7 @@ from coord_core.access import Rights
 from coord_core.config import LimitsConfig
 from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolError, Unavailable, UnsupportedVersion
 from coord_core.machine import VERSION_MAX
-from coord_core.protocol.access import AccessPage, AddAccess, RevokeAccess
+from coord_core.protocol.access import AccessPage, ExpiringTokens, AddAccess, RevokeAccess
 from coord_core.protocol.commands import CloseAttachment, CloseSession
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.messages import (
@@ -138,6 +138,9 @@ class Clients:
 
     def access_page(self, first: str) -> AccessPage:
         return access_page(self._credentials, first, (each.token_hash for each in self._clients.values() if each.counts_as_use))
+
+    def expiring_tokens(self, viewer: Rights) -> ExpiringTokens | None:
+        return self._credentials.expiring_tokens(viewer)
 
     def deliver(self, replies: Sequence[tuple[int, ServerMessage]]) -> None:
         """Send the responses of a turn, with one write per connection.  Responses to disconnected clients are dropped."""
@@ -273,6 +276,7 @@ class ClientConnection:
             token_name=rights.name,
             token_role=rights.role.name.lower(),
             token_namespaces=rights.namespaces,
+            _expiring_tokens=self._clients.expiring_tokens(rights),
         )
         answers = [msgspec.structs.replace(status, seq=each.seq) for each in asked]
         # Only one of the requests gets the samples, which are large.  Clients request them once per connection.

@@ -155,3 +155,12 @@ async def test_reported_expiry_follows_the_access_file(nodes, tmp_path):
     install(file, f"{text}# end\n")
     server.read_credentials()
     await until_async(lambda: not server.report().token_expiries_ms)
+
+
+async def test_status_names_an_expiring_token_only_to_administrators_and_its_own_clients(cluster):
+    added = await cluster.admin.do(AddAccess("shop", (hash_of(BOB),), "use", expires_ms=credentials.unix_ms() + 86_400_000))
+    for server in cluster.servers:
+        await is_current(server, added.revision)
+        for token, names in (("root", ["shop"]), (BOB, ["shop"]), (ANNA, [])):
+            client = await RawClient.connect_and_greet(server.client_address, token=token)
+            assert [each.name for each in (await client.status())._expiring_tokens.named] == names
