@@ -29,7 +29,7 @@ __all__ = ["Server", "serve"]
 logger = logging.getLogger("coord.server")
 
 #: How long a node waits for members of an existing cluster to connect before it bootstraps its own.  In this time, every such
-#: member tries to connect.
+#: member tries to connect, unless a proxy keeps its last connection open.
 LISTEN_FIRST_S = CONNECT_TIMEOUT_S + BACKOFF_S_MAX
 
 #: File descriptors that a node reserves for other uses than clients: unauthenticated connections, other nodes, and its disk.

@@ -8,9 +8,9 @@ processes of a message bus authenticate each other in another way: `protocol/bus
 """
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeAlias, cast
 
 from coord_core.access.identity import CertificateNames, named_in
@@ -18,8 +18,6 @@ from coord_core.errors import CoordError, ProtocolError, Unavailable, error_from
 from coord_core.protocol.messages import MAGIC, Hello, Refused, Welcome
 from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser
-from coord_core.wire.happy_eyeballs import connection_arguments
-from coord_core.wire.keepalive import set_socket_keepalive
 
 CertificateNameCheck: TypeAlias = Callable[[CertificateNames], str]
 
@@ -124,34 +122,18 @@ def _decode_welcome(payload: bytes) -> Welcome:
 
 
 async def greet(
-    make: Callable[[], OutgoingConnection],
-    host: str,
-    port: int,
-    tls: ssl.SSLContext | None,
-    *,
-    server_name: str = "",
-    connect_s: float,
-    silence_s: int | None = None,
+    make: Callable[[], OutgoingConnection], connected: socket.socket, tls: ssl.SSLContext | None, *, server_name: str
 ) -> tuple[OutgoingConnection, Welcome]:
-    """Connect, do the handshake, and return the connection.  The caller sets the time limit for all of it.
+    """Do the handshake on a connected socket, and return the connection.  The caller sets the time limit.
 
-    `server_name`: what the certificate must name, if not `host`.
-    `connect_s`: the longest time until the other machine accepts the connection.
-    `silence_s`: the connection ends if that machine acknowledges nothing for this time, also during the handshake.
+    `server_name`: what the certificate must name.
 
-    Raises `OSError` if no connection can be made, `NoWelcome` if the other side closes it, or the error with which it has refused.
+    Raises `OSError` if TLS fails, `NoWelcome` if the other side closes the connection, or the error with which it has refused.
     """
-    arguments = await connection_arguments(host, port, connect=True, connect_s=connect_s)
-    if silence_s is not None:
-        with suppress(OSError):  # macOS refuses this if the other side has closed the connection already
-            set_socket_keepalive(arguments["sock"], silence_s)
     connection: OutgoingConnection | None = None
     try:
         _, connection = await asyncio.get_running_loop().create_connection(
-            make,
-            **arguments,
-            ssl=tls,
-            server_hostname=(server_name or host) if tls else None,
+            make, sock=connected, ssl=tls, server_hostname=server_name if tls else None
         )
         return connection, await connection.welcome
     except BaseException:

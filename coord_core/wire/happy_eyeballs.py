@@ -20,15 +20,20 @@ from coord_core.system.event_loop import has_old_uvloop
 NEXT_ADDRESS_S = 0.1
 
 
-async def connection_arguments(host: str, port: int, *, connect: bool = False, connect_s: float | None = None) -> dict[str, Any]:
+async def connection_arguments(host: str, port: int, *, connect: bool = False) -> dict[str, Any]:
     """Return arguments for `create_connection` or `open_connection`: host and port, or a connected socket.
 
-    `connect`: always return a connected socket.  `connect_s`: the longest time for that, once the addresses of the host are known.
+    `connect`: always return a connected socket.
 
     Raises `OSError` if no address can be reached; it names all of them.  The caller sets the time limit for everything.
     """
     if _is_address(host) and not connect:
         return {"host": host, "port": port}
+    return {"sock": await connect_socket(host, port)}
+
+
+async def connect_socket(host: str, port: int, *, connect_s: float | None = None) -> socket.socket:
+    """Return a connected socket.  `connect_s`: the longest time for that, once the addresses of the host are known."""
     addresses = await look_up(host, port)
     # Start at a random address: the name may resolve to several nodes, and a node that hangs still accepts connections.
     first = random.randrange(len(addresses))
@@ -37,7 +42,7 @@ async def connection_arguments(host: str, port: int, *, connect: bool = False, c
     # Work around a bug of old uvloop releases.  The async client runs on the application's event loop, so coord cannot avoid them.
     if has_old_uvloop() and not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
         connected = _LoopSocket(fileno=connected.detach())
-    return {"sock": connected}
+    return connected
 
 
 class _LoopSocket(socket.socket):

@@ -24,6 +24,10 @@ from coord_core.wire.connection_limiter import ConnectionLimiter, source_of
 
 #: While new connections keep coming, a handshake starts after this much processor time at the latest.
 ACCEPT_FIRST_S = 0.01
+#: Nodes offer this protocol name in their first TLS message (ALPN, RFC 7301), which is not encrypted.  It proves nothing, and only
+#: chooses the queue.  The slash keeps it apart from the host name in that message.
+NODE_PROTOCOL = "coord/node"
+_PEEKED_BYTES = 2_048
 
 
 class HandshakeQueue:
@@ -34,10 +38,13 @@ class HandshakeQueue:
 
     That works only if connections wait here, and not in the kernel's backlog.  uvloop accepts one connection in each iteration, so
     handshakes pause while it does.
+
+    Other nodes have a queue of their own, so that no number of clients keeps them from an election (ADR 102).
     """
 
     def __init__(self) -> None:
-        self._waiting: list[asyncio.Future[None]] = []
+        self._clients: list[asyncio.Future[None]] = []
+        self._nodes: list[asyncio.Future[None]] = []
         self._is_due = False
         # Whether a connection was accepted in the last iteration.
         self._is_accepting = False
@@ -48,30 +55,36 @@ class HandshakeQueue:
         """A connection was accepted, so the kernel may have more."""
         self._is_accepting = True
 
-    async def wait(self) -> None:
+    async def wait(self, *, is_node: bool = False) -> None:
         turn = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
+        waiting = self._nodes if is_node else self._clients
+        waiting.append(turn)
         self._schedule_next_handshake()
         await turn
 
     def _schedule_next_handshake(self) -> None:
-        if self._waiting and not self._is_due:
+        if self._is_due:
+            return
+        if self._clients or self._nodes:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._start_one_handshake)
 
     def _start_one_handshake(self) -> None:
         self._is_due = False
+        _start_newest(self._nodes)
         is_accepting, self._is_accepting = self._is_accepting, False
-        if is_accepting and time.thread_time() - self._started_s < ACCEPT_FIRST_S:
-            self._schedule_next_handshake()
-            return
-        self._started_s = time.thread_time()
-        while self._waiting:
-            turn = self._waiting.pop()
-            if not turn.done():  # a future that is already done belongs to a cancelled waiter
-                turn.set_result(None)
-                break
+        if not is_accepting or time.thread_time() - self._started_s >= ACCEPT_FIRST_S:
+            self._started_s = time.thread_time()
+            _start_newest(self._clients)
         self._schedule_next_handshake()
+
+
+def _start_newest(waiting: list[asyncio.Future[None]]) -> None:
+    while waiting:
+        turn = waiting.pop()
+        if not turn.done():  # a future that is already done belongs to a cancelled waiter
+            turn.set_result(None)
+            return
 
 
 class TlsHandshake(asyncio.Protocol):
@@ -131,7 +144,7 @@ class TlsHandshake(asyncio.Protocol):
     async def _run_handshake(self) -> None:
         async with asyncio.timeout(self._timeout_s):
             await _wait_until_readable(self._copy)  # queue for a handshake only after the client has sent something
-            await self._queue.wait()
+            await self._queue.wait(is_node=_claims_to_be_node(self._copy))
             if _has_hung_up(self._copy):
                 self._copy.close()
                 return
@@ -159,6 +172,14 @@ async def _wait_until_readable(connection: socket.socket) -> None:
         await came.wait()
     finally:
         loop.remove_reader(connection.fileno())
+
+
+def _claims_to_be_node(connection: socket.socket) -> bool:
+    try:
+        first_bytes = connection.recv(_PEEKED_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return False
+    return NODE_PROTOCOL.encode() in first_bytes
 
 
 def _has_hung_up(connection: socket.socket) -> bool:

@@ -176,7 +176,7 @@ class ConnectionStorm:
 
     def try_next(self, number: int) -> None:
         link, now_ms = self._links[number], int(self.now * 1000)
-        link.try_next(now_ms)
+        link.try_next(now_ms, has_session=False)
         self.after(max(0, link.until_ms - now_ms) / 1000 if link.phase is Phase.RESTING else 0, lambda: self._connect(number))
 
     def _connect(self, number: int) -> None:

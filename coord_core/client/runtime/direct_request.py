@@ -23,6 +23,7 @@ from coord_core.protocol.messages import (
 )
 from coord_core.wire.codec import decode_server, encode_messages
 from coord_core.wire.greeting import NoWelcome, OutgoingConnection, greet
+from coord_core.wire.happy_eyeballs import connect_socket
 
 #: Timeout for the TCP connect.  If the machine runs, its kernel accepts at once, however busy the node is.
 CONNECT_S = 3.0
@@ -114,7 +115,8 @@ class DirectRequest:
         while True:
             context, name = (None, "") if self._tls is None else (self._tls.context, self._tls.server_name)
             try:
-                connection, welcome = await greet(self._new_connection, host, port, context, server_name=name, connect_s=CONNECT_S)
+                connected = await connect_socket(host, port, connect_s=CONNECT_S)
+                connection, welcome = await greet(self._new_connection, connected, context, server_name=name or host)
             except AuthenticationFailed as error:
                 refused = self._tokens.pop(0)
                 if not self._tokens:

@@ -173,7 +173,7 @@ class LeaderLink:
         """Return for how long the client has looked for a leader without finding one."""
         return 0 if self._search_began_ms is None else now_ms - self._search_began_ms
 
-    def try_next(self, now_ms: int, *, has_lease: bool = False) -> None:
+    def try_next(self, now_ms: int, *, has_session: bool) -> None:
         """Go to the next address in turn."""
         busy_ms = 0
         # Back off for longer after failed TLS handshakes, because an overloaded node closes connections during the handshake.
@@ -181,7 +181,7 @@ class LeaderLink:
             busy_ms = self._config.dial_ms_max // 2 << min(self._failed_handshakes - 1, _TIMEOUT_DOUBLINGS_MAX)
         address, delay_ms = self.route.advance(now_ms, busy_ms)
         outage_delay_ms = 0
-        if self._was_accepted and not has_lease:
+        if self._was_accepted and not has_session:
             outage_delay_ms = self.route.outage_delay_ms(self.searched_ms(now_ms))
         self._dial_after_delay(address, delay_ms, now_ms, outage_delay_ms)
 
@@ -196,7 +196,7 @@ class LeaderLink:
         self._search_began_ms = None
         self.route.continue_after(self.address)
 
-    def follow(self, leader: str, now_ms: int, *, has_lease: bool) -> None:
+    def follow(self, leader: str, now_ms: int, *, has_session: bool) -> None:
         """Leave a node that does not lead.  Connect to the leader that it names if the hint is usable, else to the next node."""
         left = self.address
         self.leave()
@@ -205,7 +205,7 @@ class LeaderLink:
         else:
             if not self.last_error.by_cluster:
                 self.last_error = LastConnectError(f"{left}: the node does not lead and knows no leader")
-            self.try_next(now_ms, has_lease=has_lease)
+            self.try_next(now_ms, has_session=has_session)
 
     def dial(self, now_ms: int) -> None:
         self.phase, self.until_ms = Phase.DIALING, now_ms + self.route.answer_ms_max()
@@ -297,11 +297,13 @@ class LeaderLink:
         if stopped_by or self.last_error.by_cluster:
             self.last_error = LastConnectError(stopped_by, by_cluster=bool(stopped_by))
 
-    def welcomed(self, welcome: Welcome) -> bool:
+    def welcomed(self, welcome: Welcome, now_ms: int) -> bool:
         """Store the cluster information from a node's Welcome; return whether the node leads."""
         self.route.silences = 0
-        # A follower that answers at once says nothing about its leader, at which all clients queue.
-        if not welcome.leader or leads(welcome, self.address):
+        # A leader that is still named after a long search does not hang, or it would have been replaced: clients queue at it.
+        is_redirect = bool(welcome.leader) and not leads(welcome, self.address)
+        is_leader_busy = is_redirect and self.searched_ms(now_ms) >= _LONG_OUTAGE_MS
+        if not is_leader_busy:
             self._failed_handshakes = 0
         self._accepted = self.token
         if self.last_error.by_token:

@@ -14,7 +14,7 @@ class OldSessions:
         self._new_id = new_id
         #: The close requests, each with the time until which it is worth sending.  `done` means: sent on the current connection.
         self.closes: list[tuple[Request, int]] = []
-        # Whether other clients may wait for any close of this client.
+        # False until a close may free something.  One flag is enough, because an attached client has only one attachment.
         self._is_awaited = False
         # After the cluster has revoked a session, other clients wait until this process reports that its work has stopped. This
         # field holds the command that reports it. The command is sent when the application has closed the client, or has released

@@ -800,15 +800,15 @@ class ClientSession:
             self._on_connection_refused(Refused("UnsupportedVersion", f"the node speaks version {welcome.version}"))
         elif self._link.is_foreign(welcome):
             self._on_connection_refused(Refused("WrongCluster", f"this is node {welcome.node} of cluster {welcome.cluster_id}"))
-        elif not self._link.welcomed(welcome):
+        elif not self._link.welcomed(welcome, self.now_ms):
             self._follow_redirect(welcome.leader)
         else:
             self._on_leader_reached()
 
     def _on_leader_reached(self) -> None:
         self._paused_until_ms = 0
-        was_idle, self._idle = self._idle is not None, None
-        if was_idle and self._can_rely_on_owner():
+        has_stayed_away, self._idle = self._idle is not None, None
+        if has_stayed_away and self._can_rely_on_owner():
             # If the attachment has ended meanwhile, the answer to the new call says so.  The answer to a keep-alive could come
             # first, and would leave the outcome of that call unknown.
             self._mark_session_alive()
@@ -816,8 +816,8 @@ class ClientSession:
             self._send_keep_alive()  # Send this first: the response shows whether the session still exists.
 
     def _can_rely_on_owner(self) -> bool:
-        """Return whether another process keeps the session alive, and its lease shows when the session ends."""
-        return not self._keep_alives.are_regular and self.lease_deadline_ms is not None
+        """Return whether another process keeps the session alive, and reports a lease of it."""
+        return self.config.attached and self.lease_deadline_ms is not None
 
     def _needs_connection(self) -> bool:
         if self.state is SessionState.CLOSED:
@@ -834,7 +834,7 @@ class ClientSession:
 
     def _try_next_node(self) -> None:
         if self._needs_connection():
-            self._link.try_next(self.now_ms, has_lease=self.session_id is not None)
+            self._link.try_next(self.now_ms, has_session=self.session_id is not None)
         else:
             self._stop_searching()
 
@@ -869,7 +869,7 @@ class ClientSession:
             return
         self._on_connection_lost()
         if self._needs_connection():
-            self._link.follow(leader, self.now_ms, has_lease=self.session_id is not None)
+            self._link.follow(leader, self.now_ms, has_session=self.session_id is not None)
         else:
             self._stop_searching()
 

@@ -18,6 +18,7 @@ from coord_core.config.pem import load_authorities, load_from_memory, load_pair,
 from coord_core.config.secret import server_name
 from coord_core.config.validation import WILDCARDS, host_of
 from coord_core.errors import InvalidConfig
+from coord_core.wire.tls_handshake import NODE_PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +87,9 @@ def dialling(config: ServerConfig) -> ssl.SSLContext | None:
     if config.tls.ca is None:
         # Verify the other node before sending the access token; without tls.ca, use the system's authorities.
         context.load_default_certs()
+    else:
+        # Only here: without tls.ca, a proxy may end TLS, and refuse a protocol name that it does not know.
+        context.set_alpn_protocols([NODE_PROTOCOL])
     return context
 
 
@@ -99,11 +103,13 @@ def _contexts_for_generated_certificate(certificate: bytes, key: bytes, authorit
         context.load_verify_locations(cadata=authority)
         return context
 
+    to_nodes = make(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED)
+    to_nodes.set_alpn_protocols([NODE_PROTOCOL])
     return Contexts(
         for_clients=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_NONE),
         for_nodes=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED),
         for_all=make(ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL),
-        to_nodes=make(ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED),
+        to_nodes=to_nodes,
     )
 
 

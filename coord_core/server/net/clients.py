@@ -20,7 +20,7 @@ from coord_core.access import Rights
 from coord_core.config import LimitsConfig
 from coord_core.errors import AuthenticationFailed, Busy, CoordError, ProtocolError, Unavailable, UnsupportedVersion
 from coord_core.machine import VERSION_MAX
-from coord_core.protocol.access import AccessPage, ExpiringTokens, AddAccess, RevokeAccess
+from coord_core.protocol.access import AccessPage, AddAccess, ExpiringTokens, RevokeAccess
 from coord_core.protocol.commands import CloseAttachment, CloseSession
 from coord_core.protocol.locks import ExpiredSession
 from coord_core.protocol.messages import (

@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -14,14 +15,16 @@ from coord_core.protocol.messages import Hello, Welcome
 from coord_core.server.auth.credentials import Credentials, Login
 from coord_core.wire.certificates import explain_verify_error, has_other_authority
 from coord_core.wire.greeting import NoWelcome, OutgoingConnection, greet
+from coord_core.wire.happy_eyeballs import connect_socket
+from coord_core.wire.keepalive import set_socket_keepalive
 
 #: A connection is closed if the other kernel has not acknowledged data for this time.  Otherwise, after a minute without a
 #: network, TCP would wait for up to another minute before it sends again.
 NODE_SILENCE_S_MAX = 3
-#: How long a node waits until the other machine accepts the connection.  Its kernel does that, however busy the other node is.
+#: How long a node waits for the address and the TCP connection.  The other kernel accepts it, however busy its node is.
 CONNECT_TIMEOUT_S = 2.0
-#: How long a node waits for Welcome.  Its connection may wait among those of thousands of clients, and a new attempt would only
-#: start at the end of that queue (ADR 102).
+#: How long a node waits for Welcome.  Its connection may wait in the other kernel's backlog behind those of a thousand clients, and
+#: a new attempt would only start at the end of that queue (ADR 102).
 HANDSHAKE_TIMEOUT_S = 20.0
 
 
@@ -69,20 +72,18 @@ async def _connect(
         host, port = parse_address(address)
     except ValueError as error:
         raise Unavailable(f"{address!r} is not an address: {error}") from error
-    whole = asyncio.timeout(timeout_s)
+    began_s = asyncio.get_running_loop().time()
+    limit_s = min(CONNECT_TIMEOUT_S, timeout_s)
     try:
-        async with whole:
-            return await greet(
-                make,
-                host,
-                port,
-                login.tls,
-                server_name=login.server_name,
-                connect_s=CONNECT_TIMEOUT_S,
-                silence_s=NODE_SILENCE_S_MAX,
-            )
+        async with asyncio.timeout_at(began_s + limit_s) as timeout:
+            connected = await connect_socket(host, port)
+            with suppress(OSError):  # macOS refuses this if the other side has closed the connection already
+                set_socket_keepalive(connected, NODE_SILENCE_S_MAX)
+            limit_s = timeout_s
+            timeout.reschedule(began_s + limit_s)
+            return await greet(make, connected, login.tls, server_name=login.server_name or host)
     except TimeoutError as error:
-        raise no_answer_error(address, timeout_s if whole.expired() else CONNECT_TIMEOUT_S) from error
+        raise no_answer_error(address, limit_s) from error
     except CoordError:
         raise  # pass on the other node's refusal; an `InvalidRequest` would otherwise be caught below as a `ValueError`
     except NoWelcome as error:

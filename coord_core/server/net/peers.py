@@ -30,7 +30,13 @@ from coord_core.server.log_limiter import LogLimiter
 from coord_core.server.loop import now_ms
 from coord_core.server.net.connections import AcceptedConnection
 from coord_core.server.net.handshake import check_welcome
-from coord_core.server.net.outgoing import NODE_SILENCE_S_MAX, connect_to_node, no_answer_error
+from coord_core.server.net.outgoing import (
+    CONNECT_TIMEOUT_S,
+    HANDSHAKE_TIMEOUT_S,
+    NODE_SILENCE_S_MAX,
+    connect_to_node,
+    no_answer_error,
+)
 from coord_core.types import NodeId
 from coord_core.wire import codec
 from coord_core.wire.frames import encode_frames
@@ -149,17 +155,21 @@ class Peers:
         self._contacts.reached(member, process_id, now_ms())
         self._close_obsolete_connections()
 
-    def probe(self, member: Member) -> None:
-        """Find out on a new connection which process answers at the member's address.  It learns this node's addresses, too."""
+    def probe(self, member: Member, timeout_s: float = CONNECT_TIMEOUT_S) -> None:
+        """Find out on a new connection which process answers at the member's address.  It learns this node's addresses, too.
+
+        The default timeout is short, because a node that has moved waits for the result.
+        """
         if not self._stopped and member.node_id not in self._probes:
-            task = self._probes[member.node_id] = asyncio.get_running_loop().create_task(self._probe_member(member, now_ms()))
+            probing = self._probe_member(member, now_ms(), timeout_s)
+            task = self._probes[member.node_id] = asyncio.get_running_loop().create_task(probing)
             task.add_done_callback(partial(self._probe_ended, member.node_id))
 
-    async def _probe_member(self, member: Member, began_ms: int) -> None:
+    async def _probe_member(self, member: Member, began_ms: int, timeout_s: float) -> None:
         process_id = None
         if member.peer_address != self._settings.own.peer_address:
             try:
-                connection, process_id = await connect_to_member(self._settings, member)
+                connection, process_id = await connect_to_member(self._settings, member, timeout_s)
                 connection.close()
             except CoordError:
                 # The member counts as unreachable now.  Reconnect its link: only a new connection can show that it responds again.
@@ -182,7 +192,7 @@ class Peers:
         """Send this node's addresses again to peers that it reaches but that do not connect to it: they may use other addresses."""
         for node, link in self._links.items():
             if link.is_up and (to_all or node not in self._incoming):
-                self.probe(link.member)
+                self.probe(link.member, HANDSHAKE_TIMEOUT_S)
 
     def _retire_link(self, link: "PeerLink") -> None:
         link.stop()
@@ -433,7 +443,7 @@ class PeerLink:
         member = self.member
         report = asyncio.get_running_loop().call_later(NODE_SILENCE_S_MAX, self._report_silence)
         try:
-            connection, process_id = await connect_to_member(self._settings, member)
+            connection, process_id = await connect_to_member(self._settings, member, HANDSHAKE_TIMEOUT_S)
         finally:
             report.cancel()
         self._on_peer_reached(member, process_id)
@@ -467,12 +477,13 @@ class PeerLink:
             self._events.fail(error)
 
 
-async def connect_to_member(settings: ConnectionSettings, member: Member) -> tuple[OutgoingConnection, str]:
+async def connect_to_member(settings: ConnectionSettings, member: Member, timeout_s: float) -> tuple[OutgoingConnection, str]:
     """Return a connection to the member, and the id of its process.  Raises an error if nobody answers, or another node."""
     connection, welcome = await connect_to_node(
         member.peer_address,
         make_hello(PEER, settings.cluster_id, peer=settings.own),
         settings.credentials,
+        timeout_s=timeout_s,
         frame_bytes_max=settings.limits.client_frame_bytes_max,
         on_payload=_raise_refusal,
         check_names=lambda names: names.mismatch_for(member.name, must_name=settings.credentials.nodes_need_names),

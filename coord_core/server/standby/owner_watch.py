@@ -17,7 +17,7 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import STANDBY, Members, PeerIdentity, StateHashes, make_hello
 from coord_core.server.auth.credentials import Credentials
 from coord_core.server.log_limiter import LogLimiter
-from coord_core.server.net.outgoing import connect_to_node
+from coord_core.server.net.outgoing import CONNECT_TIMEOUT_S, connect_to_node
 from coord_core.storage.shared import Ownership
 from coord_core.wire import codec
 
@@ -124,6 +124,7 @@ class OwnerWatch:
             owner.address,
             make_hello(STANDBY, owner.cluster_id, peer=self._own),
             self._credentials,
+            timeout_s=CONNECT_TIMEOUT_S,
             frame_bytes_max=self._limits.client_frame_bytes_max,
             on_payload=self._receive,
             check_names=lambda names: names.mismatch_for(owner.name, must_name=False),

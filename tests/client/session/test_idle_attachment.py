@@ -116,10 +116,6 @@ def get_no_lease(script):
     script.session.update_shared_lease(None, script.now_ms)
 
 
-def get_a_rounded_lease(script):
-    script.session.update_shared_lease(script.now_ms + TTL_MS, script.now_ms, is_tagged=False)
-
-
 @pytest.mark.parametrize(
     "reason",
     [
@@ -132,7 +128,6 @@ def get_a_rounded_lease(script):
         watch,
         be_a_member,
         get_no_lease,
-        get_a_rounded_lease,
     ],
 )
 def test_client_to_which_the_cluster_may_have_something_to_say_connects_at_once(reason):
@@ -142,6 +137,16 @@ def test_client_to_which_the_cluster_may_have_something_to_say_connects_at_once(
     script.cut()
     script.sleep(25)
     assert script.at
+
+
+def test_client_with_a_rounded_lease_stays_away_too_and_polls_the_session_when_it_is_back():
+    script = idle()
+    script.session.update_shared_lease(script.now_ms + TTL_MS, script.now_ms, is_tagged=False)
+    script.cut()
+    script.sleep(KEEP_ALIVE_MS)
+    assert not script.session.is_searching
+    script.acquire()
+    assert kinds_of(script.connect() + script.sleep(1)) == ["LockAcquire", "Ask"]
 
 
 def test_state_follows_the_owners_lease_through_the_next_outage():

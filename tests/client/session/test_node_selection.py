@@ -188,7 +188,7 @@ def test_busy_leader_gets_more_time_for_each_handshake_although_its_followers_an
     script = Script(seeds=(scripts.A, scripts.B))
     script.acquire()
     timeouts = []
-    while len(timeouts) < 4:
+    while len(timeouts) < 9:
         next_delay_ms(script)
         script.session.securing(script.now_ms)
         if script.at == scripts.A:
@@ -197,4 +197,5 @@ def test_busy_leader_gets_more_time_for_each_handshake_although_its_followers_an
         else:
             script.dial()
             script.welcome(scripts.A)
-    assert timeouts == [2_000, 4_000, 8_000, 8_000]
+    assert timeouts[:3] == [2_000] * 3, "at first, the leader may hang"
+    assert timeouts[-2:] == [8_000] * 2

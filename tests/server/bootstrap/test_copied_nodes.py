@@ -145,10 +145,10 @@ async def test_original_node_reclaims_its_membership_from_a_clone(nodes: Nodes, 
     )
     connect = peers.connect_to_member
 
-    async def connect_unless_cut_off(settings: peers.ConnectionSettings, other: Member) -> Any:
+    async def connect_unless_cut_off(settings: peers.ConnectionSettings, other: Member, timeout_s: float) -> Any:
         if member.name in (settings.own.name, other.name):
             raise Unavailable("cut off by the test")
-        return await connect(settings, other)
+        return await connect(settings, other, timeout_s)
 
     with monkeypatch.context() as patched:
         patched.setattr(peers, "connect_to_member", connect_unless_cut_off)

@@ -16,6 +16,7 @@ import pytest
 import uvloop
 
 from coord_core.config import LimitsConfig, ServerConfig, TlsConfig, parse_address
+from coord_core.config.secret import new_secret
 from coord_core.protocol.messages import MAGIC, Welcome
 from coord_core.server.net import connections
 from coord_core.server.process import reserve_files_for_nodes
@@ -123,6 +124,30 @@ def test_newest_connection_in_the_kernels_backlog_is_served_before_the_oldest(ru
     assert places[-1] < places[0]
 
 
+async def test_handshake_of_a_node_does_not_wait_for_those_of_clients() -> None:
+    turns = HandshakeQueue()
+    waiting = [asyncio.create_task(turns.wait(is_node=number == 50)) for number in range(100)]
+    await waiting[50]
+    assert sum(task.done() for task in waiting) < 10
+    await asyncio.gather(*waiting)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("has_secret", [False, True])
+async def test_nodes_elect_a_leader_while_the_queue_of_clients_stands_still(nodes, authority, monkeypatch, has_secret) -> None:
+    wait = HandshakeQueue.wait
+
+    async def serve_only_nodes(queue, *, is_node):
+        if not is_node:
+            await asyncio.Event().wait()
+        await wait(queue, is_node=is_node)
+
+    monkeypatch.setattr(HandshakeQueue, "wait", serve_only_nodes)
+    fields = {"secret": new_secret()} if has_secret else {"tls": authority.issue("nodes")}
+    await nodes.cluster("n1", "n2", "n3", **fields)
+    assert (await nodes.leader()).status().role == "leader"
+
+
 async def test_handshakes_start_although_new_connections_keep_coming() -> None:
     turns = HandshakeQueue()
     for _ in range(2):
@@ -150,9 +175,9 @@ async def test_no_tls_handshake_is_done_for_a_client_that_has_disconnected(
     may_start = asyncio.Event()
     wait = node._listeners._handshakes.wait
 
-    async def delayed() -> None:
+    async def delayed(**options: Any) -> None:
         await may_start.wait()
-        await wait()
+        await wait(**options)
 
     monkeypatch.setattr(node._listeners._handshakes, "wait", delayed)
     for _ in range(5):

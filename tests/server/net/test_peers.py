@@ -28,7 +28,7 @@ from coord_core.server.net.peers import ConnectionSettings, PeerLink, Peers, dec
 from coord_core.server.server import Server
 from coord_core.storage.snapshots import SnapshotInfo
 from coord_core.types import LogIndex, NodeId, Term
-from coord_core.wire import codec, greeting
+from coord_core.wire import codec
 from coord_core.wire.frames import FrameParser, encode_frame
 from tests.support.servers import Nodes, RawClient, hello
 from tests.support.waiting import until_async
@@ -370,7 +370,7 @@ async def test_a_peer_that_closes_right_after_its_welcome_does_not_stop_a_node(
     def refuse(_socket: object, _seconds: int) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
-    monkeypatch.setattr(greeting, "set_socket_keepalive", refuse)
+    monkeypatch.setattr(outgoing, "set_socket_keepalive", refuse)
     _, links, recorder = fake
     links.start()
     await until_async(lambda: recorder.unreachable_peers == [2] or recorder.errors, "the link")
@@ -379,7 +379,7 @@ async def test_a_peer_that_closes_right_after_its_welcome_does_not_stop_a_node(
 
 @pytest.mark.more
 async def test_busy_peer_is_reported_as_silent_and_its_late_welcome_counts(fake) -> None:
-    """A second connection would start at the end of the queue of clients."""
+    """A second connection would start at the end of the kernel's backlog."""
     assert outgoing.CONNECT_TIMEOUT_S < outgoing.NODE_SILENCE_S_MAX, "so the Welcome comes after the time to connect"
     fake_peer, links, _ = fake
     fake_peer.may_answer.clear()

@@ -21,6 +21,8 @@ logger = logging.getLogger("coord.celery")
 
 _RETRY_S = 1.0
 _OPEN_TIMEOUT_S = 10.0
+#: How often one client waits for a session during an outage, before a new one starts again at the URL's addresses.
+_WAITS_PER_CLIENT_MAX = 6
 #: How often the same reason for a missing session is logged, in seconds.
 _LOG_INTERVAL_S = 60.0
 #: How often to check whether there is a session, and whether the children of a lost one have ended, in seconds.
@@ -151,14 +153,14 @@ class WorkerSession:
 
     def _open_session(self) -> Client | None:
         client = Client(self.settings.cluster)
-        while not self._stopping:
+        for _ in range(_WAITS_PER_CLIENT_MAX):
             try:
                 client.wait_connected(timeout=_OPEN_TIMEOUT_S)
             except errors.CoordError as error:
                 self._log_connect_error(error.message)
                 # While its nodes report an outage, keep the client, which has backed off.  Otherwise the cluster may have been
                 # replaced, and only a new client accepts another one.
-                if not error.details.get("outage"):
+                if self._stopping or not error.details.get("outage"):
                     break
             else:
                 return client
