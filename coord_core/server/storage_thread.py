@@ -264,7 +264,7 @@ def _has_changed(space: DiskSpace, reported: DiskSpace) -> bool:
     change = abs(space.free_bytes - reported.free_bytes)
     if space.runs_low:
         return change >= REPORTED_BYTES
-    return change > abs(reported.free_bytes) // 4
+    return change > abs(reported.free_bytes) // 16
 
 
 def _housekeeping_of(storage: object) -> Housekeeping | None:

@@ -1,6 +1,6 @@
 """A node's own snapshot: decides when to take one, and encodes the state in slices, between turns.
 
-A snapshot is taken after enough entries since the last one, and only if the disk has space for it.  If the space runs low,
+A snapshot is taken after enough entries since the last one, and only if the disk has space for it.  If the space is tight,
 it is taken as soon as it frees enough: only a snapshot frees the log, and deleted values.
 
 The capture is as fast as the disk: it limits the bytes that are encoded but not staged.  It cannot limit what the machine must
@@ -57,8 +57,16 @@ def is_due(growth: Growth, config: SnapshotConfig, space: DiskSpace, machine: Ma
     return is_cheap or growth.entries_wanted is not None
 
 
+def is_tight(size: int, space: DiskSpace) -> bool:
+    """Whether to free the log early: the disk runs low, or soon has no room for a snapshot of about `size` bytes."""
+    if not space.low_bytes:
+        return space.level is not SpaceLevel.AMPLE  # in an etcd, a snapshot only takes space until the next compaction
+    # The log may grow by as much as the snapshot while that is written.
+    return space.runs_low or space.free_bytes < 2 * size + space.needed_bytes
+
+
 def is_due_early(size: int, freed_bytes: int, space: DiskSpace) -> bool:
-    """Whether to take a snapshot of about `size` bytes on a disk that runs low.  `freed_bytes`: what it gains in the end.
+    """Whether to take a snapshot of about `size` bytes while the space is tight.  `freed_bytes`: what it gains in the end.
 
     A snapshot needs space before it frees any.  So take it if it frees much, and not at all if it might use up the disk.
     """
@@ -83,6 +91,14 @@ def _snapshot_bytes_max(space: DiskSpace) -> int:
 def fits(size: int, space: DiskSpace) -> bool:
     """Whether the disk has space for a snapshot of `size` bytes, and some more."""
     return space.level is SpaceLevel.AMPLE or (space.level is SpaceLevel.LOW and 2 * size + EARLY_BYTES <= space.free_bytes)
+
+
+def offer_fits(size: int, space: DiskSpace) -> bool:
+    """Whether to accept a leader's snapshot.  Its size is exact, so it need only leave the room of the write-ahead log."""
+    if space.level is not SpaceLevel.LOW or not space.low_bytes:
+        return fits(size, space)
+    stored_bytes = size + size // 64  # with the overhead of pages
+    return fits(size, space) or stored_bytes <= space.free_bytes - space.low_bytes // 4
 
 
 #: The snapshot is abandoned if this many times `pending_bytes` wait for the disk.

@@ -29,6 +29,8 @@ class _Transfer:
     #: Whether the follower has the log, and requested the snapshot only to replace its diverged state.  Raft does not know of such
     #: a transfer.
     is_for_state: bool = False
+    #: Whether the follower has answered the offer.  One without disk space does not.
+    is_accepted: bool = False
     #: Ticks since the follower's last progress, and since the start.
     idle_ticks: int = 0
     age_ticks: int = 0
@@ -49,6 +51,10 @@ class SnapshotSender:
     @property
     def is_active(self) -> bool:
         return bool(self._transfers)
+
+    @property
+    def has_accepted_transfer(self) -> bool:
+        return any(transfer.is_accepted for transfer in self._transfers.values())
 
     @property
     def has_output(self) -> bool:
@@ -80,6 +86,7 @@ class SnapshotSender:
         transfer = self._transfers.get(message.sender)
         if transfer is None or message.sha256 != transfer.info.sha256 or not _is_plausible_ack(message):
             return
+        transfer.is_accepted = True
         if message.safe > transfer.safe:
             transfer.idle_ticks = 0
         if message.safe >= transfer.info.chunks:
@@ -96,6 +103,7 @@ class SnapshotSender:
         """A follower that has all chunks asks for records, so it makes progress."""
         if follower in self._transfers:
             self._transfers[follower].idle_ticks = 0
+            self._transfers[follower].is_accepted = True
 
     def chunk_read(self, read: ChunkRead, chunk: Chunk | None) -> None:
         """The disk has returned a chunk; None if the chunk no longer exists."""

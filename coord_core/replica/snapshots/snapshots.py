@@ -37,7 +37,7 @@ from coord_core.replica.snapshot_transfer import (
     SnapshotOffer,
     TransferMessage,
 )
-from coord_core.replica.snapshots.snapshot_capture import Growth, SnapshotCapture, fits, is_due, is_due_early
+from coord_core.replica.snapshots.snapshot_capture import Growth, SnapshotCapture, is_due, is_due_early, is_tight, offer_fits
 from coord_core.replica.snapshots.snapshot_loader import SnapshotLoader
 from coord_core.replica.snapshots.snapshot_receiver import SnapshotReceiver, acknowledgement
 from coord_core.replica.snapshots.snapshot_sender import SnapshotSender
@@ -56,7 +56,7 @@ _CHECK_INTERVAL_ENTRIES = 64
 #: A follower stops waiting for the rest of a snapshot after this many retry intervals.
 _RECEIVE_TIMEOUT_RETRIES = 20
 
-#: On a disk that runs low, the log that is kept for followers takes at most the free space divided by this.
+#: While disk space is tight, the log that is kept for followers takes at most the free space divided by this.
 _TRAILING_SHARE = 64
 
 #: After a snapshot has turned out too large for the disk, the next one waits for this long.
@@ -99,6 +99,8 @@ class Snapshots:
         # The estimate for the current snapshot if this process has taken it, else its size.  The difference of two estimates shows
         # how much the state has shrunk, even if both are too low.
         self._state_bytes = 0 if stored is None else stored.info.size
+        # The estimate for the state at the last check whether a snapshot is due.
+        self._estimated_bytes = self._state_bytes
         self._pause_ticks = 0
         self._record_ends = record_ends
         #: The free space on the disk.
@@ -217,8 +219,8 @@ class Snapshots:
     def tick(self) -> None:
         self._sender.tick()
         self._pause_ticks = max(self._pause_ticks - 1, 0)
-        if self.space.runs_low:
-            self.check_at = self.index  # do not wait for more entries: they may be refused
+        if self.space.runs_low or self.space.low_bytes:
+            self.check_at = self.index  # do not wait for more entries: they may be refused, or large
         receiver = self._receiver
         if receiver is not None:
             receiver.idle_ticks += 1
@@ -338,7 +340,8 @@ class Snapshots:
             return
         if self.is_loading or self._when_staged is not None or self._pause_ticks:
             return
-        if not is_due(self._log_growth(), self._config, self.space, machine) and not self._frees_space(machine):
+        self._estimated_bytes = machine.estimate_snapshot_bytes()
+        if not is_due(self._log_growth(), self._config, self.space, machine) and not self._frees_space():
             return
         self.is_active = True
         term = self._raft.term_at(index)
@@ -379,8 +382,8 @@ class Snapshots:
 
     @property
     def is_sending(self) -> bool:
-        """Whether a follower is being sent a snapshot, and the records that belong to it."""
-        return self._sender.is_active
+        """Whether a follower is being sent a snapshot, and the records that belong to it.  An unanswered offer reads none."""
+        return self._sender.has_accepted_transfer
 
     @property
     def has_output(self) -> bool:
@@ -425,20 +428,19 @@ class Snapshots:
         entries_wanted = None if self._wanted_from is None else self._wanted_from - self.index
         return Growth(self._raft.applied_index - self.index, size, last_size, entries_wanted)
 
-    def _frees_space(self, machine: Machine) -> bool:
-        """Whether the disk runs low, and a snapshot would help."""
-        raft = self._raft
-        if not self.space.runs_low or raft.applied_index <= self.index or raft.first_index <= self._compact_to:
+    def _frees_space(self) -> bool:
+        """Whether disk space is tight, and a snapshot would help."""
+        raft, size = self._raft, self._estimated_bytes
+        if not is_tight(size, self.space) or raft.applied_index <= self.index or raft.first_index <= self._compact_to:
             return False
         start, end = LogIndex(raft.first_index - 1), self._trailing_index()
         log_bytes = raft.bytes_since(start) - raft.bytes_since(end) + ENTRY_ROW_BYTES * (end - start) + self._followed_bytes
-        size = machine.estimate_snapshot_bytes()
         return is_due_early(size, log_bytes + self._state_bytes - size, self.space)
 
     def _trailing_index(self) -> LogIndex:
         """Return the index up to which a snapshot would compact the log."""
         entries, size = self._config.trailing_entries, self._config.trailing_bytes
-        if self.space.runs_low:
+        if is_tight(self._estimated_bytes, self.space):
             share = self.space.free_bytes // _TRAILING_SHARE
             entries, size = min(entries, share // ENTRY_ROW_BYTES), min(size, share)
         return self._raft.trailing_index(entries, size)
@@ -496,7 +498,7 @@ class Snapshots:
             # Acknowledge all chunks, to end the transfer.  The leader learns the follower's real progress from Raft.
             self._messages += acknowledgement(self._raft, info, info.chunks)
             return
-        if not fits(info.size, self.space):
+        if not self._has_space_for(info):
             # The disk lacks space for the snapshot.  The leader will offer it again.
             return
         if self._when_staged is not None and self._receiver is None:
@@ -508,6 +510,11 @@ class Snapshots:
             staging, machine = self._allocate_snapshot_id(), self._make_machine()
             self._receiver = SnapshotReceiver(info, staging, machine, self._raft, self._record_ends, self._messages)
         self._receiver.offered()
+
+    def _has_space_for(self, info: SnapshotInfo) -> bool:
+        if self._receiver is not None and self._receiver.info.sha256 == info.sha256:
+            return self.space.level is not SpaceLevel.FULL  # it did fit, and a part of it has taken space since
+        return offer_fits(info.size, self.space)
 
     def _drop_received_snapshot(self) -> None:
         receiver, self._receiver = self._receiver, None
