@@ -3,14 +3,17 @@
 - They delete something or lower a retention, or they open the session that a new process needs for that.
 - Waiting work has records outside its lot, such as the reservation of its key, and the lock of its workflow.  Left behind, they
   would block later work.  So a process that has sent a `Purge` may make a few small writes for each piece.
-- Each command adds to the log, whether it frees anything or not.  So together they have an allowance.  It starts again when a
-  snapshot has freed the log.
+- Each command adds to the log, whether it frees anything or not.  So together they have an allowance.  They get it back when the
+  space that they took is free again.
+- Programs must not lock the operator out.  So the last quarter is for the roles `operate` and `admin`, and an existing topic can
+  be deleted or limited beyond the allowance.
 
 They are not in `FREEING`, which also lets a command overtake others, and exceed the limits of the state machine.
 """
 
 from collections.abc import Iterable
 
+from coord_core.access import Role
 from coord_core.machine.topics.topics import Topics
 from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.parking import PIECES_PURGED_MAX, Purge
@@ -43,6 +46,8 @@ class CleanupCommands:
 
     def __init__(self) -> None:
         self._spent_bytes = 0
+        #: The free space before the first counted command, and at the last measurement.
+        self._start_free_bytes = self._last_free_bytes = 0
         #: How many writes each process may still make after its last purge; the oldest first.
         self._writes_left: dict[AttachmentId, int] = {}
 
@@ -53,13 +58,19 @@ class CleanupCommands:
         command = proposal.command
         if type(command) is Call and self._follows_purge(command):
             return self._spent_bytes < 3 * _allowance(free_bytes) // 2  # a batch that was deleted should also end
-        if not self.has_allowance(free_bytes):
+        if type(command) is Call and _deletes_topic(command, topics):
+            return True
+        if type(command) is Call and _lowers_retention(command, topics):
+            return self._spent_bytes < 2 * _allowance(free_bytes)  # two programs could lower different limits in turn, forever
+        if not self.has_allowance(free_bytes, proposal.rights.role):
             return False
         if proposal.kind in _ALWAYS:
             return True
-        return type(command) is Call and _limits_topic(command, topics)
+        return type(command) is Call and _leaves_topic_unchanged(command, topics)
 
-    def has_allowance(self, free_bytes: int) -> bool:
+    def has_allowance(self, free_bytes: int, role: Role = Role.OPERATE) -> bool:
+        if role < Role.OPERATE:
+            return self._spent_bytes < 3 * _allowance(free_bytes) // 4
         return self._spent_bytes < _allowance(free_bytes)
 
     def spend(self, proposals: Iterable[Proposal]) -> None:
@@ -68,6 +79,15 @@ class CleanupCommands:
             self._spent_bytes += len(proposal.raw) + ENTRY_ROW_BYTES
             if type(proposal.command) is Call and self._follows_purge(proposal.command):
                 self._writes_left[proposal.command.attachment] -= 1
+
+    def measured(self, free_bytes: int) -> None:
+        """If the free space has risen, count only what is still missing from it."""
+        if free_bytes > self._last_free_bytes:
+            missing_bytes = max(self._start_free_bytes - free_bytes, 0)
+            self._spent_bytes = min(self._spent_bytes, missing_bytes)
+        if not self._spent_bytes:
+            self._start_free_bytes = free_bytes
+        self._last_free_bytes = free_bytes
 
     def renew_allowance(self) -> None:
         self._spent_bytes = 0
@@ -87,16 +107,25 @@ def _allowance(free_bytes: int) -> int:
     return max(free_bytes // ALLOWANCE_SHARE, ALLOWANCE_BYTES_MIN)
 
 
-def _limits_topic(call: Call, topics: Topics) -> bool:
+def _deletes_topic(call: Call, topics: Topics) -> bool:
+    return isinstance(call.operation, TopicDelete) and topics.retention_of(call.operation.path) is not None
+
+
+def _lowers_retention(call: Call, topics: Topics) -> bool:
+    if not isinstance(call.operation, TopicConfigure):
+        return False
+    present = topics.retention_of(call.operation.path)
+    return present is not None and _lowers_a_limit(present, call.operation.retention)
+
+
+def _leaves_topic_unchanged(call: Call, topics: Topics) -> bool:
     operation = call.operation
     if not isinstance(operation, TopicCreate | TopicConfigure):
         return False
     present = topics.retention_of(operation.path)
     if isinstance(operation, TopicCreate):
-        return present is not None  # it changes nothing, but `coord topic create --update` starts with it
-    if present is None or present == operation.retention:
-        return True  # a mistyped name gets `NotFound`, and a resent command its answer
-    return _lowers_a_limit(present, operation.retention)
+        return present is not None  # `coord topic create --update` starts with it
+    return present is None or present == operation.retention  # a mistyped name gets `NotFound`, and a resent command its answer
 
 
 def _lowers_a_limit(old: Retention, new: Retention) -> bool:

@@ -62,7 +62,6 @@ class DiskAdmission:
         self.cleanup = CleanupCommands()
         #: The free bytes of the lowest disk that must store deletions.  None: no disk is low, or too few can store anything.
         self._cleanup_bytes: int | None = None
-        self._log_start = raft.first_index
         #: Nodes with a full disk.  They drop entries, so none are sent to them.
         self.full: frozenset[NodeId] = frozenset()
         #: The tick of the next attempt to transfer leadership, and the length of the last pause between attempts.
@@ -101,6 +100,7 @@ class DiskAdmission:
         """Decide from the current state of the disks whether to refuse commands, and whether to hand over leadership."""
         if self._raft.role is not RaftRole.LEADER:
             self.is_short, self.full = False, frozenset()
+            self.cleanup.renew_allowance()
             return
         self.full = frozenset(
             node for node, peer_health in self._health.others.items() if peer_health.space.level is SpaceLevel.FULL
@@ -111,9 +111,10 @@ class DiskAdmission:
         is_short = self._health.space.level is not SpaceLevel.AMPLE or has_backlog
         self.is_short = is_short or not self._majority_has_space()
         self._cleanup_bytes = self._space_for_cleanup() if self.is_short else None
-        if not self.is_short or self._log_start != self._raft.first_index:
-            self._log_start = self._raft.first_index
+        if not self.is_short:
             self.cleanup.renew_allowance()
+        elif self._cleanup_bytes is not None:
+            self.cleanup.measured(self._cleanup_bytes)
         if self.refuses_commands and not self._is_reported:
             self._health.add_facts(CommandsRefused(self.reason(members)))
             self._is_reported = True
@@ -158,7 +159,7 @@ class DiskAdmission:
         works = "Reads and leases" if self.refuses_control else "Releases, reads and leases"
         lacking = "too few disks take new commands" if hung else "no room on disk for new commands"
         advice = (short and not hung and self._health.space.advice) or _advice_for_causes(short, silent, hung)
-        if self._cleanup_bytes is not None:
+        if self._cleanup_bytes is not None and not self._health.space.advice:
             advice += f". {_CLEANUP_ADVICE if self.cleanup.has_allowance(self._cleanup_bytes) else _ALLOWANCE_ADVICE}"
         return f"{lacking}: {', '.join(reasons)}. {advice}. {works} still work"
 

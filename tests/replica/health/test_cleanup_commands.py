@@ -5,19 +5,25 @@ from itertools import count
 
 import pytest
 
+from coord_core.access import FULL_RIGHTS, Rights, Role
 from coord_core.machine import VERSION_MAX
+from coord_core.protocol.commands import OpenSession
 from coord_core.protocol.locks import LockAcquire, LockRelease
+from coord_core.protocol.messages import Submit
 from coord_core.protocol.parking import PieceName, Purge
-from coord_core.protocol.results import Failed
+from coord_core.protocol.results import Failed, SessionOpened
 from coord_core.protocol.topics import Retention, TopicConfigure, TopicCreate, TopicDelete, TopicGroupDelete, TopicPublish
 from coord_core.protocol.values import ValueDelete, ValueSet
 from coord_core.replica.health.cleanup_commands import ALLOWANCE_BYTES_MIN, COMMAND_BYTES_MAX, WRITES_PER_PIECE
 from coord_core.storage.disk_space import DiskSpace, SpaceLevel
+from coord_core.wire.codec import encode_command
 from tests.replica.harness import OWNER, Driver, call
+from tests.replica.nodes import Nodes
 
 MIB = 1024 * 1024
 AMPLE, LOW, FULL = DiskSpace(SpaceLevel.AMPLE, 500 * MIB), DiskSpace(SpaceLevel.LOW, 3 * MIB), DiskSpace(SpaceLevel.FULL, 0)
 RETENTION = Retention(1024 * MIB, None, 60_000)
+LARGE_DELETE = ValueDelete("/" + "v" * 10_000)
 PURGE = Purge("/lot", (PieceName("key", "id", 1),))
 
 
@@ -40,9 +46,10 @@ class Cluster:
             self.driver.replicas[node].disk_space_changed(space)
         self.driver.settle()
 
-    def accepts(self, operation):
+    def accepts(self, operation, rights=FULL_RIGHTS):
         number = next(self._numbers)
-        self.driver.submit(self.leader, 1, 10 + number, call(self.session, number, operation, low_water=number - 1))
+        command = call(self.session, number, operation, low_water=number - 1)
+        self.driver.replicas[self.leader].request(1, Submit(10 + number, encode_command(command)), rights)
         self.driver.settle()
         self.result = self.driver.result(1, 10 + number)
         assert self.result is not None
@@ -112,3 +119,48 @@ def test_lower_retention_frees_a_topic_that_has_one_large_segment(retention, kep
     cluster = Cluster(messages=30)
     assert cluster.accepts(TopicConfigure("/t", retention))
     assert cluster.driver.replicas[cluster.leader].machine.topics.bytes_of("/t") // 50_000 == kept
+
+
+@pytest.mark.parametrize("operation", [TopicDelete("/t"), TopicConfigure("/t", Retention(MIB))], ids=str)
+def test_existing_topic_can_be_freed_after_the_allowance(operation):
+    cluster = Cluster(replace(LOW, free_bytes=0))
+    assert not all(cluster.accepts(LARGE_DELETE) for _ in range(40))
+    assert cluster.accepts(operation)
+    assert not cluster.accepts(operation), "it frees nothing more"
+
+
+@pytest.mark.parametrize("role", [Role.USE, Role.OPERATE, Role.ADMIN])
+def test_last_part_of_the_allowance_is_kept_for_operators(role):
+    cluster = Cluster(replace(LOW, free_bytes=0))
+    assert not all(cluster.accepts(LARGE_DELETE, Rights("shop", Role.USE)) for _ in range(40))
+    cluster.driver.replicas[cluster.leader].request(2, Submit(1, encode_command(OpenSession(1_000, OWNER))), Rights("anna", role))
+    cluster.driver.settle()
+    assert isinstance(cluster.driver.result(2, 1), SessionOpened) == (role is not Role.USE)
+
+
+def test_storage_with_its_own_advice_does_not_advise_deletions():
+    cluster = Cluster(replace(LOW, advice="Compact the etcd"))
+    assert not cluster.accepts(ValueSet("/v", b""))
+    assert "Compact the etcd" in cluster.result.message
+    assert "delete a topic" not in cluster.result.message
+
+
+def test_leaders_snapshot_does_not_renew_the_allowance_of_low_followers():
+    nodes = Nodes()
+    leader = nodes.elect()
+    session = nodes.session(leader)
+    nodes.load(5)  # so that the snapshot comes in the middle of the allowance
+    for follower in nodes.replicas.keys() - {leader}:
+        nodes.replicas[follower].disk_space_changed(replace(LOW, free_bytes=0))
+    nodes.settle()
+    results = [nodes.ask(leader, session, LARGE_DELETE) for _ in range(40)]
+    assert nodes.replicas[leader].status().first_index > 10
+    assert {result.code for result in results[27:]} == {"DiskFull"}
+
+
+def test_allowance_returns_only_with_the_space_that_it_took():
+    cluster = Cluster(replace(LOW, free_bytes=600_000))
+    assert not all(cluster.accepts(LARGE_DELETE) for _ in range(40))
+    for free_bytes, is_accepted in ((0, False), (300_000, False), (590_000, True)):
+        cluster.measure(replace(LOW, free_bytes=free_bytes), cluster.leader)
+        assert cluster.accepts(LARGE_DELETE) == is_accepted
