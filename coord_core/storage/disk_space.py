@@ -39,11 +39,11 @@ class DiskSpace:
     free_bytes: int
     #: The free bytes needed to reach `SpaceLevel.AMPLE`; -1: not known.
     needed_bytes: int = field(default=-1, compare=False)
-    #: Advice on how to get more space, for a storage that is not a local disk.
+    #: Advice on how to get more space, if deleting data does not give any.
     advice: str = field(default="", compare=False)
     #: A topic of this size accepts no more messages; 0: no limit.
     topic_bytes_max: int = field(default=0, compare=False)
-    #: `DiskSpaceLimits.low_bytes`; 0: not known.
+    #: `DiskSpaceLimits.low_bytes`; 0: not known, or not a local disk.
     low_bytes: int = field(default=0, compare=False)
     #: Whether LOW is near.
     warns: bool = field(default=False, compare=False)

@@ -41,6 +41,8 @@ _PROBE_BYTES = 64 * 1024
 _BLOCK_BYTES = 512
 _FILL_BYTES = 1024 * 1024
 
+_OUTSIDE_ADVICE = "Free space there, on the volume of the data directory (a quota counts, too); deleting coord's data does not help"
+
 
 def file_system_bytes(data_dir: Path) -> int:
     """Return the free bytes of the file system for this process."""
@@ -183,7 +185,11 @@ class Reserve:
             level = min(limits.level(free + reserved, self.space.level), SpaceLevel.LOW)
         warns = free + reserved < limits.warning_bytes(self._volume_bytes(limits)) or wal_room < limits.wal_room_warning_bytes
         needed = limits.ample_again_bytes - reserved
-        return DiskSpace(level, free, needed, low_bytes=limits.low_bytes, warns=warns, wal_room_bytes=wal_room)
+        advice = "" if self._counts_pages else _OUTSIDE_ADVICE
+        if not self._counts_pages and not self._distrusts_statvfs and self._unused_bytes is not None:
+            pages_count_from = free + limits.wal_room_warning_bytes - wal_room
+            needed = max(pages_count_from, needed - self._unused_bytes())
+        return DiskSpace(level, free, needed, advice, low_bytes=limits.low_bytes, warns=warns, wal_room_bytes=wal_room)
 
     def _volume_bytes(self, limits: DiskSpaceLimits) -> int:
         found = os.statvfs(self._data_dir)

@@ -403,3 +403,19 @@ def test_warning_comes_well_before_refusals_but_not_on_an_empty_volume(volume: i
     limits = DiskSpaceLimits(low_bytes=low * MIB)
     free = (limits.warning_bytes(volume * MIB) - limits.reserve_bytes) // MIB
     assert low + min(volume // 5, 4096) <= free < volume - 32
+
+
+@pytest.mark.parametrize("unused", [0, 5, 10_000])
+def test_needed_bytes_are_exact_while_free_pages_do_not_count(tmp_path: Path, unused: int) -> None:
+    disk = Disk()
+    reserve = disk.reserve(tmp_path)
+    reserve.count_pages(lambda: unused * MIB)
+    disk.leave(7 * MIB)
+    assert measure_space(reserve, disk) is LOW
+    assert "does not help" in reserve.space.advice
+    needed = reserve.space.needed_bytes
+    disk.leave(needed - 1)
+    assert measure_space(reserve, disk) is LOW
+    disk.leave(needed)
+    assert measure_space(reserve, disk) is AMPLE
+    assert not reserve.space.advice
