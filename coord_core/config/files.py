@@ -107,6 +107,6 @@ def access_warnings(config: "ServerConfig") -> Iterator[str]:
         if ends is not None and ends < now + EXPIRES_SOON:
             yield (
                 f"{file}: the tokens of {name} {'expired' if ends <= now else 'expire'} on {ends:%Y-%m-%d}: "
-                f"make a new one with `coord tokens add {name} --expires never` or a later date, "
+                f"make a new one with `coord tokens add {name} --expires DATE` (`never` for a program), "
                 f"or remove them with `coord tokens revoke {name}`"
             )

@@ -18,7 +18,7 @@ from enum import IntEnum, StrEnum
 from functools import cached_property
 
 from coord_core.health.report import ClusterReport, NodeReport, is_tunnelled
-from coord_core.protocol.access import IN_FILE, TokenExpiry
+from coord_core.protocol.access import IN_FILE, ROLES_OF_PEOPLE, TokenExpiry
 from coord_core.protocol.members import START_EMPTY
 from coord_core.protocol.messages import CHECK_IT, DatabaseProblem, NodeStatus
 from coord_core.text import show_duration
@@ -703,7 +703,8 @@ def _describe_expiry(expires_ms: int, now_ms: int) -> str:
 
 def _token_advice(token: TokenExpiry, now_ms: int) -> str:
     command = "coord tokens" if token.source == IN_FILE else "coord access"
-    advice = f"If it is still needed, run `{command} add {token.name} --expires never` (or a later date)"
+    expiry = "DATE" if token.role in ROLES_OF_PEOPLE else "never"
+    advice = f"If it is still needed, run `{command} add {token.name} --expires {expiry}`"
     if token.expires_ms <= now_ms:
         advice += ", and give its clients the new token"
     advice += f".  Otherwise, run `{command} revoke {token.name}`"

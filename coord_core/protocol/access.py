@@ -86,6 +86,9 @@ BEHIND = "this node is behind its leader, so it cannot check the token"
 #: The values of `ListedAccess.source`: the replicated state, the node's access file, and its secret or token file.
 IN_CLUSTER, IN_FILE, IN_SETTINGS = "cluster", "file", "settings"
 
+#: The roles that are meant for people, whose access tokens should expire.
+ROLES_OF_PEOPLE = ("read", "operate", "admin")
+
 
 class ListedAccess(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A name that one node knows."""

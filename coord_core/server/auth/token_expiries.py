@@ -10,14 +10,13 @@ from typing import Final
 
 from coord_core.access import Rights
 from coord_core.access.entries import EXPIRES_SOON_MS
-from coord_core.protocol.access import IN_CLUSTER, IN_FILE, AccessEntry, ExpiringTokens, TokenExpiry
+from coord_core.protocol.access import IN_CLUSTER, IN_FILE, ROLES_OF_PEOPLE, AccessEntry, ExpiringTokens, TokenExpiry
 
 _HOUR_MS: Final = 3_600_000
 #: An expired name is reported for this long, to explain why its programs have stopped.
 AFTER_EXPIRY_MS: Final = 24 * _HOUR_MS
 #: A person's access token with at most this lifetime is meant to expire.  The extra minutes allow for clocks that differ.
 _TEMPORARY_MS_MAX: Final = 12 * _HOUR_MS + 10 * 60_000
-_ROLES_OF_PEOPLE: Final = ("read", "operate", "admin")
 #: A status has at most this many names, and counts the others.
 NAMED_MAX: Final = 10
 
@@ -67,9 +66,11 @@ class TokenExpiries:
 def _is_reported(entry: AccessEntry) -> bool:
     if not entry.expires_ms:
         return False
-    if entry.role not in _ROLES_OF_PEOPLE:
+    if entry.role not in ROLES_OF_PEOPLE:
         return True
     if entry.is_imported or not entry.added_ms:  # an access file does not record when a token was made
+        return True
+    if len(entry.hashes) > 1:  # `added_ms` is only that of the newest
         return True
     return entry.expires_ms - entry.added_ms > _TEMPORARY_MS_MAX
 

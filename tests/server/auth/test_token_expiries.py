@@ -42,6 +42,7 @@ def notices(stored, in_file=(), viewer=FULL_RIGHTS):
         (entry("person-for-a-shift", 12 * HOUR, "admin", age_ms=0), False),
         (entry("person-for-a-day", DAY, "read", age_ms=0), True),
         (entry("person-in-last-hour", HOUR, "read"), True),
+        (AccessEntry("rotated-in-last-hour", "read", (), ("old", "new"), NOW + HOUR, NOW), True),
         (entry("imported-in-last-hour", HOUR, "read", age_ms=0, is_imported=True), True),
         (entry("worker-for-an-hour", HOUR, age_ms=0), True),
     ],
@@ -86,3 +87,9 @@ def test_status_counts_every_token_and_agrees_with_the_alert(seed):
             assert len(found.named) <= NAMED_MAX
             assert len(found.named) + found.unnamed == len(due)
             assert due[0] in [found.first_unnamed_ms, *(each.expires_ms for each in found.named)]
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_notice_advises_no_expiry_only_for_programs(role):
+    (notice,) = notices([entry("name", DAY, role)])
+    assert ("--expires never" in notice) == (role in ("use", "monitor"))
