@@ -21,9 +21,6 @@ from coord_core.client.resources.topic_data import messages as messages
 from coord_core.client.resources.topic_data import From as From
 from coord_core.client.resources.topic_data import parse_start as parse_start
 
-# Celery's pool processes get the worker's lease in nanoseconds, and mark it with its session again.
-from coord_core.client.tricks.tagged_float import with_session as with_session
-
 # The console shows a lock without knowing its kind, and shows and changes its pause.
 from coord_core.client.any_lock import fetch_any_lock_state as fetch_any_lock_state
 from coord_core.client.any_lock import fetch_pause_left_s as fetch_pause_left_s

@@ -29,10 +29,8 @@ from coord_celery.pool.watchdog import SIGNALS
 from coord_celery.setting_names import with_real_names
 from coord_celery.settings import Settings
 from coord_core import Client, errors
-from coord_core.client.for_plugins import with_session
 from coord_core.system import forks
 from coord_core.system.greenlets import RLock
-from coord_core.types import SessionId
 
 #: How long a pool child tries to attach, in seconds; then its task goes back to the broker.
 ATTACH_TIMEOUT_S = 5.0
@@ -311,10 +309,7 @@ class PoolChildConnection:
 
     def _lease_end(self, session: int) -> float | None:
         lease = self._shared_state.lease()
-        if lease.session != session or not lease.end_ns:
-            return None
-        # The shared state has rounded the session's tag away.  Without it, the client would ask the cluster every few seconds.
-        return with_session(lease.end_ns / 1e9, SessionId(session))
+        return lease.end_ns / 1e9 if lease.session == session else None
 
     def _write_on_lost_policy(self) -> None:
         if self._slot is not None:

@@ -15,12 +15,10 @@ from pathlib import Path
 import pytest
 from celery.exceptions import ImproperlyConfigured
 from coord_celery.bootsteps import _new_shared_state
-from coord_celery.link import PoolChildConnection
 from coord_celery.pool.shared_state import SLOTS_MAX, LeaseFence, SharedState, boottime_ns, process_started
 from coord_celery.pool.watchdog import enforce, next_fence_ns, open_process
 from coord_celery.worker.exits import PolledExits
 
-from coord_core.client.tricks.tagged_float import has_session
 from tests.coord_celery.processes import is_running, with_our_path
 from tests.support.waiting import until
 
@@ -118,16 +116,6 @@ def test_a_file_of_another_kind_is_refused(tmp_path):
     path.write_bytes(bytes(4096))
     with pytest.raises(ValueError, match="not a shared state"):
         SharedState(path)
-
-
-def test_child_gets_a_lease_that_names_its_session_and_ends_no_later(shared_state):
-    """Otherwise each idle pool process would keep asking the cluster whether the session lives."""
-    end_ns = boottime_ns() + 15 * S
-    shared_state.publish_lease(5, end_ns)
-    child = PoolChildConnection(None, shared_state)
-    assert has_session(child._lease_end(5), 5)
-    assert child._lease_end(5) <= end_ns / S
-    assert child._lease_end(6) is None
 
 
 def test_child_is_killed_a_safety_margin_before_the_lease_ends(shared_state, sleeper):
