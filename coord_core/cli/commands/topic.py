@@ -82,8 +82,8 @@ def create(settings: Settings, name: str, max_bytes: int, max_records: int | Non
     """Create the topic NAME, or change its limits.
 
     You do not have to create a topic: the first message does it, with the default limits.  Messages over a limit are deleted in
-    parts of about a 64th of the limit, the oldest first.  Old parts keep their
-    size when you lower the limit, so much less than the new limit may be left.
+    parts of about a 64th of the limit, the oldest first.  Old parts keep their size when you lower the limit, so much less
+    than the new limit may be left.
     """
     limits = {"max_bytes": max_bytes, "max_records": max_records, "max_age": max_age or None}
     client = client_of(settings)

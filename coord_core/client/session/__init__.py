@@ -6,4 +6,5 @@
   `old_sessions` (closes lost sessions), `stalls` (detects that the process did not run).
 - `requests`: one request, and its progress.
 - `effects`: the actions that a session requests from its driver.  `settings`: its limits and intervals.
+`idle_attachment` has the state of an attached client that needs no connection.
 """
