@@ -726,10 +726,11 @@ class Replica:
         is_due = records.is_due and snapshots.space.level is not SpaceLevel.FULL
         # Deletions usually wait for another write.  If commands are refused, there may be none.
         frees_space = trim and records.has_trims and snapshots.space.runs_low
+        needs_own_write = records.wants_write or frees_space
         if effects.persist is not None and (is_due or effects.publish is not None):
             snapshot = effects.persist.snapshot
             effects.taken = records.take("persist", self._applied if snapshot is None else snapshot.index, trim=trim)
-        elif effects.stage is None and is_due and (records.wants_write or frees_space):
+        elif effects.stage is None and is_due and needs_own_write:
             effects.stage = snapshots.start_empty_write()
         # Write the topic records of applied entries before the records that came with a snapshot.  A storage ignores records that
         # are out of order within their topic.

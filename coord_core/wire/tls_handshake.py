@@ -39,7 +39,7 @@ class HandshakeQueue:
     That works only if connections wait here, and not in the kernel's backlog.  uvloop accepts one connection in each iteration, so
     handshakes pause while it does.
 
-    Other nodes have a queue of their own, so that no number of clients keeps them from an election (ADR 102).
+    Other nodes have a queue of their own, so that their handshakes do not wait for those of clients (ADR 102).
     """
 
     def __init__(self) -> None:
@@ -67,9 +67,9 @@ class HandshakeQueue:
             return
         if self._clients or self._nodes:
             self._is_due = True
-            asyncio.get_running_loop().call_soon(self._start_one_handshake)
+            asyncio.get_running_loop().call_soon(self._start_next_handshakes)
 
-    def _start_one_handshake(self) -> None:
+    def _start_next_handshakes(self) -> None:
         self._is_due = False
         _start_newest(self._nodes)
         is_accepting, self._is_accepting = self._is_accepting, False
