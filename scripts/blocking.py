@@ -52,7 +52,7 @@ REPLACEMENTS = {
     "connect_async": "connect",
     "aclose": "close",
     "A client of one cluster, for asyncio:": "A client of one cluster:",
-    "Use the client on one event loop only.": "Any number of threads may use the client.",
+    "Use the client on one event loop at a time.": "Any number of threads may use the client.",
     "Several tasks": "Several threads",
     "whichever task": "whichever thread",
     "the task is cancelled": "the wait is interrupted",
@@ -167,10 +167,9 @@ class Form:
             body = f"return by_hand.{node.name}(self, {_forwarded_arguments(node.args)})" if by_hand else self._body(node)
             if _return_annotation(node) == "None":
                 body = body.removeprefix("return ")
-            is_property = "property" in map(ast.unparse, node.decorator_list)
             result = self._quote_if_needed(blocking_type(_return_annotation(node)))
             head = f"def {node.name}({blocking_type(ast.unparse(node.args))}) -> {result}:"
-            yield "@property\n" * is_property + f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
+            yield _property_decorator(node) + f"{head}\n" + _indent(f"{_docstring(node, by_hand)}\n{body}".lstrip())
 
     def _quote_if_needed(self, result: str) -> str:
         """Return a type in quotes if a class of the same file is in it, which may be defined further below."""
@@ -181,7 +180,7 @@ class Form:
         """Return the statement that runs the async method."""
         given, result = _forwarded_arguments(node.args), _return_annotation(node)
         method = f"self._inner.{node.name}"
-        if "property" in map(ast.unparse, node.decorator_list):
+        if _property_decorator(node):
             return f"return {method}"
         undo, call = _undo_method_name(node), f"{method}({given})"
         result_class = re.match(r"'?\"?(\w+)", result)
@@ -214,6 +213,14 @@ def _undo_method_name(node: Method) -> str:
     """Return the name of the method that undoes a call; empty if there is none."""
     found = (re.fullmatch(r"undone_by\('(\w+)'\)", ast.unparse(decorator)) for decorator in node.decorator_list)
     return next((each[1] for each in found if each), "")
+
+
+def _property_decorator(node: Method) -> str:
+    """Return the line that makes a method a property; empty if it is none."""
+    for decorator in map(ast.unparse, node.decorator_list):
+        if decorator in ("property", "cached_property"):
+            return f"@{decorator}\n"
+    return ""
 
 
 def _property_source(name: str, annotation: str, class_docstring: str) -> str:

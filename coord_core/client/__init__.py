@@ -2,6 +2,7 @@
 
 - `client`: `AsyncClient`, for asyncio, and `connect_async`.  `resource_factory`: its methods that return handles.
 - `core`: `Core`, the part of a client that its resources use.  They import it, and only `resource_factory` imports them.
+- `succession`: replaces it in a forked child, and for the next event loop.
 - `resources`: one file for each kind of resource.  `bus`: the message bus.
 - `blocking`: `Client` and the blocking form of each resource.
 - `session`: the session, without I/O.  `runtime`: its environment: event loop, threads, clocks, forks, TLS.

@@ -1,13 +1,14 @@
 """`AsyncClient`: the client, for asyncio, and `connect_async`. `blocking.client` has the blocking form.
 
 Making a client only parses the URL. The first call connects, on the event loop that runs then, and opens a session if it needs
-one. All calls share one connection. Use a client on one event loop only.
+one. All calls share one connection. Use a client on one event loop at a time.
 """
 
 import logging
 import math
 import weakref
 from collections.abc import Generator, Sequence
+from functools import cached_property
 from types import TracebackType
 from typing import Any, NoReturn, Self
 
@@ -31,6 +32,7 @@ from coord_core.client.operators.oneshot import administer
 from coord_core.client.operators.status import ask_cluster, check_single_cluster
 from coord_core.client.resource_factory import AsyncResourceFactory
 from coord_core.client.runtime.driver import Lease, asyncio_loop
+from coord_core.client.succession import Succession
 from coord_core.client.token import refuse_pickling
 from coord_core.client.tricks.coroutines import mark_for_asyncio
 from coord_core.client.url import ClientUrl, hides_url
@@ -44,7 +46,6 @@ from coord_core.protocol.members import Member
 from coord_core.protocol.messages import GetStatus
 from coord_core.protocol.queries import SessionInfo
 from coord_core.protocol.queries import SessionState as SessionInfoState
-from coord_core.system import forks
 from coord_core.types import AttachmentId, NodeId, SessionId
 
 STATUS_TIMEOUT_S = 2.0
@@ -73,7 +74,7 @@ class AsyncClient(AsyncResourceFactory):
     Made by `connect_async`. Creating a client sends nothing; the first call connects and,
     if needed, opens a session. Everything that the client acquires is held under that
     session and is freed when the client is closed, or when the cluster has not heard from
-    it for the session's TTL. Use the client on one event loop only.
+    it for the session's TTL. Use the client on one event loop at a time.
 
     A client can be made when a module is imported. In a forked child, it and its handles
     open a session of their own. They can be pickled if the URL has no access token in it.
@@ -102,7 +103,7 @@ class AsyncClient(AsyncResourceFactory):
         lease: Lease | None = None,
         detached: Detached | None = None,
     ) -> None:
-        self._first_core = Core(url, label=label, session_id=session_id, lease=lease, detached=detached)
+        self._succession = Succession(Core(url, label=label, session_id=session_id, lease=lease, detached=detached))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._core!r}>"
@@ -113,17 +114,30 @@ class AsyncClient(AsyncResourceFactory):
             refuse_pickling("a client with an access token in its URL, and its handles,", "name a file with ?token_file=FILE")
         if not core.has_own_session:
             refuse_pickling("a client with a shared or detached session, and its handles,", "connect in the other process")
-        return _unpickle, (core.url, core._owner.label)
+        if type(self) is AsyncClient:
+            return _unpickle, (core.url, core._owner.label)
+        # A subclass may change paths.  Without it, the other process would take other locks.
+        attributes = vars(self).copy()
+        del attributes["_succession"]
+        return _unpickle, (core.url, core._owner.label, type(self)), attributes
+
+    def _without_subclass(self) -> "AsyncClient":
+        """Return the client for the pickle of a handle, whose path and options are final.  A subclass may not be picklable."""
+        if type(self) is AsyncClient:
+            return self
+        plain = object.__new__(AsyncClient)
+        plain._succession = self._succession
+        return plain
 
     @property
     def session(self) -> SessionView:
         """The current session: its number, state and lease, and `on_state_change`."""
         return self._core.session
 
-    @property
+    @cached_property  # unlike a property, it lets a subclass have an attribute of this name
     def namespace(self) -> str:
         """The prefix that the URL adds to every path, such as "/app"; empty if there is none."""
-        return self._first_core.url.namespace
+        return self._succession.latest.url.namespace
 
     async def wait_connected(self, timeout: Seconds | None = None) -> None:
         """Connect and open the session now, instead of with the first call that needs one.
@@ -377,7 +391,7 @@ class AsyncClient(AsyncResourceFactory):
                 the work ends, for at most one TTL more.
         """
         left, grace_s = close_times(timeout, grace)
-        if self._core.fork_generation == forks.generation():
+        if not self._core.is_inherited():
             await self._core._close_after_work(left, grace_s)
 
     async def abandon(self) -> None:
@@ -408,10 +422,11 @@ class AsyncClient(AsyncResourceFactory):
         await self.close()
 
 
-def _unpickle(url: ClientUrl, label: str) -> AsyncClient:
+def _unpickle(url: ClientUrl, label: str, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:
     """Return a new client.  A program that has unpickled only a handle cannot close it, so it closes itself."""
-    client = AsyncClient(url, label=label)
-    weakref.finalize(client, client._core.close_when_idle).atexit = False
+    client = object.__new__(kind)
+    AsyncClient.__init__(client, url, label=label)
+    weakref.finalize(client, client._succession.close_when_idle).atexit = False
     return client
 
 
@@ -425,6 +440,9 @@ def connect_async(url: str, *, label: str = "") -> AsyncClient:
     Nothing is sent before the first call; `wait_connected` connects now. So no event loop
     has to run yet, and a module can make its client when it is imported. Without `async with`,
     close the client yourself. `await connect_async(url)` returns the same client.
+
+    When its event loop is closed, as at the end of `asyncio.run`, the client loses what it
+    holds and listens to. On the next loop, it and its handles open a new session.
 
     Args:
         url: `coord://[TOKEN@]HOST:PORT,HOST:PORT/NAMESPACE?OPTIONS`; `coords://` uses TLS.

@@ -3,8 +3,9 @@
 Resources get a `Core`, and only `resource_factory` imports resources.  Making one only parses the URL.  The first call connects, on
 the event loop that runs then, and opens a session if it needs one.  All calls share one connection.
 
-A `Core` works only in the process that has made it.  In a forked child, the client and its handles go on with its successor.  What
-the parent held still refers to the parent's `Core`, and so raises `UsedAfterFork` (ADR 96).
+A `Core` works only in the process that has made it, and on one event loop.  In a forked child, or when that loop is closed, the
+client and its handles go on with a successor (`succession`).  What was held still refers to the former `Core`, and so raises
+`UsedAfterFork` or `SessionExpired` (ADR 96).
 """
 
 import asyncio
@@ -16,7 +17,7 @@ import socket
 import sys
 import time
 import weakref
-from _thread import get_ident
+from _thread import RLock, get_ident
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, NoReturn, Protocol, Self
 
@@ -26,7 +27,8 @@ from coord_core.client.detached import Detached
 from coord_core.client.runtime import nested_calls
 from coord_core.client.runtime.address_resolver import AddressResolver, load, resolver_of
 from coord_core.client.runtime.callbacks import CallbackThread
-from coord_core.client.runtime.driver import Driver, Lease, asyncio_loop
+from coord_core.client.runtime.driver import LOOP_CLOSED, Driver, Lease, asyncio_loop
+from coord_core.client.runtime.registrations import Registrations
 from coord_core.client.runtime.tls import NodeTls, tls_of
 from coord_core.client.runtime.work import GRACE_S
 from coord_core.client.session.session import SessionConfig, SessionState, StateChange
@@ -69,7 +71,7 @@ class Closing(Protocol):
     async def aclose(self) -> None: ...
 
 
-class Core(forks.PerProcess):
+class Core:
     """The part of a client that its resources use.  See `AsyncClient` for the arguments."""
 
     @hides_url
@@ -82,7 +84,7 @@ class Core(forks.PerProcess):
         lease: Lease | None = None,
         detached: Detached | None = None,
     ) -> None:
-        super().__init__()
+        self.fork_generation = forks.generation()
         self._url = url if isinstance(url, ClientUrl) else parse_url(url)
         load(self._url)
         self._owner = Owner(self._url.machine or socket.gethostname(), os.getpid(), arguments.label(label or _program_name()))
@@ -96,6 +98,8 @@ class Core(forks.PerProcess):
         self._resolver: AddressResolver | None = None
         self._node_tls: NodeTls | None = None
         self._driver: Driver | None = None
+        # The event loops of two threads may make the first call at the same time.  Only one of them must get a driver.
+        self._driver_lock = RLock()
         # This future is done when the client is closed. None: the client is open.
         self._closing: asyncio.Future[None] | None = None
         # The task that finishes closing the client after `close` has returned, or was cancelled.
@@ -105,6 +109,8 @@ class Core(forks.PerProcess):
         self._given_up: dict[tuple[str, FencingToken], bool] = {}
         #: A callback that runs when the client is closed. The blocking client sets it.
         self.on_closed: Callable[[], object] = lambda: None
+        #: Callbacks that close the resources' own sockets, if the event loop was closed before them.
+        self.on_loop_closed: set[Callable[[], object]] = set()
         #: The thread on which the resources run listeners that are plain functions.
         self.callbacks = CallbackThread(current_hub())
         #: The consumer groups of which this client is the exclusive consumer, as far as it knows. The key is the path and the group
@@ -122,14 +128,54 @@ class Core(forks.PerProcess):
         self.consumers: weakref.WeakSet[Closing] = weakref.WeakSet()
         #: This client's candidacies and memberships.
         self.roles: weakref.WeakSet[Role] = weakref.WeakSet()
+        self.registrations = Registrations()
         self.session = SessionView(self._url.ttl_ms)
 
-    def _make_successor(self) -> Self | None:
-        if self._closing is not None or self._background_close is not None or not self.has_own_session:
-            return None
+    def is_inherited(self) -> bool:
+        """Return whether this belongs to a parent process."""
+        return self.fork_generation != forks.generation()
+
+    def check_process(self) -> None:
+        """Raise `UsedAfterFork` if this belongs to a parent process."""
+        forks.check(self.fork_generation)
+
+    def needs_successor(self) -> bool:
+        """Return whether this cannot work any more because of a fork or a closed event loop, but a new session could."""
+        if self.is_inherited() or self._has_lost_loop():
+            is_open = self._closing is None and self._background_close is None
+            return is_open and self.has_own_session
+        return False
+
+    def _has_lost_loop(self) -> bool:
+        """Return whether the session has ended with its event loop.  A shared or detached session outlives the loop."""
+        driver = self._driver
+        return driver is not None and driver.loop.is_closed() and self.has_own_session
+
+    def make_successor(self) -> Self:
         successor = type(self)(self._url, label=self._owner.label)
         successor.session._share_listeners(self.session)
+        if not self.is_inherited():
+            successor._resolver = self._resolver  # an embedded node keeps running
+            successor._node_tls = self._node_tls
         return successor
+
+    def end_with_loop(self) -> list[str]:
+        """Close the sockets and end the thread that a closed event loop has left.  Return the names of what is lost.
+
+        The session expires by itself.  To close it would free its locks while a thread or an attached process may still work.
+        """
+        driver = self.driver()
+        lost = self.registrations.names()
+        lost += [f"the grant of {path}" for path, _ in driver.session.holders()]
+        lost += [f"the candidacy for {path}" for path in driver.session.elections()]
+        lost += [f"the consumer of {path}" for (path, _), claim in self.claimed.items() if claim not in self._lost_claims]
+        driver.end_with_loop()
+        for close_sockets in tuple(self.on_loop_closed):
+            close_sockets()
+        if lost:
+            self._notify_state_change(StateChange(SessionState.LOST, None))
+        self.callbacks.stop()
+        return lost
 
     def __reduce__(self) -> NoReturn:
         refuse_pickling()
@@ -230,7 +276,7 @@ class Core(forks.PerProcess):
             await asyncio.sleep(0)  # Let the task start: once started, it closes the session even if the event loop ends.
 
     async def _close(self, timeout: float | None, *, remotely: bool = True) -> None:
-        if self.fork_generation != forks.generation():
+        if self.is_inherited():
             return
         if self._closing is not None:
             if not self._closing.done():  # Another task is closing the client.
@@ -312,7 +358,9 @@ class Core(forks.PerProcess):
         """Return the driver, made with the first use.  Raises `UsedAfterFork`, `SessionClosed`."""
         self.check_process()
         if self._driver is None:
-            self._driver = self._create_driver()
+            with self._driver_lock:
+                if self._driver is None:
+                    self._driver = self._create_driver()
         return self._driver
 
     def check_loop(self) -> None:
@@ -348,7 +396,7 @@ class Core(forks.PerProcess):
     def lease_deadline_ms(self) -> int | None:
         """Return until when, on `clock_ms`, the session's lease is valid; None: there is no lease."""
         self.check_process()
-        if self._driver is None:
+        if self._driver is None or self._has_lost_loop():
             return None
         self._driver.refresh_lease()
         return self._driver.session.lease_deadline_ms
@@ -360,7 +408,7 @@ class Core(forks.PerProcess):
         """
         self.check_process()
         driver = self._driver
-        if driver is None:
+        if driver is None or self._has_lost_loop():
             return False
         driver.refresh_lease()
         key = self._url.namespace + path, token
@@ -379,6 +427,8 @@ class Core(forks.PerProcess):
         driver = self._driver
         if driver is None or driver.work.is_stopping:
             return "the client was closed"
+        if self._has_lost_loop():
+            return LOOP_CLOSED
         session, deadline_ms, now_ms = driver.session, self.lease_deadline_ms(), clock_ms()
         if session.session_id != session_id and session.loss is not None:
             return session.loss.message

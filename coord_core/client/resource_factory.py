@@ -22,6 +22,7 @@ from coord_core.client.resources.semaphore import AsyncDistributedSemaphore
 from coord_core.client.resources.topic import AsyncDistributedTopic
 from coord_core.client.resources.topic_data import TopicListed
 from coord_core.client.resources.value import AsyncDistributedValue
+from coord_core.client.succession import Succession
 from coord_core.protocol.topics import TOPICS_LISTED_MAX, TopicList, TopicListing
 
 R = TypeVar("R")
@@ -30,11 +31,11 @@ R = TypeVar("R")
 class AsyncResourceFactory:
     """Makes the handles of all resources. To make one sends nothing."""
 
-    _first_core: Core
+    _succession: Succession
 
     @property
     def _core(self) -> Core:
-        return self._first_core.here()
+        return self._succession.current()
 
     @makes_handle
     def lock(
@@ -382,7 +383,7 @@ class AsyncResourceFactory:
             Unavailable: The cluster did not answer; try again.
         """
         handle: R = getattr(self, catalog.factory_of(kind))(path, **options)
-        await catalog.check(self._core, path, kind, must_exist=False)
+        await catalog.check(self._core, catalog.path_of(handle, path), kind, must_exist=False)
         if isinstance(handle, AsyncDistributedTopic):
             await handle.create()
         return handle
@@ -408,5 +409,5 @@ class AsyncResourceFactory:
             Unavailable: The cluster did not answer; try again.
         """
         handle: R = getattr(self, catalog.factory_of(kind))(path, **options)
-        await catalog.check(self._core, path, kind, must_exist=True)
+        await catalog.check(self._core, catalog.path_of(handle, path), kind, must_exist=True)
         return handle

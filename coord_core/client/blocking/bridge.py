@@ -41,7 +41,7 @@ class Bridge(forks.PerProcess):
         return Bridge, (self._inner,)
 
     def _make_successor(self) -> Self | None:
-        return None if self._runner._closed or self.core.here() is self.core else type(self)(self._inner)
+        return None if self._runner._closed or self._inner._core is self.core else type(self)(self._inner)
 
     def run(
         self, call: Callable[[], Coroutine[Any, Any, _T]], undo: Undo | None = None, *, finish: bool = False, wait: bool = True

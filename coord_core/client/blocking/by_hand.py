@@ -121,7 +121,7 @@ def on_message(
 
 def create(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
-    client._client.run(lambda: catalog.check(client._inner._core, path, kind, must_exist=False))
+    client._client.run(lambda: catalog.check(client._inner._core, catalog.path_of(handle, path), kind, must_exist=False))
     if isinstance(handle, Blocking) and isinstance(handle._inner, AsyncDistributedTopic):
         client._client.run(handle._inner.create)
     return handle
@@ -129,5 +129,5 @@ def create(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: 
 
 def get(client: BaseClient, path: ResourcePath, kind: type[T], /, **options: Any) -> T:
     handle: T = getattr(client, catalog.factory_of(kind))(path, **options)
-    client._client.run(lambda: catalog.check(client._inner._core, path, kind, must_exist=True))
+    client._client.run(lambda: catalog.check(client._inner._core, catalog.path_of(handle, path), kind, must_exist=True))
     return handle

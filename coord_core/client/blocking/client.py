@@ -4,6 +4,7 @@ Written by `scripts/blocking.py`: change the async classes instead.
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 
 from coord_core.client.arguments import IntLike, Seconds
 from coord_core.client.blocking.resource_factory import ResourceFactory
@@ -44,7 +45,7 @@ class Client(ResourceFactory):
         SessionClosed: Raised by every call after `close`.
     """
 
-    @property
+    @cached_property
     def namespace(self) -> str:
         """The prefix that the URL adds to every path, such as "/app"; empty if there is none."""
         return self._inner.namespace

@@ -38,6 +38,11 @@ def factory_of(kind: type) -> str:
     return _factory_and_kind(kind)[0]
 
 
+def path_of(handle: object, given: ResourcePath) -> ResourcePath:
+    """Return the path of a new handle.  A subclass of the client may have changed the path, or returned an object of its own."""
+    return getattr(handle, "path", given)
+
+
 async def check(client: "Core", path: ResourcePath, kind: type, *, must_exist: bool) -> None:
     """Raise `WrongType` if the path belongs to another type, and `NotFound` if it must be in use and is not."""
     _, expected = _factory_and_kind(kind)

@@ -1,7 +1,8 @@
 """`Handle`: the base class of what a client returns for a path, such as a lock, a value or a topic.
 
 A handle remembers the call that has made it, its `Recipe`.  Repeating that call gives a handle with the same settings that holds
-nothing.  That is how a handle goes on in a forked child, is pickled, and is made for each path of a decorator (ADR 96).
+nothing.  That is how a handle goes on in a forked child or on the next event loop, is pickled, and is made for each path of a
+decorator (ADR 96).
 """
 
 from collections.abc import Callable
@@ -15,6 +16,10 @@ if TYPE_CHECKING:
     from coord_core.client.core import Core
 
 F = TypeVar("F", bound=Callable[..., "Handle"])
+
+#: The methods that make handles, by name.  A recipe has the arguments that have reached such a method.  So it must not be repeated
+#: with a subclass's override, which would change them a second time.
+_METHODS: dict[str, Callable[..., "Handle"]] = {}
 
 
 class Recipe(NamedTuple):
@@ -40,6 +45,7 @@ def makes_handle(method: F) -> F:
         handle._recipe = Recipe(maker, method.__name__, args, kwargs)
         return handle
 
+    _METHODS[method.__name__] = make
     return cast(F, make)
 
 
@@ -47,8 +53,8 @@ def _repeat(recipe: Recipe, path: str) -> Any:
     """Make the handle of a recipe again, for `path`."""
     maker, method, args, kwargs = recipe
     if isinstance(maker, Handle):
-        return getattr(maker if maker.path == path else maker._copy_for(path), method)(*args, **kwargs)
-    return getattr(maker, method)(path, *args, **kwargs)
+        return _METHODS[method](maker if maker.path == path else maker._copy_for(path), *args, **kwargs)
+    return _METHODS[method](maker, path, *args, **kwargs)
 
 
 class Handle:
@@ -56,7 +62,7 @@ class Handle:
 
     #: None: the client has made this handle for its own use.  It stays in its process.
     _recipe: Recipe | None = None
-    #: The private attributes that a forked child keeps.  It also keeps the public ones.
+    #: The private attributes that stay when the client gets a successor.  The public ones stay, too.
     _KEPT_AFTER_FORK: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, client: "Core", path: str) -> None:
@@ -68,26 +74,32 @@ class Handle:
         self._follow_fork()
         if self._recipe is None or self._is_in_use():
             refuse_pickling(f"a handle of {self.path} that is in use", "pass a new handle")
-        return _repeat, (self._recipe, self.path)
+        recipe = self._recipe
+        if not isinstance(recipe.maker, Handle):
+            recipe = recipe._replace(maker=recipe.maker._without_subclass())
+        return _repeat, (recipe, self.path)
 
     @property
     def _client(self) -> "Core":
-        """The client in this process."""
-        if self._core.fork_generation != forks.generation():
+        """The client in this process, and for this event loop."""
+        if self._core.needs_successor():
             self._follow_fork()
         return self._core
 
     def _follow_fork(self) -> None:
-        """In a forked child, start afresh with the child's session.
+        """In a forked child, or after the event loop was closed, start afresh with the client's new session.
 
         `_client` does it.  Call this in a method that uses other private attributes first, such as the owner.
         """
-        if self._recipe is not None and self._core.here() is not self._core:
-            with forks.lock():
-                if self._core.here() is not self._core:
-                    forks.keep(vars(self).copy())
-                    fresh = vars(_repeat(self._recipe, self.path))
-                    vars(self).update({key: fresh[key] for key in fresh if key[0] == "_" and key not in self._KEPT_AFTER_FORK})
+        if self._recipe is None or not self._core.needs_successor():
+            return
+        with forks.lock():
+            if not self._core.needs_successor():
+                return
+            if self._core.is_inherited():
+                forks.keep(vars(self).copy())
+            fresh = vars(_repeat(self._recipe, self.path))
+            vars(self).update({key: fresh[key] for key in fresh if key[0] == "_" and key not in self._KEPT_AFTER_FORK})
 
     def _copy_for(self, path: str) -> Self:
         """Return a new handle with the same settings.  Raises `InvalidRequest` if the path is not valid."""

@@ -283,7 +283,8 @@ class AsyncLockHandle(Handle, ABC):
     - If a task only runs a call that another one has made, what it does counts for that one, too: see `callers.records_caller`.
     """
 
-    # The parent's grants stay, and raise `UsedAfterFork`, until the child acquires: see `_drop_parents_grants`.
+    # The grants of a parent process or a closed event loop stay until the next acquire, so that their release raises: see
+    # `_drop_former_grants`.
     _KEPT_AFTER_FORK = ("_held", "_depth")
 
     def __init__(self, client: "Core", path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
@@ -401,8 +402,8 @@ class AsyncLockHandle(Handle, ABC):
     def _is_in_use(self) -> bool:
         return bool(self._held or self._acquiring)
 
-    def _drop_parents_grants(self) -> None:
-        """In a forked child: forget what other threads or tasks of the parent held.
+    def _drop_former_grants(self) -> None:
+        """Forget what was held on a closed event loop, or by other threads or tasks of the parent process.
 
         Raises `UsedAfterFork` if the caller itself held the lock at the fork: the parent may be waiting for this child.
         """
@@ -459,7 +460,7 @@ class AsyncLockHandle(Handle, ABC):
         if driver.work.is_stopping:
             self._client.check_caller_works()
         if self._held.client is not self._core:
-            self._drop_parents_grants()
+            self._drop_former_grants()
         caller = callers.caller(driver.loop)
         holder, origin = None if self._reentrant else caller, callers.origin_of(caller)
         if (self._held or self._acquiring) and not self._can_acquire(holder, origin, operation):
@@ -547,11 +548,11 @@ class AsyncLockHandle(Handle, ABC):
         self._forget_grant(held)
         grant = held.grant
         driver = self._client.driver()
-        if driver.session.session_id != grant.session_id:
+        if grant._client is not self._core or driver.session.session_id != grant.session_id:
             driver.let_go(self._full_path, grant.token)
             raise LockLost(
                 f"{self.path} was lost when session {grant.session_id} ended, so another process may have held it meanwhile: "
-                + self._client.why_lost(grant.session_id),
+                + grant._client.why_lost(grant.session_id),
                 token=grant.token,
             )
         release: Releasing = kind(self._full_path, grant.token, *fields)

@@ -7,5 +7,6 @@
 - `shared_lease`: the deadline of a lease, as one process shares it with others.
 - `callbacks`, `running`: call the application's functions.  `callers`: which task or thread calls.
 - `nested_calls`: keeps the calls that these functions make from waiting for them.
+- `registrations`: lists the listeners and members, to warn when a fork or the end of the event loop leaves them behind.
 - `work`: tracks the code that runs under the client's locks and leaderships, so that `close` can wait for it.
 """

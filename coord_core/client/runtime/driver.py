@@ -29,7 +29,7 @@ from coord_core.client.session.session import (
 )
 from coord_core.client.session.subscriptions import Delivery, SubscriptionEnded
 from coord_core.client.tricks.forced_gc import PeriodicCollector
-from coord_core.errors import CoordError, InvalidRequest
+from coord_core.errors import CoordError, InvalidRequest, SessionExpired
 from coord_core.protocol.elections import ElectionResign, Entered
 from coord_core.protocol.groups import GroupLeave
 from coord_core.protocol.jobs import AllGranted
@@ -43,6 +43,7 @@ from coord_core.protocol.topics import Claimed
 from coord_core.protocol.unions import Command, Holding, Operation, Query
 from coord_core.system import clocks, forks
 from coord_core.system.clocks import clock_ms
+from coord_core.system.event_loop import close_socket_of
 from coord_core.types import FencingToken, LogIndex, SessionId, SubscriptionId
 from coord_core.wire.codec import encode_messages
 
@@ -63,6 +64,8 @@ DEADLOCK_MS = 3_000
 DEADLOCK_CHECK_INTERVAL_MS = 500
 #: Maximum number of locks for which a deadlock warning is remembered.
 DEADLOCK_WARNINGS_MAX = 1_000
+
+LOOP_CLOSED = "the session was lost when its event loop was closed"
 
 
 class Turn:
@@ -129,16 +132,26 @@ class Driver:
         self.refresh_lease()
 
     def check_loop(self) -> None:
-        """Raise `InvalidRequest` if the caller runs on another event loop, where it would wait for ever."""
+        """Raise `InvalidRequest` if the caller runs on another event loop, where it would wait for ever.
+
+        Raises `SessionExpired` if the session has ended with its loop.  The client and its handles have a new driver then.
+        """
         # Fast path: these two checks take a tenth of the time of `get_running_loop`, which calls `getpid`.
         if get_ident() == self.thread and self.loop.is_running():
             return
-        if asyncio_loop() is not self.loop:
+        if asyncio_loop() is self.loop:
+            return
+        if not self.loop.is_closed():
             raise InvalidRequest(
-                "this async client belongs to another event loop, the first one that used it, so nothing was done: "
-                + ("that loop is closed; " if self.loop.is_closed() else "")
-                + "make a client on each event loop, or use the blocking client (coord_core.connect) for all threads"
+                "this async client belongs to another event loop, which is still open, so nothing was done: close that loop first, "
+                "make a client on each event loop, or use the blocking client (coord_core.connect) for all threads"
             )
+        if self.session.config.attached or self.session.config.detached is not None:
+            raise InvalidRequest(
+                "this async client has a shared or detached session, and belongs to another event loop, so nothing was done: "
+                "that loop is closed; make a client on each event loop"
+            )
+        raise SessionExpired(f"{LOOP_CLOSED}, and this object belongs to it: acquire, join or subscribe again on the current loop")
 
     # --- calls -------------------------------------------------------------------------------------------------------------------
 
@@ -452,16 +465,21 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
 
+    def end_with_loop(self) -> None:
+        """The event loop is closed: give up the session, and close the socket.  Any thread may call this."""
+        self._ended = True
+        self.session.abandon(SessionExpired(LOOP_CLOSED))
+        if self.connector.connection is not None:
+            close_socket_of(self.connector.connection.transport)
+
 
 class DeadlockCheck:
     """Detects that a task or thread waits for a lock that it holds itself."""
 
     def __init__(self) -> None:
-        # `_since_ms` maps a path to the time at which this process began to wait for a lock that it holds itself. `_stuck_since_ms`
-        # is the same for the case that the waiter and the holder are one task or thread. `_logged` has the paths for which a
-        # warning was logged.
-        self._since_ms: dict[str, int] = {}
+        # By path: since when a task or thread waits for a lock that it holds itself.
         self._stuck_since_ms: dict[str, int] = {}
+        # The paths for which a warning was logged.
         self._logged: set[str] = set()
         self._checked_ms: int | None = None
         self._collector = PeriodicCollector()
@@ -476,10 +494,9 @@ class DeadlockCheck:
         Other tasks of this process only wait for their turn.
         """
         self._checked_ms = now_ms
-        self._since_ms = {path: self._since_ms.get(path, now_ms) for path in paths}
-        if self._since_ms:
-            self._collector.collect_if_due(now_ms, waiting_since_ms=min(self._since_ms.values()))
         self._stuck_since_ms = {path: self._stuck_since_ms.get(path, now_ms) for path, is_stuck in paths.items() if is_stuck}
+        if paths:
+            self._collector.collect_if_due(now_ms, stuck_since_ms=min(self._stuck_since_ms.values(), default=None))
         for path, since_ms in self._stuck_since_ms.items():
             if now_ms - since_ms >= DEADLOCK_MS and path not in self._logged:
                 self._logged = {*self._logged, path} if len(self._logged) < DEADLOCK_WARNINGS_MAX else {path}

@@ -319,6 +319,12 @@ class ClientSession:
         self._old_sessions.client_closed(self.ttl_ms, now_ms)
         self._link.hurry()
 
+    def abandon(self, error: LostError) -> None:
+        """No event will follow: count everything as lost, and accept no more calls."""
+        self._end_session(error, SessionState.LOST, reads_too=True)
+        self._set_state(SessionState.LOST)  # even if a call waits for the next session
+        self._over = error
+
     def update_shared_lease(self, deadline_ms: int | None, now_ms: int, *, is_tagged: bool = True) -> None:
         """For attached clients: set the lease deadline that the session's owner reports.
 
@@ -361,6 +367,10 @@ class ClientSession:
     def holders(self) -> dict[GrantKey, Hashable | None]:
         """Return `Request.caller` of each grant that the application has not released.  None if an operator has broken it."""
         return {**dict.fromkeys(self._revocations.grants), **self._held}
+
+    def elections(self) -> list[str]:
+        """Return the paths of the elections in which this session has a candidate."""
+        return list(self._revocations.candidates.values())
 
     def holds(self, path: str, token: FencingToken) -> bool:
         """Return whether this was granted in the current session and not released."""

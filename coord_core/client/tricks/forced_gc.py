@@ -3,7 +3,8 @@
 The holder may be a dropped generator in a reference cycle.  A process that only waits allocates little, so Python may not collect
 the generator for a long time.  Without this module, `acquire` would hang until then, or raise an error for a read-write lock.
 
-The young generations come first, which takes about a millisecond.  A full collection follows only if that has not helped.
+The young generations come first, which takes about a millisecond.  A full collection follows only if that has not helped, and if the
+holder and the waiter are the same task or thread.  Different ones just take turns, and a full collection would stop them all.
 """
 
 import asyncio
@@ -26,11 +27,12 @@ class PeriodicCollector:
         self._collected_ms = 0
         self._collected_all_ms: int | None = None
 
-    def collect_if_due(self, now_ms: int, *, waiting_since_ms: int) -> None:
+    def collect_if_due(self, now_ms: int, *, stuck_since_ms: int | None) -> None:
+        """`stuck_since_ms`: since when a task or thread waits for itself; None if none does."""
         if now_ms - self._collected_ms < COLLECT_EVERY_MS or not gc.isenabled():
             return
         self._collected_ms = now_ms
-        was_long = now_ms - waiting_since_ms >= COLLECT_EVERY_MS
+        was_long = stuck_since_ms is not None and now_ms - stuck_since_ms >= COLLECT_EVERY_MS
         if was_long and (self._collected_all_ms is None or now_ms - self._collected_all_ms >= COLLECT_ALL_EVERY_MS):
             self._collected_all_ms = now_ms
             gc.collect()

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from coord_core.client.runtime.driver import DeadlockCheck
 from tests.client.inspection import subscriptions
 from tests.client.shells import AsyncShell, Shell, SyncShell
 from tests.support.fake_cluster import TIMEOUT_S
@@ -185,12 +186,29 @@ async def test_lock_held_by_an_unreachable_generator_is_freed_for_the_next_acqui
                     gc.collect()
                 yield 1
 
+    def read_and_acquire() -> object:
+        next(Reader().rows)
+        return client.lock("/a").acquire(TIMEOUT_S)
+
     before = gc.get_threshold()
     gc.collect()
     gc.set_threshold(1_000_000, *before[1:])
     try:
-        await asyncio.to_thread(lambda: next(Reader().rows))
-        assert await asyncio.to_thread(client.lock("/a").acquire, TIMEOUT_S)
+        if is_old:  # only a thread that waits for itself gets a full collection
+            assert await asyncio.to_thread(read_and_acquire)
+        else:
+            await asyncio.to_thread(lambda: next(Reader().rows))
+            assert await asyncio.to_thread(client.lock("/a").acquire, TIMEOUT_S)
     finally:
         gc.set_threshold(*before)
     await asyncio.to_thread(client.close)
+
+
+@pytest.mark.parametrize("waits_for_itself", [False, True])
+def test_taking_turns_at_a_lock_causes_no_full_collection(monkeypatch: pytest.MonkeyPatch, waits_for_itself: bool) -> None:
+    generations = []
+    monkeypatch.setattr(gc, "collect", lambda generation=2: generations.append(generation))
+    check = DeadlockCheck()
+    for now_ms in range(0, 100_000, 500):
+        check.check({"/a": waits_for_itself, "/b": False}, now_ms)
+    assert generations.count(2) == (2 if waits_for_itself else 0)

@@ -85,21 +85,6 @@ async def test_refused_release_can_be_repeated_on_the_right_loop(shell: Shell, n
     assert await other.group("/g").members() == ()
 
 
-def test_client_of_a_closed_event_loop_raises_a_clear_error() -> None:
-    """As after a second `asyncio.run`."""
-
-    async def use() -> AsyncClient:
-        cluster = await FakeCluster().start()
-        client = AsyncClient(f"coord://{cluster.addresses[0]}/test")
-        await client.lock("/l").acquire()
-        await cluster.stop()
-        return client
-
-    client = asyncio.run(use())
-    with pytest.raises(InvalidRequest, match="that loop is closed; make a client"):
-        asyncio.run(client.lock("/l").acquire())
-
-
 @ASYNC_ONLY
 async def test_later_calls_are_sent_after_an_exception_interrupted_a_flush(
     shell: Shell, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
