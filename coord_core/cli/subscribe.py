@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from itertools import count
 from tempfile import TemporaryFile
@@ -131,7 +132,8 @@ async def _run_subscriber(options: SubscribeOptions, guard: CommandGuard) -> int
         )
         worker = _Worker(options, guard, client, consumer, target.environment())
         with Signals().forwarding_to(worker.receive, not_ignored(FORWARDED)):
-            async with consumer:
+            async with AsyncExitStack() as stack:
+                stack.push_async_exit(consumer)  # entering would wait for the cluster, and no signal would end that wait
                 await worker.work()
     return Exit.OK
 

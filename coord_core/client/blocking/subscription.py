@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from coord_core.client.resources.consuming import Consumer
 from coord_core.client.runtime.nested_calls import record_iteration
 from coord_core.client.tricks.with_statement import Hold, always_released, entering
-from coord_core.errors import SessionClosed
+from coord_core.errors import CoordError, SessionClosed
 
 if TYPE_CHECKING:
     from coord_core.client.blocking.bridge import Bridge
@@ -98,6 +98,9 @@ class Subscription(Iterator[M], Generic[M]):
 
     def __enter__(self) -> "Subscription[M]":
         entering(self).start(self._client.send, self._inner.aclose)
+        if self._inner._has_moving_start:
+            with suppress(CoordError):  # the client is closed, or cannot be used here: reading reports that
+                self._client.run(self._inner._fix_start)
         return self
 
     @always_released

@@ -137,6 +137,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
     def __init__(self, source: Source[M], from_: "From", *, commit: bool) -> None:
         self._source = source
         self._start, self._ago_ms = parse_start(from_)
+        self._is_from_latest = self._start == LATEST
         self._is_group = source.is_group
         self._commits = commit and self._is_group
         self._buffer: deque[tuple[int, M]] = deque()
@@ -283,7 +284,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
         """
         if self._is_group and await self._is_group_acquisition_refused():
             return
-        if self._start == LATEST and not self._is_group:
+        if self._is_from_latest and not self._is_group and self._feed is None:
             self._feed = await self._subscribe(self._source.kind)
             await self._receive_notification(self._feed)
         else:
@@ -344,7 +345,33 @@ class Consumer(AsyncIterator[M], Generic[M]):
             await asyncio.wait([listening], timeout=ttl_s)
 
     async def __aenter__(self) -> "Consumer[M]":
+        await self._fix_start()
         return self
+
+    @property
+    def _has_moving_start(self) -> bool:
+        """Whether the first message depends on when reading starts.  A consumer group has `_origin` instead."""
+        if self._closed or self._is_group:
+            return False
+        return self._start == LATEST or self._ago_ms is not None
+
+    async def _fix_start(self) -> None:
+        """Convert "latest" or an age to an offset.  Do not subscribe, or an ATOMIC publish of the caller would wait for itself."""
+        if not self._has_moving_start:
+            return
+        try:
+            position = await self._source.locate(self._start, self._ago_ms)
+        except SessionClosed:
+            return
+        except CoordError as error:  # reading waits for the end of an outage, and raises other errors
+            logger.warning(
+                "a subscription of %s can miss messages that are published before its first read, "
+                "because it could not get the topic's position: %s",
+                *(self._source.full_path, error.message),
+            )
+            return
+        if self._has_moving_start:  # another task may have started to read meanwhile
+            self._number, self._start, self._ago_ms = *position, None
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         left = INTERRUPTED_CLOSE_TIMEOUT_S if isinstance(error, INTERRUPTIONS) else None
@@ -520,7 +547,12 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     def _take(self, item: Item) -> None:
         """Process a notification about the topic.  This is a separate method for tests."""
-        if isinstance(item, StateDelivered):
+        # A topic's number is the revision that created it.  A fetch can find a new topic before the old one's notifications are
+        # taken.  Applying these would start the new topic again.
+        is_outdated = item.revision < self._number
+        if is_outdated and not self._is_group:
+            self._notifications.append((0, item))
+        elif isinstance(item, StateDelivered):
             number, end = self._source.position(item.state)
             self._apply_state(number, end)
             self._notifications.append((end, item))

@@ -308,8 +308,9 @@ class AsyncDistributedTopic(Handle):
         again.
 
         Args:
-            from_: Where to start, as for `read`. "latest" starts with the first request for a
-                message, or with `start()`.
+            from_: Where to start, as for `read`. "latest" starts when you enter the
+                subscription's block, call `start()` or ask for the first message. Entering
+                does not count for a group, or if it logs that the cluster did not answer.
             group: Read as the one consumer of this group, waiting until no other process is.
                 `from_` counts only if the group is new; the cluster stores its start before the
                 first message is returned.
