@@ -32,6 +32,8 @@ from coord_core.cli.processes import die_with_parent
 _QUEUE = "celery"
 _THREADS = 32
 _TIMEOUT_S = 600
+#: No worker takes the tasks, so the cluster soon pauses their queue.  Only so many are sure to get their turn before that.
+_DISPATCHED_MAX = 3_000
 
 app = init_app(Celery("waiting"))
 app.conf.update(coord_url=os.environ.get("COORD_URL"), task_ignore_result=True)
@@ -105,7 +107,7 @@ def main() -> None:
         _park(holder, range(options.warm_up, tasks))
         growth_kb = [(resident_mb(pid) - mb) * 2**20 / 1000 / options.keys for pid, mb in before_mb.items()]
         print(f"memory of each node for a waiting key, kB: {', '.join(f'{each:.1f}' for each in growth_kb)}", flush=True)
-        _measure_dispatcher(holder, redis.Redis.from_url(broker_url), worker, tasks)
+        _measure_dispatcher(holder, redis.Redis.from_url(broker_url), worker, min(tasks, _DISPATCHED_MAX))
 
 
 if __name__ == "__main__":
