@@ -3,8 +3,8 @@
 The holder may be a dropped generator in a reference cycle.  A process that only waits allocates little, so Python may not collect
 the generator for a long time.  Without this module, `acquire` would hang until then, or raise an error for a read-write lock.
 
-The young generations come first, which takes about a millisecond.  A full collection follows only if that has not helped, and if the
-holder and the waiter are the same task or thread.  Different ones just take turns, and a full collection would stop them all.
+The young generations come first, which takes about a millisecond.  A full collection follows only if that has not helped, and if
+the holder and the waiter are the same task or thread.  Different ones just take turns, and it would stop them all.
 """
 
 import asyncio
