@@ -15,6 +15,7 @@ from coord_core.client import core, url
 from coord_core.client.session.settings import SessionConfig
 from coord_core.system import clocks
 from tests.client.memory_node import in_memory
+from tests.client.registration_clusters import LocalNode
 from tests.client.shells import AsyncShell, Shell, SyncShell
 from tests.support.fake_cluster import TIMEOUT_S, FakeCluster
 from tests.support.servers import Nodes
@@ -146,6 +147,23 @@ async def node_with_disk(nodes: Nodes) -> AsyncIterator[tuple[list[str], threadi
 async def three(nodes: Nodes) -> list[str]:
     """The addresses of three real nodes."""
     return [server.client_address for server in await nodes.cluster("n1", "n2", "n3")]
+
+
+@pytest.fixture
+async def local(
+    nodes: Nodes, tmp_path: Path, pause: Callable[[], None], session_settings: dict[str, int], monkeypatch: pytest.MonkeyPatch
+) -> LocalNode:
+    """One real node that can be away, or refuse an access token.  Clients retry quickly."""
+    session_settings.update(backoff_ms_max=50, outage_backoff_ms_max=50)
+    for name in (
+        "server.auth.credential_reloader.POLL_INTERVAL_S",
+        "client.resources.retries.PAUSE_S_MAX",
+        "client.resources.rejoining.POLL_INTERVAL_S",
+        "client.resources.consuming.RETRY_DELAY_S",
+        "client.bus.registry._REFUSED_RETRY_DELAY_S",
+    ):
+        monkeypatch.setattr(f"coord_core.{name}", 0.05)
+    return await LocalNode(nodes, tmp_path, pause).start()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

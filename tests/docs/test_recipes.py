@@ -9,6 +9,8 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -138,6 +140,36 @@ def test_standby_in_python_takes_over_at_sigterm(start: Start, tmp_path: Path):
     assert wait_for_results(first, second)[0] == [0, 0]
 
 
+@pytest.mark.slow
+def test_live_services_are_found_through_an_outage(start: Start, start_dev, tmp_path: Path):
+    """One service lives through the outage, one dies in it, and one starts in it."""
+    with ExitStack() as stack:
+        own = start_dev("--nodes", "1")
+
+        def run(name, *arguments):
+            (tmp_path / name).write_text(FILES[name])
+            process = stack.enter_context(start("env", f"COORD_URL={own.url}?ttl=4s", "python", name, *arguments))
+            stack.callback(process.kill)
+            return process
+
+        finder = run("find_services.py")
+        lists = (set(line.split()[1:]) for line in finder.stdout if line.startswith("live:"))
+        run("service.py", "127.0.0.1")
+        (survivor,) = next(found for found in lists if found)
+        dying = run("service.py", "127.0.0.1")
+        before = next(found for found in lists if len(found) == 2)
+        own.signal_nodes(signal.SIGSTOP)
+        dying.kill()
+        run("service.py", "127.0.0.1")
+        assert [next(lists) for _ in range(4)] == [before] * 4  # each of them takes a timeout
+        own.signal_nodes(signal.SIGCONT)
+        for address in next(found for found in lists if len(found) == 2 and found & before == {survivor}):
+            with closing(HTTPConnection(address)) as connection:
+                connection.request("GET", "/")
+                assert connection.getresponse().status == 204
+
+
 def test_every_recipe_has_a_test():
     tried = {"report.py", "standby.py", "start.sh", "web.py", "load_orders.py"}  # the last two are tested in tests/coord_airflow
+    tried |= {"service.py", "find_services.py"}
     assert {*FILES} == tried

@@ -20,7 +20,7 @@ from coord_core.cli.supervisor.background import LINGER_SECONDS, linger_option
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import CommandGuard
 from coord_core.cli.supervisor.lease_times import OutageNotes, check_kill_after, kill_after_option
-from coord_core.cli.supervisor.leased_command import CommandLease, Signals, command_and_guard, run_under_lease
+from coord_core.cli.supervisor.leased_command import CommandLease, RejoiningLease, Signals, command_and_guard, run_under_lease
 from coord_core.health.explain import owner_in_sentence, owner_text, shown_metadata
 
 if TYPE_CHECKING:
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from coord_core.protocol.groups import GroupMember
 
 _COLUMNS = ("member", "host", "pid", "label", "metadata", "session", "since")
+#: How often `join --rejoin` checks whether it has something to report.
+_REPORT_INTERVAL_S = 0.5
 
 
 @click.group(
@@ -47,7 +49,7 @@ def group() -> None:
     epilog="""\b
 Examples:
   coord group join /workers --metadata 'queue=mail' -- ./worker --queue mail
-  coord group join /workers --id h1""",
+  coord group join /workers --id h1 --rejoin""",
 )
 @click.argument("name", type=GROUP)
 @click.option("--metadata", default="", help="Text that the other members see.")
@@ -55,6 +57,7 @@ Examples:
 @click.option(
     "--ttl", type=DURATION, help="If this process or its machine fails, end its membership after at most this time.  [default: 15s]"
 )
+@click.option("--rejoin", is_flag=True, help="Join again after an outage, and let COMMAND run meanwhile.")
 @kill_after_option
 @linger_option
 @click.option(
@@ -76,6 +79,8 @@ def join(
     linger: float,
     announce: float,
     command: tuple[str, ...],
+    *,
+    rejoin: bool,
 ) -> int:
     """Be a member of the group NAME while COMMAND runs.
 
@@ -87,9 +92,20 @@ def join(
 
     If the lease cannot be renewed, COMMAND gets SIGTERM and then SIGKILL, before the other members see this one leave.  The exit
     code is then 76, also without COMMAND.
+
+    With --rejoin, COMMAND keeps running instead, although the others may see this member leave.  It joins again with a new number,
+    so COORD_MEMBER is then outdated.  Only `coord group remove` ends COMMAND with the exit code 76.
     """
     joining = JoinOptions(
-        settings, name, metadata.encode(errors="surrogateescape"), label or "coord group join", ttl, announce, kill_after, linger
+        settings,
+        name,
+        metadata.encode(errors="surrogateescape"),
+        label or "coord group join",
+        ttl,
+        announce,
+        kill_after,
+        linger,
+        rejoin,
     )
     if not command:
         if kill_after is not None:
@@ -116,6 +132,7 @@ class JoinOptions:
     kill_after: float | None = None
     #: Seconds for which background processes may outlive the command.
     linger: float = LINGER_SECONDS
+    rejoin: bool = False
 
 
 @group.command(epilog="Example:  coord group ls /workers -o json")
@@ -160,8 +177,8 @@ def remove(settings: Settings, name: str, member: str) -> None:
 
     MEMBER is a number or a label from `coord group ls NAME`.  If it has only digits, it is a number.
 
-    The process is not stopped, and may join again.  A command that `coord group join` runs is ended.  To free the locks of the
-    process too, use `coord sessions kill`.
+    The process is not stopped, and may join again.  A command that `coord group join` runs is ended, also with --rejoin.  To free
+    the locks of the process too, use `coord sessions kill`.
 
     Exit codes: 5 there is no such member; 2 several members have this label, so use a number.
     """
@@ -179,6 +196,7 @@ async def _run_as_member(joining: JoinOptions, child: Child | None = None, guard
     """Return the exit code of the command.  Raises `CommandFailed` with 76 if the membership is lost."""
     client, target = client_and_target(joining.settings, ttl=joining.ttl)
     check_kill_after(joining.kill_after, target.url.ttl_ms / 1000)
+    removal = f"an operator has removed this process from {joining.path}"
     async with client:
         if guard is not None:
             guard.follow(client.session)
@@ -187,6 +205,9 @@ async def _run_as_member(joining: JoinOptions, child: Child | None = None, guard
             await client.wait_connected(joining.settings.timeout)
             member = await _join_and_announce(joining, client)
             if child is None or guard is None:
+                if joining.rejoin:
+                    await _report_until_gone(joining, member)
+                    raise CommandFailed(Exit.LEASE_LOST, removal)
                 await member.wait_gone()
                 raise CommandFailed(
                     Exit.LEASE_LOST,
@@ -195,17 +216,40 @@ async def _run_as_member(joining: JoinOptions, child: Child | None = None, guard
         environment = {**target.environment(), "COORD_GROUP_NAME": joining.path, "COORD_MEMBER": str(member.member)}
         loss = f"the membership in {joining.path} could not be renewed in time"
         notes = OutageNotes(child.words[0], joining.settings.note)
-        lease = CommandLease(client, member.is_member_locally, loss, guard, notes, joining.kill_after)
+        lease: CommandLease
+        if joining.rejoin:
+            gone = asyncio.create_task(_report_until_gone(joining, member))
+            lease = RejoiningLease(client, lambda: not gone.done(), removal, guard, notes, joining.kill_after)
+        else:
+            lease = CommandLease(client, member.is_member_locally, loss, guard, notes, joining.kill_after)
         return await run_under_lease(lease, child, environment, signals, joining.linger)
 
 
 async def _join_and_announce(joining: JoinOptions, client: "AsyncClient") -> "AsyncJoinedMember":
-    member = await client.group(joining.path, label=joining.label).join(joining.metadata, joining.announce)
+    member = await client.group(joining.path, label=joining.label).join(joining.metadata, joining.announce, rejoin=joining.rejoin)
     joining.settings.note(f"coord: joined {joining.path} as member {member.member}")
     for missing in member.unacknowledged:
         name = "a member" if missing.owner is None else owner_in_sentence(missing.owner)
         joining.settings.note(f"coord: {name} has not acknowledged the new member ({missing.reason})")
     return member
+
+
+async def _report_until_gone(joining: JoinOptions, member: "AsyncJoinedMember") -> None:
+    """Print a line when a member with `rejoin=True` is out of its group, and when it is back."""
+    gone = asyncio.create_task(member.wait_gone())
+    reported: int | None = member.member
+    while True:
+        await asyncio.wait([gone], timeout=_REPORT_INTERVAL_S)
+        if gone.done():
+            return
+        number = member.member if member.is_member_locally() else None
+        if number == reported:
+            continue
+        reported = number
+        if number is None:
+            joining.settings.note(f"coord: the membership in {joining.path} was lost; joining again")
+        else:
+            joining.settings.note(f"coord: joined {joining.path} again as member {number}")
 
 
 async def _fetch_members(settings: Settings, path: str) -> "list[GroupMember]":

@@ -259,6 +259,19 @@ class CommandLease:
         return self._revoked or (f"{self.loss} ({refusal})" if refusal else self.loss)
 
 
+class RejoiningLease(CommandLease):
+    """For `coord group join --rejoin`: the command outlives sessions, and has no deadline until `is_held` is false."""
+
+    def move_deadline(self) -> None:
+        if self._kill_at or self._is_held():
+            return
+        self._kill_at = clock() + self.kill_after
+        self.guard.hold_until(self._kill_at, self.kill_after)
+
+    def _why_lost(self) -> str:
+        return self.loss
+
+
 @contextlib.contextmanager
 def _watch_command_exit(child: Child, guard: CommandGuard) -> Iterator[asyncio.Event]:
     """Within this context, the event is set as soon as the command has ended."""

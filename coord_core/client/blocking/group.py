@@ -24,16 +24,17 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
         member.update(b"busy")
         member.leave()
 
-    Made by `DistributedMembershipGroup.join`. After a lost session, join again.
+    Made by `DistributedMembershipGroup.join`. With `rejoin=True`, it joins again after a
+    lost session.
 
     Attributes:
-        member: Number of the member; never reused.
+        member: Number of the member; never reused. It changes when the member joins again.
         unacknowledged: Who had not processed the news of this member when `join` returned.
     """
 
     @property
     def member(self) -> MemberId:
-        """Number of the member; never reused."""
+        """Number of the member; never reused. It changes when the member joins again."""
         return self._inner.member
 
     @property
@@ -44,16 +45,21 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
     def is_member_locally(self) -> bool:
         """Return whether this process may assume that it is a member.
 
-        True until it leaves or its session's lease ends. Sends nothing.
+        True until it leaves or its session's lease ends, and again when it has rejoined. Sends
+        nothing.
         """
         return self._inner.is_member_locally()
 
     def wait_gone(self) -> None:
-        """Wait until this process is not a member any more."""
+        """Wait until this process is not a member any more.
+
+        With `rejoin=True`, a lost session does not end the wait. It ends when the member leaves,
+        an operator removes it, or the client is closed.
+        """
         self._client.run(self._inner.wait_gone)
 
     def leave(self) -> None:
-        """Leave the group. Does nothing if this process is not a member any more.
+        """Leave the group, and do not join again. Does nothing if the member is gone already.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
@@ -63,6 +69,9 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
 
     def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
+
+        With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
+        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`.
 
         Args:
             metadata: At most 4 KiB.
@@ -94,7 +103,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
 
     _KEPT_AFTER_FORK = ("_callbacks",)
 
-    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> "JoinedMember":
+    def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> "JoinedMember":
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -105,8 +114,12 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
             timeout: Seconds to wait for the others; 0 does not wait. `unacknowledged` of the
                 result lists those that did not finish in time. This process is a member in any
                 case.
+            rejoin: After a lost session, join again in the background, with the latest metadata
+                and a new number. This ends when the member leaves, an operator removes it, or
+                the client is closed. If this first call raises, nothing joins later.
 
         Raises:
+            InvalidRequest: `rejoin` is set, but the session is shared or detached.
             Unavailable, DiskFull, Busy: This process is not a member; try again.
             SessionExpired: The session was lost. This process is not a member; join again.
             OutcomeUnknown: Sent, but not confirmed in time.
@@ -114,7 +127,9 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
             LimitExceeded: There are too many members, or too many bytes of metadata.
         """
         return self._client.acquire(
-            lambda: self._inner.join(metadata, timeout), AsyncJoinedMember.leave, lambda inner: JoinedMember(self._client, inner)
+            lambda: self._inner.join(metadata, timeout, rejoin=rejoin),
+            AsyncJoinedMember.leave,
+            lambda inner: JoinedMember(self._client, inner),
         )
 
     def callback(self, name: str = "") -> Callable[[C], C]:
@@ -166,7 +181,8 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
             group.remove("worker 7")
 
         The process is notified: `is_member_locally()` is false, and `wait_gone()` returns. It is
-        not stopped, and may join again. Its locks are kept; to free them, use `end_session`.
+        not stopped, and may call `join` again; `rejoin=True` does not do that. Its locks are kept;
+        to free them, use `end_session`.
 
         Args:
             member: From `members()`, or its number, or its name (the `label` of its owner).

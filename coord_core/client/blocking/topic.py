@@ -222,7 +222,8 @@ class DistributedTopic(Blocking[AsyncDistributedTopic]):
             stop = client.topic("/orders").on_message(bill, group="billing")
             stop()
 
-        Returns when subscribed: from then on, ATOMIC publishes wait for the listener.
+        Returns when subscribed: from then on, ATOMIC publishes wait for the listener. It continues
+        after an outage, and when a refused access token is accepted again.
 
         Args:
             listener: Function or coroutine function. A plain function runs on the client's

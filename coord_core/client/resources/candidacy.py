@@ -245,7 +245,9 @@ class AsyncCandidacy:
             try:
                 item = await self._feed.get()
             except LostError as error:
-                self._mark_ended(error)
+                if self._end_error is None:
+                    self._mark_ended(error)
+                    await self._clean_up_after_work()
                 return
             if isinstance(item, StateDelivered):
                 assert isinstance(item.state, ElectionState)
@@ -254,6 +256,12 @@ class AsyncCandidacy:
                 for change in item.changes:
                     self._on_leader_change(change.leader if isinstance(change, LeaderElected) else None)
             self._feed.acknowledge(item)
+
+    async def _clean_up_after_work(self) -> None:
+        """If only the subscription has ended, the cluster still has this candidate, and it may be the leader."""
+        if self._feed.has_session:
+            await self._work.wait_for(self._work_key)
+            self._feed.clean_up(ElectionResign(self._full_path, self.candidate))
 
     def _on_leader_change(self, leader: Candidate | None) -> None:
         if leader is not None and leader.candidate == LEAVING and leader.epoch == self._epoch:

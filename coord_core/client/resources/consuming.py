@@ -5,14 +5,14 @@ message. Notifications contain short messages; the consumer fetches the others, 
 
 Messages that were returned and not committed are returned again, to the group's consumer at that time. None is left out, except
 those that the topic's retention has removed. The consumer waits while there is no leader or no session; errors that need the
-caller's attention are raised.
+caller's attention are raised. A listener has no caller, so its consumer logs these errors and retries.
 """
 
 import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
@@ -20,6 +20,7 @@ from coord_core.aliases import released_names
 from coord_core.client.resources.consumer_group import Position, Sharing
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.listeners import is_inside
+from coord_core.client.resources.retries import Retries
 from coord_core.client.resources.topic_data import From, parse_start
 from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.session.subscriptions import StateDelivered
@@ -175,6 +176,9 @@ class Consumer(AsyncIterator[M], Generic[M]):
         self._closing: asyncio.Future[None] | None = None
         #: The task that calls a listener for each message. None: the caller iterates.
         self._listening: asyncio.Task[None] | None = None
+        self._listener_retries = Retries(f"this process cannot listen to topic {source.full_path}")
+        #: Removes the listener from the client's registrations.
+        self._unregister: Callable[[], None] = lambda: None
         #: Whether the listener is a plain function, which cannot be cancelled.
         self._has_plain_listener = False
         # This future is done when closing has stopped waiting for a listener that is a plain function, and continues in the
@@ -308,6 +312,7 @@ class Consumer(AsyncIterator[M], Generic[M]):
 
     def _start_closing(self) -> "asyncio.Future[None]":
         self._closed = True
+        self._unregister()
         if self._closing is None:
             self._overdue = asyncio.get_running_loop().create_future()
             self._closing = asyncio.ensure_future(self._close(self._overdue))
@@ -331,6 +336,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
                     await self._commit_offset()
                 finally:
                     await self._release_group()
+
+    def _on_listener_ended(self, listening: "asyncio.Task[None]") -> None:
+        if not listening.cancelled():  # the client warns of a listener that has ended with its event loop
+            self._unregister()
 
     async def _let_listener_finish(self, listening: "asyncio.Task[None]", overdue: "asyncio.Future[None]") -> None:
         """Wait for the running listener.  The group's next consumer would get the same message, so it must not start before."""
@@ -401,6 +410,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
             if self._source.driver().session.over is not None:
                 raise
             self._lose_consumer_role()
+        except CoordError as error:
+            if self._listening is None:
+                raise
+            await self._listener_retries.pause(error)
 
     async def _commit_if_due(self) -> None:
         """Commit from time to time while fetched messages are left.
@@ -418,6 +431,10 @@ class Consumer(AsyncIterator[M], Generic[M]):
             return  # Ignore the failed commit: the next commit covers these messages too.
         except (LostError, NotHolder, NotFound):
             self._lose_consumer_role()
+        except CoordError:
+            # A listener finishes the fetched messages.  The commit before its next fetch logs the error, and is retried.
+            if self._listening is None:
+                raise
 
     def _lose_consumer_role(self) -> None:
         """Stop being the consumer: the group may have another one, which gets the uncommitted messages, or its topic is deleted."""

@@ -30,8 +30,9 @@ from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.candidacy import AsyncCandidacy, leave
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.handle import Handle
-from coord_core.client.resources.leadership import RETRY_DELAY_S, AsyncLeadership
+from coord_core.client.resources.leadership import AsyncLeadership
 from coord_core.client.resources.listeners import Listener, call_listener
+from coord_core.client.resources.retries import ADVICE_AT_END, Retries
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime.work import GRACE_S, ThreadJobs
 from coord_core.errors import (
@@ -73,9 +74,6 @@ T = TypeVar("T")
 #: How often `transfer` checks whether the new candidate leads.
 _POLL_INTERVAL_S = 0.05
 
-#: How often the same kind of error is logged while this process cannot enter the election.
-_LOG_INTERVAL_S = 60.0
-
 #: Pause before entering the election again after the listener of `on_election` has raised. Without it, a listener that always
 #: raises would cause a busy loop.
 AFTER_ERROR_S = 5.0
@@ -103,6 +101,7 @@ class AsyncDistributedLeaderElection(Handle):
         self._entering = asyncio.Lock()
         self._is_wanted = False
         self._registration: asyncio.Task[None] | None = None
+        self._unregister: Callable[[], None] = lambda: None
         self._candidacy: AsyncCandidacy | None = None
         # The tasks that call the listeners of the last term, and whether each calls a plain function, which cannot be cancelled.
         self._listeners: dict[asyncio.Task[bool], bool] = {}
@@ -235,6 +234,7 @@ class AsyncDistributedLeaderElection(Handle):
                 await leave(candidacy)
                 return
             self._candidacy = candidacy
+            self._unregister = self._client.registrations.add(f"on_election of {self.path}")
             self._registration = asyncio.get_running_loop().create_task(self._campaign(candidacy, listener, on_lost))
 
     @ends
@@ -266,6 +266,7 @@ class AsyncDistributedLeaderElection(Handle):
             listeners, self._listeners = self._listeners, {}
         if registration is not None:
             registration.cancel()
+            self._unregister()
         # If a listener itself calls `resign`, do not wait for that listener: its work counts as ended.
         on_thread, own = self._client.callbacks.is_caller(), asyncio.current_task()
         running = [it for it, is_plain in listeners.items() if not (it.done() or it is own or (is_plain and on_thread))]
@@ -422,15 +423,19 @@ class AsyncDistributedLeaderElection(Handle):
             except SessionClosed:
                 if candidacy is not None:
                     candidacy._resign_soon()  # resign explicitly: the client may keep its session for other work
-                return
+                break
             except LostError as error:
                 candidacy = None
                 if self._client.is_over():
-                    logger.warning(
-                        "the candidacy in %s has ended, and this client cannot enter again: %s", self.path, error.message
+                    logger.error(
+                        "the candidacy in %s has ended, and this client cannot enter again: %s; %s",
+                        self.path,
+                        error.message,
+                        ADVICE_AT_END,
                     )
-                    return
+                    break
                 logger.warning("the candidacy in %s has ended; entering again: %s", self.path, error.message)
+        self._unregister()
 
     async def _serve_term(self, candidacy: AsyncCandidacy, listener: Listener[Epoch], on_lost: Listener[Epoch] | None) -> bool:
         """Handle one term of leadership, from the election to the end of its work.
@@ -489,25 +494,15 @@ class AsyncDistributedLeaderElection(Handle):
 
     async def _enter_until_accepted(self) -> AsyncCandidacy:
         """Raises `LostError` if the client takes no more calls."""
-        loop, pause_s = asyncio.get_running_loop(), RETRY_DELAY_S
-        # When each kind of error is logged next.
-        log_at_s: dict[str, float] = {}
+        retries = Retries(f"this process is no candidate in {self.path}")
         while True:
             try:
                 return await self.enter(reports_end=True)
             except SessionClosed:
                 raise
-            # Retry after any error, because it may be transient: an access token may be renewed, or a candidate may leave a full
-            # election.
             except CoordError as error:
                 self._check_can_enter()
-                is_passing = isinstance(error, RetryableError | OutcomeUnknown | LostError)
-                if loop.time() >= log_at_s.get(error.code, 0):
-                    log_at_s[error.code] = loop.time() + _LOG_INTERVAL_S
-                    level = logging.WARNING if is_passing else logging.ERROR
-                    logger.log(level, "this process is no candidate in %s, and tries again: %s", self.path, error.message)
-                pause_s = RETRY_DELAY_S if is_passing else min(2 * pause_s, AFTER_ERROR_S)
-            await asyncio.sleep(pause_s)
+                await retries.pause(error)
 
     def _is_in_use(self) -> bool:
         return bool(self._waits or self._registration) or any(each._end_error is None for each in list(self._candidacies))

@@ -9,15 +9,16 @@ from collections import deque
 from collections.abc import Hashable
 from typing import TypeAlias
 
+from coord_core.client.resources import retries
 from coord_core.client.runtime.driver import Driver
 from coord_core.client.runtime.nested_calls import Blocked, reader
 from coord_core.client.session.subscriptions import Delivery, StateDelivered, SubscriptionEnded
-from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, SessionClosed
+from coord_core.errors import CoordError, LostError, NotHolder, OutcomeUnknown, PermissionDenied, SessionClosed, SessionExpired
 from coord_core.protocol.elections import ElectionResign
 from coord_core.protocol.groups import GroupLeave
 from coord_core.protocol.streams import Subscribe, Subscribed, Unsubscribe
 from coord_core.protocol.unions import Record
-from coord_core.types import LogIndex, SubscriptionId
+from coord_core.types import LogIndex, SessionId, SubscriptionId
 
 Item: TypeAlias = Record | StateDelivered
 
@@ -44,6 +45,20 @@ class Feed:
     def ended(self) -> CoordError | None:
         """Why there will be no more items. None: there may be some."""
         return self._inbox.ended
+
+    @property
+    def session_id(self) -> SessionId | None:
+        """The session of the subscription.  None: it was lost before this feed was made."""
+        return self._inbox.session_id
+
+    @property
+    def has_session(self) -> bool:
+        """Whether the client still has the session of the subscription."""
+        return _is_current(self._driver, self.session_id)
+
+    def clean_up(self, operation: ElectionResign | GroupLeave) -> None:
+        """After the feed has ended: remove its candidate or member, if the cluster may still have it."""
+        _clean_up(self._driver, self.session_id, operation)
 
     async def get(self) -> Item:
         """Return the next item, when it comes. Raises `LostError` if there will be no more."""
@@ -84,6 +99,7 @@ class _Inbox:
     def __init__(self, driver: Driver, subscription: SubscriptionId, *, owned: bool) -> None:
         self._driver = driver
         self._subscription = subscription
+        self.session_id = driver.session.session_id
         # Whether the subscription ends with the feed.
         self._owned = owned
         self._items: deque[Item] = deque()
@@ -100,7 +116,9 @@ class _Inbox:
 
     def deliver(self, delivery: Delivery) -> None:
         if isinstance(delivery, SubscriptionEnded):
-            self.ended = delivery.error
+            self.ended = _as_loss(delivery.error)
+            if self._owned:
+                _clean_up(self._driver, self.session_id, Unsubscribe(self._subscription))
         else:
             self._items.append(delivery)
         self._arrived.set()
@@ -115,12 +133,45 @@ class _Inbox:
         self._arrived.set()
 
 
+def _as_loss(error: LostError) -> LostError:
+    """Return `SessionClosed` only if the program has closed the client, because readers then stop without a word.
+
+    The cluster also answers it to the waiting calls of a session that an operator or its owner ends.
+    """
+    if isinstance(error, SessionClosed) and "session" in error.details:
+        return SessionExpired(error.message, **error.details)
+    return error
+
+
+def _is_current(driver: Driver, session_id: SessionId | None) -> bool:
+    return session_id is not None and session_id == driver.session.session_id
+
+
+def _clean_up(driver: Driver, session_id: SessionId | None, operation: Unsubscribe | ElectionResign | GroupLeave) -> None:
+    """Send an operation in the background, until the access token permits it or the session has ended.
+
+    If an access token loses its rights, the leader stops sending changes.  But the subscriber, candidate or member stays in the
+    cluster, and other clients would wait for it for as long as its session lives.
+    """
+
+    def repeat_if_denied(answer: "asyncio.Future[object]") -> None:
+        if isinstance(answer.exception(), PermissionDenied):
+            driver.loop.call_later(retries.PAUSE_S_MAX, _clean_up, driver, session_id, operation)
+
+    if _is_current(driver, session_id):
+        _, answer = driver.submit(operation)
+        answer.add_done_callback(repeat_if_denied)
+
+
 async def subscribe(driver: Driver, kind: str, path: str) -> Feed:
     """Subscribe to the changes of a resource; the current state comes first.
 
     Raises as every call does: `Unavailable`, `OutcomeUnknown`, `SessionExpired`, `WrongType`, `LimitExceeded`.
     """
-    result = await driver.run(Subscribe(kind, path), path)
+    try:
+        result = await driver.run(Subscribe(kind, path), path)
+    except SessionClosed as error:
+        raise _as_loss(error) from None
     assert isinstance(result, Subscribed)
     return Feed(driver, result.subscription, owned=True)
 

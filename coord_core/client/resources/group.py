@@ -2,27 +2,45 @@
 has the blocking forms.
 
 A process is a member for as long as its session lives, whatever connections break. If the session is lost, the membership is
-over; join again.
+over.  With `rejoin=True`, the member then joins again: `rejoining` has the requests for that.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from coord_core.client.arguments import Data, Seconds, announce_ms, check_int, data, function, text
+from coord_core.client.arguments import Data, Seconds, announce_ms, check_bool, check_int, data, function, text
 from coord_core.client.forms import ends, undone_by
 from coord_core.client.resources.catalog import made_by
 from coord_core.client.resources.feed import Feed, end
 from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
+from coord_core.client.resources.rejoining import Rejoiner
 from coord_core.client.resources.remote_calls import AsyncRemoteMember, Callbacks, Callee
+from coord_core.client.resources.retries import ADVICE_AT_END, OUTAGE_ERRORS, Retries
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime.nested_calls import announce
-from coord_core.errors import CoordError, InvalidRequest, LostError, NotFound, NotHolder, SubscriptionLost, UnsupportedVersion
+from coord_core.client.session.effects import SessionState
+from coord_core.errors import (
+    CoordError,
+    InvalidRequest,
+    LimitExceeded,
+    LostError,
+    NotFound,
+    NotHolder,
+    OutcomeUnknown,
+    PermissionDenied,
+    RequestError,
+    SubscriptionLost,
+    UnsupportedVersion,
+)
 from coord_core.protocol.base import Owner
+from coord_core.protocol.bus import station_of
 from coord_core.protocol.groups import (
+    MEMBER_METADATA_BYTES_MAX,
     GroupInfo,
     GroupJoin,
     GroupLeave,
@@ -84,29 +102,36 @@ class AsyncJoinedMember:
         await member.update(b"busy")
         await member.leave()
 
-    Made by `AsyncDistributedMembershipGroup.join`. After a lost session, join again.
+    Made by `AsyncDistributedMembershipGroup.join`. With `rejoin=True`, it joins again after
+    a lost session.
 
     Attributes:
-        member: Number of the member; never reused.
+        member: Number of the member; never reused. It changes when the member joins again.
         unacknowledged: Who had not processed the news of this member when `join` returned.
     """
 
     member: MemberId
     unacknowledged: Sequence[Unacknowledged]
 
-    def __init__(self, client: "Core", path: str, joined: Joined, callbacks: Callbacks) -> None:
+    def __init__(self, client: "Core", path: str, joined: Joined, callbacks: Callbacks, rejoiner: Rejoiner | None = None) -> None:
         self.path = path
-        self.member = joined.member
         self.unacknowledged = joined.unacknowledged
         self._client = client
         self._full_path = client.url.namespace + path
-        self._left = False
-        # Notifications for the member are acknowledged at once, without waiting for listeners. Each listener gets the changes
-        # through a separate subscription.
-        self._feed = Feed(client.driver(), SubscriptionId(joined.member), LogIndex(joined.member))
-        self._following = asyncio.get_running_loop().create_task(self._acknowledge_notifications())
+        self._callbacks = callbacks
+        # None: this member does not join again.
+        self._rejoiner = rejoiner
+        # Set when the membership has ended, and no other one will follow.
+        self._gone = asyncio.Event()
+        self._unregister: Callable[[], None] = lambda: None
+        self._work = client.driver().work
+        self._start_membership(joined.member)
+        self._following = asyncio.get_running_loop().create_task(self._follow_group())
         client.roles.add(self)
-        self._callee = Callee(client, self._full_path, self.member, callbacks) if callbacks else None
+        if rejoiner is not None:
+            self._work.on_stop.append(self._on_client_closing)
+        if self._work.is_stopping:
+            self._stop_rejoining()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.member} of {self.path}{'' if self.is_member_locally() else ', gone'}>"
@@ -114,32 +139,48 @@ class AsyncJoinedMember:
     def is_member_locally(self) -> bool:
         """Return whether this process may assume that it is a member.
 
-        True until it leaves or its session's lease ends. Sends nothing.
+        True until it leaves or its session's lease ends, and again when it has rejoined. Sends
+        nothing.
         """
         deadline_ms = self._client.lease_deadline_ms()
         return self._is_held() and deadline_ms is not None and clock_ms() < deadline_ms
 
     async def wait_gone(self) -> None:
-        """Wait until this process is not a member any more."""
+        """Wait until this process is not a member any more.
+
+        With `rejoin=True`, a lost session does not end the wait. It ends when the member leaves,
+        an operator removes it, or the client is closed.
+        """
         self._client.check_loop()
-        await asyncio.shield(self._following)
+        await self._gone.wait()
 
     @ends
     async def leave(self) -> None:
-        """Leave the group. Does nothing if this process is not a member any more.
+        """Leave the group, and do not join again. Does nothing if the member is gone already.
 
         Raises:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
-        if self._left or self._feed.ended is not None:
+        if self._gone.is_set():
             return
         self._client.check_loop()
+        operation, was_member = GroupLeave(self._full_path, self.member), self._is_held()
         self._stop_membership()
-        await end(self._client.driver(), GroupLeave(self._full_path, self.member))
+        if was_member:
+            await end(self._client.driver(), operation)
+            return
+        # The cancelled task withdraws a join that is under way.  The answer to the next request confirms that.
+        await asyncio.wait([self._following])
+        if self._client.session.state is SessionState.CONNECTED:
+            with contextlib.suppress(RequestError, LostError):
+                await end(self._client.driver(), operation)
 
     async def update(self, metadata: Data, timeout: Seconds = 0) -> Sequence[Unacknowledged]:
         """Replace this member's metadata.
+
+        With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
+        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`.
 
         Args:
             metadata: At most 4 KiB.
@@ -153,7 +194,36 @@ class AsyncJoinedMember:
             NotHolder: This process is not a member any more. Join again.
             CoordError: As `AsyncDistributedMembershipGroup.join` does.
         """
-        return await self._update_metadata(data("metadata", metadata), announce_ms(timeout))
+        content, wait_ms = data("metadata", metadata), announce_ms(timeout)
+        if self._rejoiner is None:
+            return await self._update_metadata(content, wait_ms)
+        return await self._update_now_or_later(self._rejoiner, content, wait_ms)
+
+    async def _update_now_or_later(self, rejoiner: Rejoiner, metadata: bytes, wait_ms: int) -> Sequence[Unacknowledged]:
+        self._client.check_loop()
+        _check_size(metadata)
+        former, rejoiner.metadata = rejoiner.metadata, metadata
+        try:
+            if self._is_held():
+                return await self._update_metadata(metadata, wait_ms)
+        except (*OUTAGE_ERRORS, PermissionDenied):
+            if self._rejoiner is None:
+                raise
+            self._update_later()
+        except asyncio.CancelledError:
+            self._update_later()
+            raise
+        except CoordError:
+            if rejoiner.metadata is metadata:
+                rejoiner.metadata = former
+            raise
+        if wait_ms:
+            raise OutcomeUnknown(f"the others in {self.path} may not know the metadata yet; the client sends it as soon as it can")
+        return ()
+
+    def _update_later(self) -> None:
+        if self._rejoiner is not None and self._is_held():
+            self._rejoiner.update_soon(self.member)
 
     async def _update_metadata(self, metadata: bytes, wait_ms: int, up_to: int = 0) -> Sequence[Unacknowledged]:
         operation = GroupUpdate(self._full_path, self.member, metadata, wait_ms, is_inside(), up_to)
@@ -170,6 +240,7 @@ class AsyncJoinedMember:
                 self.unacknowledged = await self._update_metadata(metadata, wait_ms)
         except NotHolder:  # The member was removed already, or its session has ended.
             if self._feed.ended is not None and not isinstance(self._feed.ended, SubscriptionLost):
+                self._stop_membership()
                 raise self._feed.ended from None
         except BaseException:
             if self.is_member_locally() and not self._client.is_over():
@@ -178,23 +249,81 @@ class AsyncJoinedMember:
             raise
 
     def _is_held(self) -> bool:
-        return not self._left and self._feed.ended is None
+        return self._feed.ended is None
+
+    def _start_membership(self, member: MemberId) -> None:
+        self.member = member
+        # Notifications for the member are acknowledged at once, without waiting for listeners. Each listener gets the changes
+        # through a separate subscription.
+        self._feed = Feed(self._client.driver(), SubscriptionId(member), LogIndex(member))
+        self._callee = Callee(self._client, self._full_path, member, self._callbacks) if self._callbacks else None
 
     def _stop_membership(self) -> None:
-        self._left = True
+        self._following.cancel()
+        self._mark_gone()
+
+    def _mark_gone(self) -> None:
+        if self._gone.is_set():
+            return
+        self._gone.set()
+        self._unregister()
+        self._stop_rejoining()
+        self._stop_calls()
+        if self._feed.ended is not None:
+            self._feed.clean_up(GroupLeave(self._full_path, self.member))
         self._feed.close()
+
+    def _stop_calls(self) -> None:
         if self._callee is not None:
             self._callee.stop()
 
-    async def _acknowledge_notifications(self) -> None:
+    def _stop_rejoining(self) -> None:
+        if self._rejoiner is not None:
+            self._rejoiner.stop_updating()
+            self._rejoiner = None
+            self._work.on_stop.remove(self._on_client_closing)
+
+    def _on_client_closing(self) -> None:
+        """A member stays until the session ends, so that its running calls can finish."""
+        self._stop_rejoining()
+        if not self._is_held():
+            self._stop_membership()
+
+    async def _follow_group(self) -> None:
+        error = await self._acknowledge_notifications()
+        while (rejoiner := self._rejoiner) is not None:
+            self._stop_calls()
+            rejoiner.stop_updating()
+            if await rejoiner.was_removed(self._feed):
+                logger.warning("an operator has removed member %d from %s, so it does not join again", self.member, self.path)
+                break
+            logger.warning("the membership in %s has ended; joining again: %s", self.path, error.message)
+            self._start_membership(await rejoiner.join_again(self._feed))
+            logger.info("this process has joined %s again, as member %d", self.path, self.member)
+            error = await self._acknowledge_notifications()
+        self._mark_gone()
+
+    async def _acknowledge_notifications(self) -> LostError:
+        """Return the reason when the membership has ended."""
         try:
             while True:
                 self._feed.acknowledge(await self._feed.get())
-        except LostError:
-            # Stop accepting remote calls. This must be explicit, because an operator may have removed the member without ending its
-            # session.
-            if self._callee is not None:
-                self._callee.stop()
+        except LostError as error:
+            return error
+
+
+def _check_size(metadata: bytes) -> None:
+    """Refuse metadata with which the member could never join again."""
+    if len(metadata) > MEMBER_METADATA_BYTES_MAX:
+        message = f"metadata has {len(metadata)} bytes, but at most {MEMBER_METADATA_BYTES_MAX} are allowed"
+        raise LimitExceeded(message, limit=MEMBER_METADATA_BYTES_MAX)
+
+
+class _GroupListener(NamedTuple):
+    #: The kind of change that it is called for, as in `GroupChange`.
+    what: str
+    function: Listener[GroupMember]
+    unregister: Callable[[], None]
 
 
 @made_by("group")
@@ -217,7 +346,7 @@ class AsyncDistributedMembershipGroup(Handle):
         super().__init__(client, path)
         self._owner = owner
         self._callbacks: dict[str, Callable[..., Any]] = {}
-        self._listeners: dict[object, tuple[str, Listener[GroupMember]]] = {}
+        self._listeners: dict[object, _GroupListener] = {}
         self._watch: AsyncWatch[GroupChange] | None = None
         self._dispatching: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
@@ -226,7 +355,7 @@ class AsyncDistributedMembershipGroup(Handle):
         return f"<{type(self).__name__} {self.path}>"
 
     @undone_by("leave")
-    async def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S) -> AsyncJoinedMember:
+    async def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> AsyncJoinedMember:
         """Join the group; return when all that listen to it know of this member.
 
         That means: every `on_join` listener has returned, and every `changes()` iterator has
@@ -237,8 +366,12 @@ class AsyncDistributedMembershipGroup(Handle):
             timeout: Seconds to wait for the others; 0 does not wait. `unacknowledged` of the
                 result lists those that did not finish in time. This process is a member in any
                 case.
+            rejoin: After a lost session, join again in the background, with the latest metadata
+                and a new number. This ends when the member leaves, an operator removes it, or
+                the client is closed. If this first call raises, nothing joins later.
 
         Raises:
+            InvalidRequest: `rejoin` is set, but the session is shared or detached.
             Unavailable, DiskFull, Busy: This process is not a member; try again.
             SessionExpired: The session was lost. This process is not a member; join again.
             OutcomeUnknown: Sent, but not confirmed in time.
@@ -248,13 +381,19 @@ class AsyncDistributedMembershipGroup(Handle):
         self._follow_fork()
         callbacks = dict(self._callbacks)
         content, wait_ms = data("metadata", metadata), announce_ms(timeout)
+        if check_bool("rejoin", rejoin) and not self._client.has_own_session:
+            message = "rejoin=True cannot work in a shared or detached session, because the client ends with it: use another client"
+            raise InvalidRequest(message, field="rejoin")
         # Other members' listeners may call the new member, and the new member can accept calls only once it knows its member id. So
         # a member with callbacks joins without waiting, and then waits for the listeners in a second request.
         first_ms = 0 if callbacks else wait_ms
         operation = GroupJoin(self._full_path, content, self._owner, first_ms, is_inside(), bool(callbacks))
         joined = await announce(self._client.driver(), operation, self._full_path, first_ms)
         assert isinstance(joined, Joined)
-        member = AsyncJoinedMember(self._client, self.path, joined, callbacks)
+        rejoiner = Rejoiner(self, operation) if rejoin else None
+        member = AsyncJoinedMember(self._client, self.path, joined, callbacks, rejoiner)
+        if station_of(content) is None:  # a bus joins a group, too, but registers its consumers instead
+            member._unregister = self._client.registrations.add(f"member of {self.path}")
         if wait_ms != first_ms:
             await member._announce_join(content, wait_ms)
         return member
@@ -320,7 +459,8 @@ class AsyncDistributedMembershipGroup(Handle):
             await group.remove("worker 7")
 
         The process is notified: `is_member_locally()` is false, and `wait_gone()` returns. It is
-        not stopped, and may join again. Its locks are kept; to free them, use `end_session`.
+        not stopped, and may call `join` again; `rejoin=True` does not do that. Its locks are kept;
+        to free them, use `end_session`.
 
         Args:
             member: From `members()`, or its number, or its name (the `label` of its owner).
@@ -367,7 +507,7 @@ class AsyncDistributedMembershipGroup(Handle):
         Raises:
             CoordError: As `join` does.
         """
-        return await self._add_listener("joined", listener)
+        return await self._add_listener("on_join", "joined", listener)
 
     async def on_leave(self, listener: Listener[GroupMember]) -> Callable[[], None]:
         """Call `listener(member)` for every member that leaves or whose session ends.
@@ -381,7 +521,7 @@ class AsyncDistributedMembershipGroup(Handle):
         Raises:
             CoordError: As `join` does.
         """
-        return await self._add_listener("left", listener)
+        return await self._add_listener("on_leave", "left", listener)
 
     # --- helpers ------------------------------------------------------------------------------------------------------------------
 
@@ -398,21 +538,24 @@ class AsyncDistributedMembershipGroup(Handle):
             raise InvalidRequest(message, field="member")
         return found[0]
 
-    async def _add_listener(self, what: str, listener: Listener[GroupMember]) -> Callable[[], None]:
+    async def _add_listener(self, method: str, what: str, listener: Listener[GroupMember]) -> Callable[[], None]:
         self._follow_fork()
-        key, entry = object(), (what, function("listener", listener))
+        function("listener", listener)
         async with self._starting:
             if self._dispatching is None or self._dispatching.done():
                 watch = AsyncWatch(self._client, KIND, self._full_path, GroupView())
                 await watch.start()
+                watch._retries = Retries(f"this process cannot listen to group {self.path}")
                 self._watch = watch
                 self._dispatching = asyncio.get_running_loop().create_task(self._dispatch(watch))
-        self._listeners[key] = entry
+        key, unregister = object(), self._client.registrations.add(f"{method} of {self.path}")
+        self._listeners[key] = _GroupListener(what, listener, unregister)
 
         driver = self._client.driver()
 
         def end() -> None:
             self._listeners.pop(key, None)
+            unregister()
             # This is scheduled on the event loop, because users of the blocking client may call `end` on any thread.
             driver.run_soon(self._unsubscribe_if_unused)
 
@@ -427,12 +570,15 @@ class AsyncDistributedMembershipGroup(Handle):
     async def _dispatch(self, watch: AsyncWatch[GroupChange]) -> None:
         try:
             async for change in watch:
-                for what, listener in list(self._listeners.values()):
+                for what, listener, _ in list(self._listeners.values()):
                     if what == change.what:
                         await call_listener(self._client.callbacks, listener, change.member, blocked=watch._blocked_subscriptions)
                 watch.done()
         except CoordError as error:  # no caller waits for this task, so the error is handled here
-            logger.error("the listeners of group %s are not called any more: %s", self.path, error.message)
+            logger.error("the listeners of group %s are not called any more: %s; %s", self.path, error.message, ADVICE_AT_END)
+        if watch is self._watch:
+            for each in list(self._listeners.values()):
+                each.unregister()
 
 
 class GroupView:

@@ -18,10 +18,11 @@ from coord_core.client.arguments import Seconds, check_bool, is_coroutine_functi
 from coord_core.client.forms import undone_by
 from coord_core.client.resources.feed import Feed, Item, subscribe
 from coord_core.client.resources.handle import Handle
+from coord_core.client.resources.retries import Retries
 from coord_core.client.runtime.nested_calls import Activity, Wait
 from coord_core.client.runtime.running import CANCELLED, CallOutcome, cut, encode_arguments, result_of, run
 from coord_core.client.session.subscriptions import StateDelivered
-from coord_core.errors import CoordError, LostError, NotFound, OutcomeUnknown, RetryableError, TimedOut
+from coord_core.errors import CoordError, LostError, NotFound, TimedOut
 from coord_core.protocol.remote_calls import (
     WORK_DATA_BYTES_MAX,
     WORK_MESSAGE_BYTES_MAX,
@@ -56,8 +57,6 @@ _BACKLOG_MAX = 2_000
 #: A call that is made from a callback or listener (a nested call) is marked by encoding its arguments with msgpack's longest array
 #: header. That is still valid msgpack, so nodes pass the mark on, and members of earlier releases ignore it.
 _NESTED_MARK = b"\xdd"
-#: Pause before subscribing again if no node answered.
-_RETRY_DELAY_S = 0.2
 
 
 class AsyncRemoteMember(Handle):
@@ -216,20 +215,15 @@ class Callee:
         self._nested.clear()
 
     async def _serve_calls(self) -> None:
+        retries = Retries(f"member {self._member} of {self._full_path} cannot receive calls")
         while not self._client.is_over():
             try:
                 feed = await subscribe(self._client.driver(), KIND, f"{self._full_path}@{self._member}")
                 await self._receive_calls(feed)
-            except (RetryableError, OutcomeUnknown) as error:
-                logger.debug(
-                    "member %d of %s cannot receive calls yet; trying again: %s", self._member, self._full_path, error.message
-                )
-                await asyncio.sleep(_RETRY_DELAY_S)
             except LostError:
                 return  # The membership has ended with its session.
             except CoordError as error:
-                logger.error("member %d of %s cannot receive calls any more: %s", self._member, self._full_path, error.message)
-                return
+                await retries.pause(error)
 
     async def _receive_calls(self, feed: Feed) -> None:
         try:

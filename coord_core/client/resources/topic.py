@@ -35,6 +35,7 @@ from coord_core.client.resources.consuming import Consumer, Fetched
 from coord_core.client.resources.group import ANNOUNCE_TIMEOUT_S
 from coord_core.client.resources.handle import Handle, makes_handle
 from coord_core.client.resources.listeners import Listener, call_listener, is_inside
+from coord_core.client.resources.retries import ADVICE_AT_END
 from coord_core.client.resources.topic_data import (
     Consistency,
     From,
@@ -337,7 +338,8 @@ class AsyncDistributedTopic(Handle):
             stop = await client.topic("/orders").on_message(bill, group="billing")
             await stop()
 
-        Returns when subscribed: from then on, ATOMIC publishes wait for the listener.
+        Returns when subscribed: from then on, ATOMIC publishes wait for the listener. It continues
+        after an outage, and when a refused access token is accepted again.
 
         Args:
             listener: Function or coroutine function. A plain function runs on the client's
@@ -362,6 +364,8 @@ class AsyncDistributedTopic(Handle):
             raise
         consumer._has_plain_listener = not is_coroutine_function(listener)
         consumer._listening = asyncio.get_running_loop().create_task(self._run_listener(consumer, listener))
+        consumer._unregister = self._client.registrations.add(f"on_message of {self.path}")
+        consumer._listening.add_done_callback(consumer._on_listener_ended)
         return consumer.aclose
 
     async def _run_listener(self, consumer: Consumer[TopicMessage], listener: Listener[TopicMessage]) -> None:
@@ -372,7 +376,7 @@ class AsyncDistributedTopic(Handle):
         except SessionClosed:
             return
         except CoordError as error:  # no caller waits for this task, so the error is handled here
-            logger.error("a listener of topic %s is not called any more: %s", self.path, error.message)
+            logger.error("a listener of topic %s is not called any more: %s; %s", self.path, error.message, ADVICE_AT_END)
 
     def _driver(self) -> Driver:
         """Return the client's driver (for the consumer)."""

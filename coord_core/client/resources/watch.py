@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from coord_core.aliases import released_names
 from coord_core.client.resources.feed import Feed, Item, subscribe
+from coord_core.client.resources.retries import OUTAGE_ERRORS, Retries
 from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.session.subscriptions import StateDelivered
-from coord_core.errors import LostError, OutcomeUnknown, RetryableError, SessionClosed
+from coord_core.errors import CoordError, LostError, SessionClosed
 from coord_core.protocol.unions import Answer, Change
 from coord_core.types import LogIndex
 
@@ -69,6 +70,8 @@ class AsyncWatch(Generic[T]):
         self._item: Item | None = None
         self._pending_changes: deque[T] = deque()
         self._closed = False
+        #: Set if the watch serves listeners.  Then it retries after a refusal, because no caller could handle the error.
+        self._retries: Retries | None = None
 
     async def start(self) -> None:
         """Subscribe now, instead of with the first change that you ask for.
@@ -162,8 +165,12 @@ class AsyncWatch(Generic[T]):
                 return await self._subscribe()
             except SessionClosed:
                 raise StopAsyncIteration from None
-            except (RetryableError, OutcomeUnknown, LostError) as error:
+            except OUTAGE_ERRORS as error:
                 if self._client.is_over():
                     raise
                 logger.debug("cannot subscribe to %s yet; trying again: %s", self._path, error.message)
                 await asyncio.sleep(_RETRY_DELAY_S)
+            except CoordError as error:
+                if self._retries is None:
+                    raise
+                await self._retries.pause(error)
