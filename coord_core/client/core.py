@@ -71,6 +71,10 @@ class Closing(Protocol):
     async def aclose(self) -> None: ...
 
 
+class Endpoint(Protocol):
+    async def disconnect(self, timeout_s: float | None) -> None: ...
+
+
 class Core:
     """The part of a client that its resources use.  See `AsyncClient` for the arguments."""
 
@@ -126,6 +130,8 @@ class Core:
         self.dropped: set[tuple[str, str]] = set()
         #: This client's consumers of topics and of parked messages. They commit before the client closes.
         self.consumers: weakref.WeakSet[Closing] = weakref.WeakSet()
+        #: The open endpoints of this client's buses. They deliver their last replies before the session ends.
+        self.bus_endpoints: set[Endpoint] = set()
         #: This client's candidacies and memberships.
         self.roles: weakref.WeakSet[Role] = weakref.WeakSet()
         self.registrations = Registrations()
@@ -288,7 +294,7 @@ class Core:
         try:
             if driver is not None:
                 driver.work.stop()  # an election candidate must not become leader while the client waits for its last responses
-                await driver.close(timeout, remotely=remotely)
+                await self._close_connections(driver, timeout, remotely=remotely)
         finally:  # this cleanup must also run if the caller is cancelled
             self.callbacks.stop()
             try:
@@ -297,6 +303,15 @@ class Core:
             finally:
                 self._closing.set_result(None)
                 self.on_closed()
+
+    async def _close_connections(self, driver: Driver, timeout: float | None, *, remotely: bool) -> None:
+        started_s, half_s = time.monotonic(), None if timeout is None else timeout / 2
+        try:
+            if self.bus_endpoints:
+                await asyncio.gather(*(endpoint.disconnect(half_s) for endpoint in self.bus_endpoints))
+        finally:  # the session must be closed even if the caller is cancelled
+            left_s = None if timeout is None else max(timeout / 2, started_s + timeout - time.monotonic())
+            await driver.close(left_s, remotely=remotely)
 
     def holds_anything(self) -> bool:
         """Return whether the session has a grant or a consumer group.  A detached session may have some from earlier processes."""

@@ -197,9 +197,10 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
     def close(self, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
         """Close the bus for this process, after running handlers have finished.
 
-        From now on it takes no messages, and when the handlers have finished, it sends none
-        either. Messages that wait here go to other consumers. Does nothing if the bus is closed
-        already. In a handler, it returns at once, and the bus closes after the reply.
+        From now on it takes only messages for which these handlers wait. When they have
+        finished, it sends no more. Messages that wait here go to other consumers. Does nothing
+        if the bus is closed already. In a handler, it returns at once, and the bus closes after
+        the reply.
 
         Args:
             timeout: Seconds to wait for running handlers.

@@ -151,7 +151,7 @@ class AsyncBusProducer(Handle):
         if unreachable:
             message = f"no consumer of {self.address!r} on {self.path} can be reached: {'; '.join(unreachable[:3])}"
             return Unavailable(message)
-        others = ", ".join(map(repr, sorted(self._registry.directory.addresses())[:_LISTED_ADDRESSES_MAX]))
+        others = ", ".join(map(repr, sorted(set(self._registry.directory.addresses()) - {self.address})[:_LISTED_ADDRESSES_MAX]))
         hint = f"; there are consumers of {others}" if others else ": start one first"
         message = f"{self.address!r} on {self.path} has no consumer{hint}"
         return NoHandlers(message, path=self.path, address=self.address)
@@ -240,6 +240,8 @@ class AsyncDistributedMessageBus(Handle):
         self._group = group
         self._registry = BusRegistry(client, group)
         self._endpoint: BusEndpoint | None = None
+        # For each consumer, the function that removes it from the client's `registrations`.
+        self._registrations: dict[Inbox, Callable[[], None]] = {}
         self._opening = asyncio.Lock()
         self._closed = False
         self._closing: asyncio.Task[None] | None = None
@@ -282,6 +284,9 @@ class AsyncDistributedMessageBus(Handle):
         async with self._opening:
             if self._closed:
                 raise SessionClosed(f"the bus {self.path} was closed: get a new handle with client.bus()")
+            work = self._client.driver().work
+            if work.is_stopping:
+                raise SessionClosed("this client is closing: make a new one")
             if self._endpoint is not None:
                 if where or known_as:
                     raise InvalidRequest(
@@ -289,10 +294,11 @@ class AsyncDistributedMessageBus(Handle):
                     )
                 return ()
             own_host = await self._client.own_host()
-            endpoint = BusEndpoint(
-                choose_listen_address(where, known_as, own_host, self._client.url, insecure=check_bool("insecure", insecure))
-            )
+            address = choose_listen_address(where, known_as, own_host, self._client.url, insecure=check_bool("insecure", insecure))
+            endpoint = BusEndpoint(address, work, self._full_path)
             await endpoint.listen()
+            self._client.bus_endpoints.add(endpoint)
+            endpoint.on_closed = partial(self._on_endpoint_closed, self._client, endpoint)
             self._registry.on_unregistered = self._close_endpoint
             try:
                 await self._registry.register(endpoint.station, 0)
@@ -342,6 +348,8 @@ class AsyncDistributedMessageBus(Handle):
         except BaseException:
             endpoint.remove(inbox)  # the inbox must be gone before the next consumer registers
             raise
+        if not self._closed:
+            self._registrations[inbox] = self._client.registrations.add(f"consumer {inbox.address!r} of the bus {self.path}")
         return AsyncBusConsumer(self.path, inbox, missing, self._remove_consumer)
 
     @makes_handle
@@ -367,9 +375,10 @@ class AsyncDistributedMessageBus(Handle):
     async def close(self, timeout: Seconds = CLOSE_TIMEOUT_S) -> None:
         """Close the bus for this process, after running handlers have finished.
 
-        From now on it takes no messages, and when the handlers have finished, it sends none
-        either. Messages that wait here go to other consumers. Does nothing if the bus is closed
-        already. In a handler, it returns at once, and the bus closes after the reply.
+        From now on it takes only messages for which these handlers wait. When they have
+        finished, it sends no more. Messages that wait here go to other consumers. Does nothing
+        if the bus is closed already. In a handler, it returns at once, and the bus closes after
+        the reply.
 
         Args:
             timeout: Seconds to wait for running handlers.
@@ -403,6 +412,7 @@ class AsyncDistributedMessageBus(Handle):
             return None
         self._client.check_loop()
         self._closed = True
+        self._remove_registrations()
         self._closing = asyncio.get_running_loop().create_task(self._close(timeout))
         return self._closing
 
@@ -416,6 +426,8 @@ class AsyncDistributedMessageBus(Handle):
     async def _remove_consumer(self, inbox: Inbox, timeout: float | None) -> None:
         """Stop accepting messages for a consumer. `timeout`: how long to wait; None: not at all, as the caller was interrupted."""
         self._client.check_loop()
+        if inbox in self._registrations:
+            self._registrations.pop(inbox)()
         endpoint = self._endpoint
         if endpoint is None or inbox.closed or self._client.is_over():
             return
@@ -425,10 +437,20 @@ class AsyncDistributedMessageBus(Handle):
         else:
             await asyncio.gather(self._registry.register(endpoint.station, timeout), inbox.finish(timeout, waiting_handlers()))
 
+    def _remove_registrations(self) -> None:
+        for remove in self._registrations.values():
+            remove()
+        self._registrations.clear()
+
+    def _on_endpoint_closed(self, client: "Core", endpoint: BusEndpoint) -> None:
+        client.bus_endpoints.discard(endpoint)
+        if client.is_over():  # if only the event loop has ended, the client names the consumers in a warning
+            self._remove_registrations()
+
     def _is_in_use(self) -> bool:
         return self._endpoint is not None
 
     def _close_endpoint(self) -> None:
         """Close the endpoint, because the client is closed or lost for good: other processes cannot find this one any more."""
-        if self._endpoint is not None:
+        if self._endpoint is not None and not self._endpoint.is_closed:
             self._endpoint.close_now()

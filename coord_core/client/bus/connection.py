@@ -25,6 +25,10 @@ from coord_core.wire.keepalive import set_keepalive
 #: TCP keepalive limit: if the peer acknowledges nothing for this long, it or the network is down.
 SILENCE_S_MAX = 10
 
+#: The code of the `TurnedAway` with which an endpoint closes gracefully: no handler has seen a request that it has not answered.
+#: The caller then closes the connection, which confirms that it has all replies.
+CLOSING = "SessionClosed"
+
 M_contra = TypeVar("M_contra", contravariant=True)
 M = TypeVar("M")
 
@@ -64,10 +68,17 @@ class BusConnection(asyncio.Protocol, Generic[M]):
             self._loop.call_soon(self._flush_outgoing)
         self._outgoing.append(_encode(message))
 
+    @property
+    def has_unsent_data(self) -> bool:
+        if self.transport.is_closing():
+            return False
+        return bool(self._outgoing or self.transport.get_write_buffer_size())
+
     def close(self) -> None:
         """Send the messages that wait, and close."""
         self._flush_outgoing()
-        self.transport.close()
+        if not self.transport.is_closing():
+            self.transport.close()
 
     def _flush_outgoing(self) -> None:
         if self._outgoing and not self.transport.is_closing():

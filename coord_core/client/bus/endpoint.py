@@ -7,15 +7,17 @@ which they came and affect no other.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from secrets import token_bytes
 
 import msgspec
 
-from coord_core.client.bus.connection import BusConnection, caller_proof, new_nonce, proof_matches, station_proof
+from coord_core.client.bus.connection import CLOSING, BusConnection, caller_proof, new_nonce, proof_matches, station_proof
 from coord_core.client.bus.inbox import BusMessage, Inbox
 from coord_core.client.bus.listen_address import ListenAddress
 from coord_core.client.runtime.running import CallOutcome, cut
+from coord_core.client.runtime.work import RunningWork
 from coord_core.errors import AuthenticationFailed, CoordError, InvalidRequest, ProtocolError, Unavailable, UnsupportedVersion
 from coord_core.protocol.bus import (
     BUS_FRAME_BYTES_MAX,
@@ -49,6 +51,9 @@ UNAUTHENTICATED_MAX = 100
 _AUTH_TIMEOUT_S = 5.0
 #: If a caller has more bytes of unread replies than this, no further handler is started for it.
 UNREAD_BYTES_MAX = 64 * 1024 * 1024
+#: How long a closing endpoint waits for its callers to close their connections.  Those of release 0.5.0 and before never do.
+_HANG_UP_S = 1.0
+_POLL_INTERVAL_S = 0.005
 
 _decoder: "msgspec.msgpack.Decoder[FromCaller]" = msgspec.msgpack.Decoder(FromCaller)
 
@@ -56,13 +61,21 @@ _decoder: "msgspec.msgpack.Decoder[FromCaller]" = msgspec.msgpack.Decoder(FromCa
 class BusEndpoint:
     """The listening socket of a bus, with its callers and consumers."""
 
-    def __init__(self, address: ListenAddress) -> None:
+    def __init__(self, address: ListenAddress, work: RunningWork, path: str) -> None:
+        """Handlers count as `work` that needs `path`, so the client's `close` waits for them."""
         self._address = address
+        self._work = work
+        self._path = path
         self._secret = token_bytes(SECRET_BYTES)
         self._server: asyncio.Server
         self._endpoint = ""
         # The consumers of each address; the first one gets the next message.
         self._inboxes: dict[str, deque[Inbox]] = {}
+        # The tasks that run handlers, also those of removed consumers.
+        self._running: dict[asyncio.Task[None], Inbox] = {}
+        self._is_stopping = False
+        self.is_closed = False
+        self.on_closed: Callable[[], object] = lambda: None
         self.callers: set[_Caller] = set()
         self.unauthenticated = ConnectionLimiter("callers have not authenticated yet")
 
@@ -90,20 +103,24 @@ class BusEndpoint:
                 f"cannot listen on {address.endpoint(address.port)}: {error.strerror or error}", field="listen"
             ) from error
         self._endpoint = address.endpoint(self._server.sockets[0].getsockname()[1])
+        self._is_stopping = self._work.is_stopping
+        self._work.on_stop.append(self._on_client_closing)
 
     def station(self) -> Station:
         """Return this process's entry for the registry."""
-        consumers = tuple(inbox.address for inboxes in self._inboxes.values() for inbox in inboxes)
+        consumers = tuple(inbox.address for inbox in self._all_inboxes())
         return Station(self._endpoint, self._secret, self._address.fingerprint, consumers)
 
     def add(self, inbox: Inbox) -> None:
         """Start accepting messages for a consumer."""
+        inbox.on_task = partial(self._track_task, inbox)
         self._inboxes.setdefault(inbox.address, deque()).append(inbox)
 
     def take(self, address: str, job: BusMessage) -> None:
         """Give a message to a consumer, or decline it."""
         inboxes = self._inboxes.get(address)
-        if not inboxes:
+        is_too_late = self._is_stopping and not self.runs_any(job.handlers)
+        if is_too_late or not inboxes:
             job.decline("absent")
             return
         able = [inbox for inbox in inboxes if not inbox.waits_for(job)] if job.handlers else inboxes
@@ -113,7 +130,7 @@ class BusEndpoint:
 
     def runs_any(self, handlers: Collection[int]) -> bool:
         """Return whether one of these handler invocations runs in this process."""
-        return any(inbox.runs_any(handlers) for inboxes in self._inboxes.values() for inbox in inboxes)
+        return any(inbox.runs_any(handlers) for inbox in set(self._running.values()))
 
     def remove(self, inbox: Inbox) -> None:
         """Stop accepting messages for a consumer. Queued messages go to other consumers of its address, or are declined."""
@@ -124,31 +141,82 @@ class BusEndpoint:
             self.take(inbox.address, job)
 
     async def close(self, timeout_s: float | None) -> None:
-        """Close after running handlers have finished, or after `timeout_s`.
+        """Close after running handlers have replied, or after `timeout_s`.
 
         It keeps listening meanwhile, so that callers get a refusal instead of no answer.
         """
+        self._stop_taking()
         try:
-            await asyncio.gather(*(inbox.finish(timeout_s) for inbox in self._remove_all_inboxes()))
+            has_replied = await _wait_while(self._owes_replies, timeout_s)
+            await self.disconnect(timeout_s if has_replied else 0)
+        finally:
+            self.close_now()
+
+    async def disconnect(self, timeout_s: float | None) -> None:
+        """Close without waiting for handlers, but let the callers close first.
+
+        A request that arrives at a closed socket resets the connection, which can discard replies that are still on their way.
+        """
+        self._stop_serving()
+        try:
+            await _wait_while(lambda: bool(self.callers), _HANG_UP_S if timeout_s is None else min(timeout_s, _HANG_UP_S))
         finally:
             self.close_now()
 
     def close_now(self) -> None:
         """Close at once. Buffered data is still sent."""
+        self._stop_serving()
+        for caller in list(self.callers):
+            caller.connection.close()
+        self.on_closed()
+
+    def _stop_taking(self) -> None:
+        """Decline queued and new messages, except those for which a running handler waits."""
+        self._is_stopping = True
+        for inbox in self._all_inboxes():
+            for job in inbox.pop_waiting():
+                self.take(inbox.address, job)
+
+    def _stop_serving(self) -> None:
+        if self.is_closed:
+            return
+        self.is_closed = self._is_stopping = True
         self._server.close()
-        self._remove_all_inboxes()
+        self._work.on_stop.remove(self._on_client_closing)
+        inboxes, self._inboxes = self._all_inboxes(), {}
+        for inbox in inboxes:
+            self.remove(inbox)
+        for task in list(self._running):  # their replies cannot be sent any more
+            self._forget_task(task)
         for pending in self.unauthenticated:
             if isinstance(pending, TlsHandshake):
                 pending.abort()
         for caller in list(self.callers):
-            caller.connection.close()
+            caller.dismiss()
 
-    def _remove_all_inboxes(self) -> list[Inbox]:
-        former, self._inboxes = self._inboxes, {}
-        removed = [inbox for inboxes in former.values() for inbox in inboxes]
-        for inbox in removed:
-            self.remove(inbox)
-        return removed
+    def _on_client_closing(self) -> None:
+        """Make the client wait until the replies of running handlers are written, too."""
+        self._stop_taking()
+        if self._running:
+            replying = asyncio.ensure_future(_wait_while(self._owes_replies, None))
+            self._work.add_until(replying, self._path, replying)
+
+    def _owes_replies(self) -> bool:
+        if self.is_closed:
+            return False
+        return bool(self._running) or any(caller.connection.has_unsent_data for caller in self.callers)
+
+    def _track_task(self, inbox: Inbox, task: "asyncio.Task[None]") -> None:
+        self._running[task] = inbox
+        self._work.add(task, self._path)
+        task.add_done_callback(self._forget_task)
+
+    def _forget_task(self, task: "asyncio.Task[None]") -> None:
+        self._running.pop(task, None)
+        self._work.discard(task)
+
+    def _all_inboxes(self) -> list[Inbox]:
+        return [inbox for inboxes in self._inboxes.values() for inbox in inboxes]
 
     def prove(self, greeting: Greeting, nonce: bytes) -> bytes:
         return station_proof(self._secret, greeting.nonce, nonce)
@@ -157,6 +225,17 @@ class BusEndpoint:
         """Raise `AuthenticationFailed` if a caller does not know the secret."""
         if not proof_matches(proof.proof, caller_proof(self._secret, greeting.nonce, nonce)):
             raise AuthenticationFailed("the caller does not know this process's secret from the bus's registry")
+
+
+async def _wait_while(condition: Callable[[], bool], timeout_s: float | None) -> bool:
+    """Return False if the time passes first."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            while condition():  # noqa: ASYNC110 - no event tells that a write buffer is empty
+                await asyncio.sleep(_POLL_INTERVAL_S)
+    except TimeoutError:
+        return False
+    return True
 
 
 def _log_refusal(who: str, error: CoordError) -> None:
@@ -222,6 +301,8 @@ class _Caller:
             self._securing = None
         self._peer_address = address_of(self.connection.transport)
         endpoint.unauthenticated.add(self, UNAUTHENTICATED_MAX, source_of(host_of(self._peer_address)))
+        if endpoint.is_closed:  # the connection was accepted just before
+            self.connection.close()
 
     def received(self, message: FromCaller) -> None:
         match message:
@@ -282,6 +363,13 @@ class _Caller:
 
     def _on_auth_timeout(self) -> None:
         self.refuse(Unavailable(f"the caller did not authenticate within {_AUTH_TIMEOUT_S:g} s"))
+
+    def dismiss(self) -> None:
+        """Ask the caller to close the connection.  If a handler still has one of its requests, close it: the outcome is unknown."""
+        if self._is_authenticated and not self.jobs:
+            self.connection.send_message(TurnedAway(CLOSING, "it has closed its bus"))
+        else:
+            self.connection.close()
 
     def refuse(self, error: CoordError) -> None:
         self._endpoint.unauthenticated.discard(self)

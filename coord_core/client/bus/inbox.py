@@ -58,11 +58,15 @@ class Inbox:
         self._working: dict[asyncio.Task[None], int] = {}
         self._runs = count(1 + secrets.randbits(62))
         self.closed = False
+        #: Called with each new task that runs handlers.
+        self.on_task: Callable[[asyncio.Task[None]], object] = lambda _: None
 
     def offer(self, job: BusMessage) -> bool:
         """Accept a message; return False if the queue is full."""
         if len(self._working) < self._concurrency:
-            self._working[asyncio.get_running_loop().create_task(self._handle_messages(job))] = 0
+            task = asyncio.get_running_loop().create_task(self._handle_messages(job))
+            self._working[task] = 0
+            self.on_task(task)
             return True
         size = _message_size(job)
         if len(self._waiting) >= WAITING_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
@@ -81,9 +85,13 @@ class Inbox:
     def close(self) -> Iterable[BusMessage]:
         """Start no more handlers; return the messages that waited. No message is offered after this."""
         self.closed = True
-        for thread in self._threads:
-            thread.stop()
-        waiting, self._waiting = self._waiting, deque()
+        while self._threads:  # a task that has not started yet must not get a stopped thread
+            self._threads.pop().stop()
+        return self.pop_waiting()
+
+    def pop_waiting(self) -> Iterable[BusMessage]:
+        """Empty the queue; return its messages."""
+        waiting, self._waiting, self._waiting_bytes = self._waiting, deque(), 0
         return waiting
 
     async def finish(self, timeout_s: float | None, but: Collection[int] = ()) -> None:

@@ -1,7 +1,7 @@
 """The connection to another process's endpoint, opened with the first request, and the requests on it.
 
 A request is `NotTaken` until it was written to a connection on which both ends have authenticated. After that it is answered,
-or its outcome is unknown.
+or its outcome is unknown. An endpoint that closes gracefully declines all requests that are still on their way (`CLOSING`).
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from coord_core.client.bus.connection import BusConnection, caller_proof, new_nonce, proof_matches, station_proof
+from coord_core.client.bus.connection import CLOSING, BusConnection, caller_proof, new_nonce, proof_matches, station_proof
 from coord_core.client.bus.listen_address import check_certificate
 from coord_core.client.runtime.connection_errors import reason_of
 from coord_core.client.runtime.nested_calls import Blocked, waiting_handlers
@@ -206,6 +206,11 @@ class _PeerConnection:
                 self.connection.send_message(Proof(caller_proof(self._station.secret, self._nonce, nonce)))
             case Admitted() if self._knows_station and not self.proven.done():
                 self.proven.set_result(None)
+            case TurnedAway(code=code, message=text) if code == CLOSING:
+                for number in list(self._pending_replies):
+                    self._handle_reply(Declined(number, "absent"))
+                self.lost(text)
+                self.connection.transport.abort()
             case TurnedAway(code=code, message=text):
                 self.lost(f"{code}: {text}")
             case Reply() | Raised() | Declined():

@@ -8,15 +8,18 @@ any certificate will do: if the URL names none, the endpoint makes one.
 import asyncio
 import hashlib
 import hmac
+import logging
 import ssl
 from dataclasses import dataclass
 
 from coord_core.client.runtime.tls import unusable
-from coord_core.client.url import ClientUrl
+from coord_core.client.url import ClientUrl, split_address
 from coord_core.config.pem import load_from_memory, load_pair
 from coord_core.config.values import format_address, is_loopback, parse_address
 from coord_core.errors import InvalidRequest, ProtocolError
 from coord_core.protocol.bus import Station
+
+logger = logging.getLogger("coord.client")
 
 _WILDCARD_HOSTS = ("0.0.0.0", "::", "")
 _PEM_BEGIN, _PEM_END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
@@ -53,6 +56,8 @@ def choose_listen_address(listen: str, advertise: str, own_host: str, url: Clien
             f"listen={listen!r} means every address: name the one that other processes connect to with advertise=HOST:PORT",
             field="advertise",
         )
+    if not listen and not advertise:
+        _warn_if_unreachable(host, url)
     needs_tls = not is_loopback(host) and not insecure
     if needs_tls and not url.tls:
         raise InvalidRequest(
@@ -73,6 +78,25 @@ def check_certificate(transport: asyncio.BaseTransport, station: Station) -> Non
     shown: ssl.SSLObject = transport.get_extra_info("ssl_object")
     if not hmac.compare_digest(hashlib.sha256(shown.getpeercert(binary_form=True) or b"").digest(), station.fingerprint):
         raise ProtocolError(f"{station.endpoint} shows another certificate than the bus's registry has")
+
+
+def _warn_if_unreachable(host: str, url: ClientUrl) -> None:
+    if url.embedded or not is_loopback(host):
+        return
+    others = [address for address in url.addresses if not _is_local(address)]
+    if others:
+        logger.warning(
+            "the bus registers %s, which other machines cannot reach, although the URL names %s: this process reaches the cluster "
+            "over loopback. Before the first consumer, call bus.open('ADDRESS:0') with this machine's network address, or with "
+            "127.0.0.1 if all senders run here (coord bus serve: --listen)",
+            *(host, others[0]),
+        )
+
+
+def _is_local(address: str) -> bool:
+    """Return whether an address means "this machine" on every machine."""
+    host = split_address(address)[0].lower().removesuffix(".")
+    return is_loopback(host) or host.endswith(".localhost") or host in _WILDCARD_HOSTS
 
 
 def _parse_host_port(field: str, address: str) -> tuple[str, int]:

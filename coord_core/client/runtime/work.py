@@ -1,6 +1,6 @@
 """Tracks the work that needs a client's locks and leaderships, so that the client gives them up only after it has ended (ADR 80).
 
-Work is the body of a `with` statement, a listener of a leader or a consumer group, or a call of a group's member.
+Work is the body of a `with` statement, a listener of a leader or a consumer group, a call of a group's member, or a bus's handler.
 """
 
 import asyncio

@@ -209,7 +209,7 @@ async def test_lost_connection_raises_outcome_unknown_unless_the_message_is_idem
     await until_async(lambda: begun.acquire(blocking=False))
     await until_async(lambda: begun.acquire(blocking=False))
     await start_consumer(shell, node, "job", lambda message: "the next one")
-    await shell.go(client.close, 0.5)
+    await shell.go(client.abandon)
     with pytest.raises(OutcomeUnknown, match="may have handled the message"):
         await asyncio.wait_for(calls[0], TIMEOUT_S)
     assert await asyncio.wait_for(calls[1], TIMEOUT_S) == "the next one"
@@ -419,7 +419,7 @@ async def test_threads_of_handlers_end_with_the_client(shell: Shell, node: list[
         await until_async(lambda: len(threads) % 2 == 0)
         if closes:
             await shell.go(bus.close, 0)
-        await shell.go(client.close, 0.5)
+        await shell.go(client.close if closes else client.abandon)
         with pytest.raises(CoordError):
             await asyncio.wait_for(asking, TIMEOUT_S)
     go_on.set()

@@ -17,6 +17,7 @@ from coord_core.client.bus.connection import caller_proof
 from coord_core.client.bus.endpoint import BusEndpoint
 from coord_core.client.bus.inbox import Inbox
 from coord_core.client.bus.listen_address import ListenAddress
+from coord_core.client.runtime.work import RunningWork
 from coord_core.config.secret import new_secret
 from coord_core.protocol.bus import (
     BUS_MAGIC,
@@ -228,7 +229,7 @@ async def test_caller_does_not_wait_for_ever_for_a_process_that_has_left(
         begun.set()
         await asyncio.get_running_loop().create_future()
 
-    standing = BusEndpoint(ListenAddress("127.0.0.1", 0))
+    standing = BusEndpoint(ListenAddress("127.0.0.1", 0), RunningWork(), "/bus")
     await standing.listen()
     standing.add(Inbox("job", never, None))
     member = await shell.connect(node).group("/bus").join(msgspec.msgpack.encode(standing.station()))

@@ -8,6 +8,7 @@ import pytest
 from coord_core.client.bus import endpoint as endpoint_module
 from coord_core.client.bus.endpoint import BusEndpoint
 from coord_core.client.bus.listen_address import ListenAddress
+from coord_core.client.runtime.work import RunningWork
 from tests.client.bus.raw_caller import Caller
 from tests.support.authority import Authority
 
@@ -22,7 +23,7 @@ async def test_idle_tls_connections_count_against_the_limit_of_unauthenticated_c
     assert own.cert is not None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(own.cert, own.key)
-    endpoint = BusEndpoint(ListenAddress("127.0.0.1", 0, tls=context))
+    endpoint = BusEndpoint(ListenAddress("127.0.0.1", 0, tls=context), RunningWork(), "/bus")
     await endpoint.listen()
     callers = [await Caller.dial(endpoint.station()) for _ in range(5)]
     for caller in callers[2:]:
