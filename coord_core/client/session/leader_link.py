@@ -354,6 +354,15 @@ class LeaderLink:
         # A refusal from another cluster's node is not final: our cluster may only be without a leader for a moment.
         return self.route.exhausted() and not is_foreign
 
+    def wrong_cluster_advice(self) -> str:
+        """Return the end of a `WrongCluster` message.  A restart helps only if the client has learned the cluster's id itself."""
+        if self.cluster_id == self._config.cluster_id:
+            return "; check the addresses in the client's URL"
+        return (
+            "; if the cluster was replaced, as by a restart of `coord dev`, restart the program; "
+            "otherwise check the addresses in the client's URL"
+        )
+
     def _token_refusal_text(self, refused: Refused) -> str:
         names = {member.client_address: member.name for member in self.members}
         node = names.get(self.address) or shown_address(self.address)

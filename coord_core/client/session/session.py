@@ -889,7 +889,7 @@ class ClientSession:
             is_final, by_token = self._link.refused(refused, self.now_ms), self._link.last_error.by_token
             # A refused access token is not final for a client that had a leader or has a session: the token file may get a new one.
             if is_final and not (by_token and (had_leader or self.session_id is not None)):
-                advice = "; check the addresses in the client's URL" if refused.code == "WrongCluster" else ""
+                advice = self._link.wrong_cluster_advice() if refused.code == "WrongCluster" else ""
                 message = self._link.last_error.text if by_token else f"{self._link.address}: {refused.message}{advice}"
                 self._give_up_opening(error_from_wire(refused.code, message, {"address": self._link.address}))
             if refused.code == Busy.__name__:

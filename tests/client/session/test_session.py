@@ -920,6 +920,18 @@ def test_calls_fail_if_every_node_belongs_to_another_cluster() -> None:
         script.dial()
         script.deliver(Refused("WrongCluster", "this node belongs to cluster new, not to former"))
     assert isinstance(script.outcomes[call], WrongCluster)
+    assert "restart" not in script.outcomes[call].message, "a restart would expect the same cluster"
+
+
+def test_client_whose_cluster_was_replaced_is_told_to_restart() -> None:
+    script = Script()
+    script.opened()
+    script.cut()
+    call = script.set()
+    for _ in MEMBERS:
+        script.dial()
+        script.deliver(Refused("WrongCluster", "this node belongs to cluster new, not to cluster"))
+    assert "restart the program" in script.outcomes[call].message
 
 
 def test_error_of_a_timeout_says_why_no_leader_was_reached() -> None:
