@@ -49,6 +49,8 @@ ELSEWHERE = {
     "--preload",  # an option of gunicorn
     "--enable-threads",  # options of uWSGI
     "--py-call-uwsgi-fork-hooks",
+    "--lazy-apps",
+    "post_fork",  # a hook of gunicorn
     "huey_consumer",
     "--volume",  # an option of Docker
     "--server-side",  # an option of Helm

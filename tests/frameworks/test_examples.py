@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import re
 import socket
 from pathlib import Path
@@ -16,6 +17,7 @@ from tests.support.waiting import TIMEOUT_S, until
 pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/frameworks.md").read_text()
+RECIPES = (Path(__file__).parents[2] / "docs/recipes.md").read_text()
 
 DJANGO_PROJECT = """
 from django.conf import settings
@@ -83,6 +85,62 @@ def test_view_answers_503_without_a_cluster(machine, server):
     machine.environment["COORD_URL"] = f"coord://{closed_address()}"
     machine.start(SERVERS[server])
     assert until(lambda: pay(machine, 1), "a response") == 503
+
+
+#: For each framework: the imports, and the body of a test as its users write it.
+USERS_TESTS = {
+    "django": ("import shop; from django.test import Client", "assert Client().post('/orders/1/pay').status_code == 200"),
+    "flask": ("from flask_app import app", "assert app.test_client().post('/orders/1/pay').status_code == 200"),
+    "fastapi": (
+        "from fastapi_app import app; from fastapi.testclient import TestClient",
+        "with TestClient(app) as browser: assert browser.post('/orders/1/pay').status_code == 200",
+    ),
+    "fastapi-without-lifespan": (
+        "from fastapi_app import app; from fastapi.testclient import TestClient",
+        "assert TestClient(app).post('/orders/1/pay').status_code == 200",
+    ),
+    "fastapi-leader": (
+        "import queue, web; from fastapi.testclient import TestClient",
+        "lines = queue.Queue(); web.print = lambda line, flush: lines.put(line)\n    with TestClient(web.app): lines.get()",
+    ),
+    "rq": ("from rq_jobs import sync", "sync(1)"),
+    "dramatiq": ("from dramatiq_jobs import sync", "sync(1)"),
+    "huey": ("from huey_jobs import huey, sync; huey.immediate = True", "sync(1).get()"),
+    "apscheduler": ("exec(open('scheduler.py').read().replace('scheduler.start()', ''))", "report()"),
+    "multiprocessing": ("from pool import Pool, sync", "with Pool(2) as pool: assert pool.map(sync, [1]) == ['synced 1']"),
+}
+
+
+@pytest.mark.parametrize("framework", USERS_TESTS)
+def test_example_works_in_two_tests_of_one_process(machine, framework):
+    imports, body = USERS_TESTS[framework]
+    (leader,) = (block for block in blocks_of(RECIPES) if block.title == "web.py")
+    (machine.directory / "web.py").write_text(leader.text)
+    (machine.directory / "twice.py").write_text(f"{imports}\nfor _ in range(2):\n    {body}\n")
+    assert machine.start("python twice.py").wait(TIMEOUT_S) == 0
+    assert "Traceback" not in machine.output()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{SERVERS['flask']} --config hooks.py",
+        f"{SERVERS['flask']} --config hooks.py -k gevent",
+        f"{SERVERS['uwsgi'].replace('flask_app', 'listening')} --lazy-apps",
+    ],
+    ids=["gunicorn", "gevent", "uwsgi"],
+)
+def test_listener_runs_in_each_worker(machine, client, command):
+    (machine.directory / "listening.py").write_text("from flask_app import app; import hooks; hooks.post_worker_init(None)")
+    machine.start(command)
+    topic, numbers = client.topic("/news").with_consistency(coord_core.Consistency.ATOMIC), itertools.count()
+
+    def listeners() -> int:
+        payload = b"%d" % next(numbers)
+        topic.publish(payload)
+        return machine.output().count(repr(payload))
+
+    until(lambda: listeners() == 4, "all workers get a message")
 
 
 @pytest.mark.parametrize(
