@@ -113,8 +113,6 @@ class Core:
         self._given_up: dict[tuple[str, FencingToken], bool] = {}
         #: A callback that runs when the client is closed. The blocking client sets it.
         self.on_closed: Callable[[], object] = lambda: None
-        #: Callbacks that close the resources' own sockets, if the event loop was closed before them.
-        self.on_loop_closed: set[Callable[[], object]] = set()
         #: The thread on which the resources run listeners that are plain functions.
         self.callbacks = CallbackThread(current_hub())
         #: The consumer groups of which this client is the exclusive consumer, as far as it knows. The key is the path and the group
@@ -166,18 +164,16 @@ class Core:
         return successor
 
     def end_with_loop(self) -> list[str]:
-        """Close the sockets and end the thread that a closed event loop has left.  Return the names of what is lost.
+        """Close the socket and end the thread that a closed event loop has left.  Return the names of what is lost.
 
         The session expires by itself.  To close it would free its locks while a thread or an attached process may still work.
         """
         driver = self.driver()
-        lost = self.registrations.names()
-        lost += [f"the grant of {path}" for path, _ in driver.session.holders()]
-        lost += [f"the candidacy for {path}" for path in driver.session.elections()]
-        lost += [f"the consumer of {path}" for (path, _), claim in self.claimed.items() if claim not in self._lost_claims]
+        held = [("grant", path) for path, _ in driver.session.holders()]
+        held += [("candidate", path) for path in driver.session.elections()]
+        held += [("consumer", path) for (path, _), claim in self.claimed.items() if claim not in self._lost_claims]
+        lost = self.registrations.names() + [f"{what} of {path.removeprefix(self._url.namespace)}" for what, path in held]
         driver.end_with_loop()
-        for close_sockets in tuple(self.on_loop_closed):
-            close_sockets()
         if lost:
             self._notify_state_change(StateChange(SessionState.LOST, None))
         self.callbacks.stop()
