@@ -408,6 +408,8 @@ class Driver:
 
     def is_leased(self) -> bool:
         """Return whether the lease still runs.  A process that was paused may not have noticed the end of its session yet."""
+        if self.loop.is_closed():
+            return False
         self.refresh_lease()
         deadline_ms = self.session.lease_deadline_ms
         return deadline_ms is not None and clock_ms() < deadline_ms
