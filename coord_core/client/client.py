@@ -114,16 +114,19 @@ class AsyncClient(AsyncResourceFactory):
             refuse_pickling("a client with an access token in its URL, and its handles,", "name a file with ?token_file=FILE")
         if not core.has_own_session:
             refuse_pickling("a client with a shared or detached session, and its handles,", "connect in the other process")
-        if type(self) is AsyncClient:
+        if not self._overrides_factory():
             return _unpickle, (core.url, core._owner.label)
-        # A subclass may change paths.  Without it, the other process would take other locks.
-        attributes = vars(self).copy()
-        del attributes["_succession"]
-        return _unpickle, (core.url, core._owner.label, type(self)), attributes
+        # Such a subclass may change paths.  Without it, the other process would take other locks.
+        return _unpickle, (core.url, core._owner.label, type(self)), _without_succession(self.__getstate__())
+
+    def _overrides_factory(self) -> bool:
+        """Return whether a subclass has its own form of a method such as `lock`."""
+        public = [name for name in vars(AsyncResourceFactory) if not name.startswith("_")]
+        return any(getattr(type(self), name) is not getattr(AsyncClient, name) for name in public)
 
     def _without_subclass(self) -> "AsyncClient":
         """Return the client for the pickle of a handle, whose path and options are final.  A subclass may not be picklable."""
-        if type(self) is AsyncClient:
+        if not self._overrides_factory():
             return self
         plain = object.__new__(AsyncClient)
         plain._succession = self._succession
@@ -421,6 +424,15 @@ class AsyncClient(AsyncResourceFactory):
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         await self.close()
+
+
+def _without_succession(state: object) -> object:
+    """Return the result of `__getstate__` with only the attributes of a subclass.  With `__slots__`, it is a pair of dicts."""
+    if type(state) is tuple:
+        return tuple(map(_without_succession, state))
+    if type(state) is dict:
+        return {name: value for name, value in state.items() if name != "_succession"}
+    return state
 
 
 def _unpickle(url: ClientUrl, label: str, kind: type[AsyncClient] = AsyncClient) -> AsyncClient:

@@ -145,12 +145,12 @@ class Core:
 
     def needs_successor(self) -> bool:
         """Return whether this cannot work any more because of a fork or a closed event loop, but a new session could."""
-        if self.is_inherited() or self._has_lost_loop():
+        if self.is_inherited() or self.has_lost_loop():
             is_open = self._closing is None and self._background_close is None
             return is_open and self.has_own_session
         return False
 
-    def _has_lost_loop(self) -> bool:
+    def has_lost_loop(self) -> bool:
         """Return whether the session has ended with its event loop.  A shared or detached session outlives the loop."""
         driver = self._driver
         return driver is not None and driver.loop.is_closed() and self.has_own_session
@@ -159,6 +159,10 @@ class Core:
         successor = type(self)(self._url, label=self._owner.label)
         successor.session._share_listeners(self.session)
         if not self.is_inherited():
+            # The program may have kept `client.session`, so that object goes to the successor.
+            successor.session, self.session = self.session, successor.session
+            successor.session._bind(None)
+            self.session._bind(self.driver().session)
             successor._resolver = self._resolver  # an embedded node keeps running
             successor._node_tls = self._node_tls
         return successor
@@ -173,6 +177,8 @@ class Core:
         held += [("candidate", path) for path in driver.session.elections()]
         held += [("consumer", path) for (path, _), claim in self.claimed.items() if claim not in self._lost_claims]
         lost = self.registrations.names() + [f"{what} of {path.removeprefix(self._url.namespace)}" for what, path in held]
+        if not lost and driver.has_subscriptions:
+            lost.append("an open subscription, watch or bus")
         driver.end_with_loop()
         if lost:
             self._notify_state_change(StateChange(SessionState.LOST, None))
@@ -407,7 +413,7 @@ class Core:
     def lease_deadline_ms(self) -> int | None:
         """Return until when, on `clock_ms`, the session's lease is valid; None: there is no lease."""
         self.check_process()
-        if self._driver is None or self._has_lost_loop():
+        if self._driver is None or self.has_lost_loop():
             return None
         self._driver.refresh_lease()
         return self._driver.session.lease_deadline_ms
@@ -419,7 +425,7 @@ class Core:
         """
         self.check_process()
         driver = self._driver
-        if driver is None or self._has_lost_loop():
+        if driver is None or self.has_lost_loop():
             return False
         driver.refresh_lease()
         key = self._url.namespace + path, token
@@ -438,7 +444,7 @@ class Core:
         driver = self._driver
         if driver is None or driver.work.is_stopping:
             return "the client was closed"
-        if self._has_lost_loop():
+        if self.has_lost_loop():
             return LOOP_CLOSED
         session, deadline_ms, now_ms = driver.session, self.lease_deadline_ms(), clock_ms()
         if session.session_id != session_id and session.loss is not None:

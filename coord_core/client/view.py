@@ -113,7 +113,7 @@ class SessionView:
         """
         return _add_listener(self._break_listeners, function("callback", callback))
 
-    def _bind(self, session: ClientSession) -> None:
+    def _bind(self, session: ClientSession | None) -> None:
         """Show this session from now on."""
         self._session = session
 

@@ -160,7 +160,6 @@ async def local(
         "client.resources.retries.PAUSE_S_MAX",
         "client.resources.rejoining.POLL_INTERVAL_S",
         "client.resources.consuming.RETRY_DELAY_S",
-        "client.bus.registry._REFUSED_RETRY_DELAY_S",
     ):
         monkeypatch.setattr(f"coord_core.{name}", 0.05)
     return await LocalNode(nodes, tmp_path, pause).start()

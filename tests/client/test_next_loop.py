@@ -66,7 +66,7 @@ async def test_handle_works_on_one_loop_after_another(node, shell, kind, runner,
     handle = make(shell.connect(node))
     for _ in range(3):
         assert await on_new_loop(partial(use, handle), runner)
-    assert client_warnings(caplog) == []
+    assert len(client_warnings(caplog)) == (2 if kind == "bus" else 0)  # its use leaves the bus open
 
 
 @pytest.mark.quick(1, more=2)
@@ -127,15 +127,18 @@ async def test_what_the_closed_loop_held_is_lost_and_says_so(node, shell, caplog
     grant, candidacy, member = await on_new_loop(hold)
     beliefs = grant.is_held_locally, candidacy.is_leader_locally, member.is_member_locally, subscription.is_consumer_locally
     assert not any(believes() for believes in beliefs)
+    assert candidacy.epoch is None
     await client.wait_connected()
     assert not any(believes() for believes in (*beliefs, lock.is_held_locally))
 
     for call in grant.check, lock.check, lock.release, reentrant.release:
         with pytest.raises(LockLost, match="event loop was closed"):
             await call()
-    for call in candidacy.resign, member.leave, watch.__anext__, subscription.__anext__:
+    for call in candidacy.wait_elected, member.wait_gone, watch.__anext__, subscription.__anext__:
         with pytest.raises(LostError, match="event loop was closed"):
             await call()
+    for clean_up in candidacy.resign, member.leave, watch.aclose, subscription.aclose:
+        await clean_up()
     (warning,) = client_warnings(caplog)
     assert all(path in warning for path in ("/lock", "/reentrant", "/election", "/group", "/topic"))
     await until_async(lambda: SessionState.LOST in states)
@@ -144,6 +147,18 @@ async def test_what_the_closed_loop_held_is_lost_and_says_so(node, shell, caplog
     await client.end_session(grant.session_id, force=True)
     assert (await lock.acquire()).token > grant.token
     assert await reentrant.acquire()
+
+
+async def test_open_watch_is_named_and_a_kept_view_shows_the_next_session(node, shell, caplog):
+    client = shell.connect(node)
+    session, watch = client.session, client.group("/x").changes()
+    await on_new_loop(watch.start)
+    former = session.session_id
+    await client.wait_connected()
+    assert session.state is SessionState.CONNECTED
+    assert session.session_id > former
+    (warning,) = client_warnings(caplog)
+    assert "open subscription" in warning
 
 
 LISTENERS = {

@@ -42,14 +42,13 @@ BOTH = pytest.mark.parametrize("subclass", [AsyncRegion, Region])
 
 def full_path(handle):
     inner = getattr(handle, "_inner", handle)
-    inner._follow_fork()
+    inner._follow_successor()
     return inner._full_path
 
 
 @BOTH
 async def test_handles_keep_their_paths_in_a_pickle_and_in_a_forked_child(subclass):
     client = subclass(URL, "/eu")
-    client.not_picklable = threading.Lock()
     handles = [make(client) for make, _ in HANDLES.values()]
     assert set(map(full_path, pickle.loads(pickle.dumps(handles)))) == {"/test/eu/x"}
     assert await in_child(lambda: sorted(set(map(full_path, handles)))) == ["/test/eu/x"]
@@ -59,6 +58,35 @@ async def test_handles_keep_their_paths_in_a_pickle_and_in_a_forked_child(subcla
 def test_pickled_client_keeps_its_subclass(subclass):
     copy = pickle.loads(pickle.dumps(subclass(URL, "/eu")))
     assert full_path(copy.lock("/x")) == "/test/eu/x"
+
+
+@pytest.mark.parametrize("copied", [lambda client: client.lock("/x").if_free(), lambda client: client.topic("/x")])
+def test_handle_can_be_pickled_although_the_subclass_cannot(copied):
+    client = AsyncRegion(URL, "/eu")
+    client.mutex = threading.Lock()
+    assert full_path(pickle.loads(pickle.dumps(copied(client)))) == "/test/eu/x"
+
+
+def test_subclass_that_changes_no_handle_need_not_be_picklable():
+    class Local(AsyncClient):
+        pass
+
+    assert full_path(pickle.loads(pickle.dumps(Local(URL))).lock("/x")) == "/test/x"
+
+
+class WithSlots(AsyncRegion):
+    __slots__ = ("namespace",)
+
+
+class WithState(AsyncRegion):
+    def __getstate__(self):
+        return {"namespace": self.namespace}
+
+
+@pytest.mark.parametrize("subclass", [AsyncRegion, WithSlots, WithState])
+def test_pickled_bus_has_the_registry_of_the_original(subclass):
+    bus = subclass(URL, "/eu").bus("/x")
+    assert pickle.loads(pickle.dumps(bus))._group.path == bus._group.path
 
 
 DECORATORS = {

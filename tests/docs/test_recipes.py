@@ -172,4 +172,5 @@ def test_live_services_are_found_through_an_outage(start: Start, start_dev, tmp_
 def test_every_recipe_has_a_test():
     tried = {"report.py", "standby.py", "start.sh", "web.py", "load_orders.py"}  # the last two are tested in tests/coord_airflow
     tried |= {"service.py", "find_services.py"}
+    tried |= {"prices.py", "gunicorn.conf.py"}  # in tests/frameworks
     assert {*FILES} == tried

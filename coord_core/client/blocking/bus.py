@@ -112,7 +112,7 @@ class DistributedMessageBus(BlockingContext[AsyncDistributedMessageBus]):
     Made by `Client.bus`.
     """
 
-    _KEPT_AFTER_FORK = ("_closed",)
+    _KEPT_FOR_SUCCESSOR = ("_closed",)
 
     def open(
         self, listen: str = "", *, advertise: str = "", insecure: bool = False, timeout: Seconds = ANNOUNCE_TIMEOUT_S

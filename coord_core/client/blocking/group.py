@@ -71,7 +71,9 @@ class JoinedMember(Blocking[AsyncJoinedMember]):
         """Replace this member's metadata.
 
         With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
-        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`.
+        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`. It can wait
+        until the lease ends. Just after an operator has removed the member, it may raise nothing
+        either: use `wait_gone` to learn of that.
 
         Args:
             metadata: At most 4 KiB.
@@ -101,7 +103,7 @@ class DistributedMembershipGroup(Blocking[AsyncDistributedMembershipGroup]):
     Made by `Client.group`.
     """
 
-    _KEPT_AFTER_FORK = ("_callbacks",)
+    _KEPT_FOR_SUCCESSOR = ("_callbacks",)
 
     def join(self, metadata: Data = b"", timeout: Seconds = ANNOUNCE_TIMEOUT_S, *, rejoin: bool = False) -> "JoinedMember":
         """Join the group; return when all that listen to it know of this member.

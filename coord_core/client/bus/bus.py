@@ -103,7 +103,7 @@ class AsyncBusProducer(Handle):
             InvalidRequest: The message cannot be sent: it is too large, or of another type. Or
                 all handlers of the address wait for this call, so none could take it.
         """
-        self._follow_fork()
+        self._follow_successor()
         data, left = encode_arguments((message,), MESSAGE_BYTES_MAX, "message"), timeout_seconds(timeout)
         may_repeat = check_bool("idempotent", idempotent)
         deadline = None if left is None else asyncio.get_running_loop().time() + left
@@ -118,9 +118,12 @@ class AsyncBusProducer(Handle):
 
     async def _send_to_consumer(self, data: bytes, blocked: Blocked, *, idempotent: bool) -> Any:
         tried: dict[StationLink, NotTaken | OutcomeUnknown] = {}
+        handlers, driver = waiting_handlers(), self._registry.driver()
+        if driver.work.is_stopping and self._client._may_be_awaited_by_work(driver):
+            handlers += (driver.work.mark,)
         while (link := self._registry.directory.next(self.address, tried)) is not None:
             try:
-                return result_of(self.address, await link.request(self.address, data, blocked))
+                return result_of(self.address, await link.request(self.address, data, blocked, handlers))
             except NotTaken as refusal:
                 tried[link] = refusal
             except OutcomeUnknown as error:
@@ -233,7 +236,7 @@ class AsyncDistributedMessageBus(Handle):
     Made by `AsyncClient.bus`.
     """
 
-    _KEPT_AFTER_FORK = ("_closed",)
+    _KEPT_FOR_SUCCESSOR = ("_closed",)
 
     def __init__(self, client: "Core", path: str, group: AsyncDistributedMembershipGroup) -> None:
         super().__init__(client, path)
@@ -359,7 +362,7 @@ class AsyncDistributedMessageBus(Handle):
         Raises:
             InvalidRequest: The address is not valid.
         """
-        self._follow_fork()
+        self._follow_successor()
         return AsyncBusProducer(self.path, arguments.bus_address(address), self._registry)
 
     async def instances(self) -> Sequence[BusInstance]:
@@ -384,7 +387,7 @@ class AsyncDistributedMessageBus(Handle):
             timeout: Seconds to wait for running handlers.
         """
         left = timeout_seconds(timeout)
-        self._follow_fork()
+        self._follow_successor()
         is_in_handler = self._endpoint is not None and self._endpoint.runs_any(waiting_handlers())
         closing = self._start_closing(left)
         if closing is not None and not is_in_handler:
@@ -399,7 +402,7 @@ class AsyncDistributedMessageBus(Handle):
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if isinstance(error, INTERRUPTIONS):
-            self._follow_fork()
+            self._follow_successor()
             self._start_closing(CLOSE_TIMEOUT_S)  # handlers finish in the background
         else:
             await self.close()

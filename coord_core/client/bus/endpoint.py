@@ -119,7 +119,7 @@ class BusEndpoint:
     def take(self, address: str, job: BusMessage) -> None:
         """Give a message to a consumer, or decline it."""
         inboxes = self._inboxes.get(address)
-        is_too_late = self._is_stopping and not self.runs_any(job.handlers)
+        is_too_late = self._is_stopping and not self._is_awaited_here(job)
         if is_too_late or not inboxes:
             job.decline("absent")
             return
@@ -127,6 +127,10 @@ class BusEndpoint:
         if not any(inbox.offer(job) for inbox in able):
             job.decline("busy" if able else "deadlock")
         inboxes.rotate(-1)
+
+    def _is_awaited_here(self, job: BusMessage) -> bool:
+        """Return whether a running handler, or other work of the closing client, waits for a message."""
+        return self._work.mark in job.handlers or self.runs_any(job.handlers)
 
     def runs_any(self, handlers: Collection[int]) -> bool:
         """Return whether one of these handler invocations runs in this process."""

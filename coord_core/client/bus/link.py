@@ -14,7 +14,7 @@ import msgspec
 from coord_core.client.bus.connection import CLOSING, BusConnection, caller_proof, new_nonce, proof_matches, station_proof
 from coord_core.client.bus.listen_address import check_certificate
 from coord_core.client.runtime.connection_errors import reason_of
-from coord_core.client.runtime.nested_calls import Blocked, waiting_handlers
+from coord_core.client.runtime.nested_calls import Blocked
 from coord_core.client.runtime.running import CallOutcome
 from coord_core.client.url import split_address
 from coord_core.errors import CoordError, OutcomeUnknown, ProtocolError
@@ -76,12 +76,12 @@ class StationLink:
         """Whether the peer could not be reached a moment ago."""
         return bool(self._backoff_until) and asyncio.get_running_loop().time() < self._backoff_until
 
-    async def request(self, address: str, message: bytes, blocked: Blocked = ()) -> CallOutcome:
+    async def request(self, address: str, message: bytes, blocked: Blocked = (), handlers: tuple[int, ...] = ()) -> CallOutcome:
         """Send a request and return its outcome. Raises `NotTaken`, `OutcomeUnknown`."""
         line = self._line
         if line is None or line.ended:
             line = await self._wait_connected()
-        return await line.ask(address, message, blocked)
+        return await line.ask(address, message, blocked, handlers)
 
     def abort(self, reason: str) -> None:
         """Close the connection. Requests under way have an unknown outcome."""
@@ -157,13 +157,13 @@ class _PeerConnection:
         #: Whether the connection has ended, so that no request can be sent.
         self.ended = False
 
-    async def ask(self, address: str, message: bytes, blocked: Blocked) -> CallOutcome:
+    async def ask(self, address: str, message: bytes, blocked: Blocked, handlers: tuple[int, ...]) -> CallOutcome:
         await self.connection.writable.wait()
         if self.ended:
             raise NotTaken("unreachable", f"the connection to {self._station.endpoint} was lost")
         number = next(self._numbers)
         answer = self._pending_replies[number] = asyncio.get_running_loop().create_future()
-        self.connection.send_message(Request(number, address, msgspec.Raw(message), blocked, waiting_handlers()))
+        self.connection.send_message(Request(number, address, msgspec.Raw(message), blocked, handlers))
         try:
             response = await answer
         except asyncio.CancelledError:

@@ -17,6 +17,7 @@ from coord_core.client.arguments import announce_ms
 from coord_core.client.bus.directory import Directory
 from coord_core.client.core import CLOSE_TIMEOUT_S
 from coord_core.client.resources.group import KIND, AsyncDistributedMembershipGroup, AsyncJoinedMember
+from coord_core.client.resources.retries import Retries
 from coord_core.client.resources.watch import AsyncWatch
 from coord_core.client.runtime.driver import Driver
 from coord_core.errors import (
@@ -41,8 +42,6 @@ logger = logging.getLogger("coord.client")
 _LIST_WAIT_S_MAX = 10.0
 #: Retry delay after the cluster could not be reached.
 _RETRY_DELAY_S = 0.2
-#: Retry delay after the cluster has refused the registration: the group is full, or the path has another type now.
-_REFUSED_RETRY_DELAY_S = 10.0
 #: A revision number that is greater than that of any change.
 _LATEST_REVISION = 2**62
 
@@ -203,10 +202,11 @@ class BusRegistry:
 
     async def _keep_registered(self) -> None:
         """Register again after every lost session or missing answer, for as long as the client lives."""
+        refusals = Retries(f"this process cannot register its consumers of the bus {self._group.path}")
         try:
             while self._member is not None and not self._client.is_over():
                 await self._wait_until_stale(self._member)
-                await self._register_again()
+                await self._register_again(refusals)
         finally:
             self.on_unregistered()
 
@@ -218,7 +218,7 @@ class BusRegistry:
             for each in waiting:
                 each.cancel()
 
-    async def _register_again(self) -> None:
+    async def _register_again(self, refusals: Retries) -> None:
         try:
             async with self._registering:
                 if self._needs_registration.is_set() or self._member is None or not self._member.is_member_locally():
@@ -227,10 +227,7 @@ class BusRegistry:
             logger.debug("bus %s: cannot register the consumers yet; trying again: %s", self._group.path, error.message)
             await asyncio.sleep(_RETRY_DELAY_S)
         except CoordError as error:
-            logger.error(
-                "bus %s: other processes cannot find the consumers of this one; trying again: %s", self._group.path, error.message
-            )
-            await asyncio.sleep(_REFUSED_RETRY_DELAY_S)
+            await refusals.pause(error)
 
 
 async def _watch_directory(

@@ -83,7 +83,7 @@ class AsyncBarrier(Handle):
             WrongType: The path belongs to a resource of another type.
             LimitExceeded: Too many callers wait.
         """
-        self._follow_fork()
+        self._follow_successor()
         operation = BarrierWait(self._full_path, arguments.acquire_wait_ms(timeout), self._owner, self.parties)
         result = await self._client.driver().run(operation, self._full_path)
         return Meeting(result.generation, result.place) if isinstance(result, BarrierPassed) else None

@@ -95,6 +95,8 @@ class AsyncCandidacy:
 
         None if it does not lead, as far as this process knows.
         """
+        if self._client.has_lost_loop():
+            return None
         epoch = self._epoch
         # Another thread may read this property before `_on_revocation` has run.
         return None if epoch is None or self._end_error is not None or self._client.revocation(self.path, epoch) else epoch
@@ -122,6 +124,7 @@ class AsyncCandidacy:
             LostError: The candidacy is over: it has resigned, or its session is lost. Enter
                 again.
         """
+        self._client.check_loop()
         try:
             async with asyncio.timeout(timeout_seconds(timeout)):
                 while self._epoch is None or self._end_error is not None:
@@ -170,6 +173,8 @@ class AsyncCandidacy:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
+        if self._client.has_lost_loop():
+            return
         if self._end_error is None:
             self._client.check_loop()
         if self._stop_candidacy():

@@ -34,6 +34,7 @@ from coord_core.errors import (
     OutcomeUnknown,
     RetryableError,
     SessionClosed,
+    SessionExpired,
     UnsupportedVersion,
 )
 from coord_core.protocol.topics import LATEST, MessagePublished, TopicDeleted, TopicRecord
@@ -301,8 +302,12 @@ class Consumer(AsyncIterator[M], Generic[M]):
         nothing if it is closed already.
         """
         if not self._closed:
-            with contextlib.suppress(SessionClosed):
+            try:
                 self._source.driver().check_loop()
+            except SessionClosed:
+                pass
+            except SessionExpired:  # the subscription has ended with its event loop
+                return
         closing = self._start_closing()
         assert self._overdue is not None
         # every caller of this method waits for the final commit, not only the first caller

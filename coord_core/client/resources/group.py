@@ -162,7 +162,7 @@ class AsyncJoinedMember:
             OutcomeUnknown: Not confirmed in time. The client keeps sending it; do not repeat
                 it.
         """
-        if self._gone.is_set():
+        if self._gone.is_set() or self._client.has_lost_loop():
             return
         self._client.check_loop()
         operation, was_member = GroupLeave(self._full_path, self.member), self._is_held()
@@ -180,7 +180,9 @@ class AsyncJoinedMember:
         """Replace this member's metadata.
 
         With `rejoin=True`, the client keeps the metadata during an outage, and sends it afterwards.
-        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`.
+        The call then raises nothing, except `OutcomeUnknown` if you pass a `timeout`. It can wait
+        until the lease ends. Just after an operator has removed the member, it may raise nothing
+        either: use `wait_gone` to learn of that.
 
         Args:
             metadata: At most 4 KiB.
@@ -340,7 +342,7 @@ class AsyncDistributedMembershipGroup(Handle):
     Made by `AsyncClient.group`.
     """
 
-    _KEPT_AFTER_FORK = ("_callbacks",)
+    _KEPT_FOR_SUCCESSOR = ("_callbacks",)
 
     def __init__(self, client: "Core", path: str, owner: Owner) -> None:
         super().__init__(client, path)
@@ -378,7 +380,7 @@ class AsyncDistributedMembershipGroup(Handle):
             WrongType: The path belongs to a resource of another type.
             LimitExceeded: There are too many members, or too many bytes of metadata.
         """
-        self._follow_fork()
+        self._follow_successor()
         callbacks = dict(self._callbacks)
         content, wait_ms = data("metadata", metadata), announce_ms(timeout)
         if check_bool("rejoin", rejoin) and not self._client.has_own_session:
@@ -539,7 +541,7 @@ class AsyncDistributedMembershipGroup(Handle):
         return found[0]
 
     async def _add_listener(self, method: str, what: str, listener: Listener[GroupMember]) -> Callable[[], None]:
-        self._follow_fork()
+        self._follow_successor()
         function("listener", listener)
         async with self._starting:
             if self._dispatching is None or self._dispatching.done():

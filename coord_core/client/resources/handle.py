@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., "Handle"])
 
-#: The methods that make handles, by name.  A recipe has the arguments that have reached such a method.  So it must not be repeated
-#: with a subclass's override, which would change them a second time.
+#: The methods that make handles, by their unique names.  A recipe has the arguments that have reached such a method.  So it must
+#: not be repeated with a subclass's override, which would change them a second time.
 _METHODS: dict[str, Callable[..., "Handle"]] = {}
 
 
@@ -63,7 +63,7 @@ class Handle:
     #: None: the client has made this handle for its own use.  It stays in its process.
     _recipe: Recipe | None = None
     #: The private attributes that stay when the client gets a successor.  The public ones stay, too.
-    _KEPT_AFTER_FORK: ClassVar[tuple[str, ...]] = ()
+    _KEPT_FOR_SUCCESSOR: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, client: "Core", path: str) -> None:
         self.path = path
@@ -71,11 +71,12 @@ class Handle:
         self._full_path = client.url.namespace + path
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self._follow_fork()
+        self._follow_successor()
         if self._recipe is None or self._is_in_use():
             refuse_pickling(f"a handle of {self.path} that is in use", "pass a new handle")
         recipe = self._recipe
-        if not isinstance(recipe.maker, Handle):
+        needs_subclass = recipe.method == "bus"  # it calls the client's `group`, which may change the path
+        if not isinstance(recipe.maker, Handle) and not needs_subclass:
             recipe = recipe._replace(maker=recipe.maker._without_subclass())
         return _repeat, (recipe, self.path)
 
@@ -83,10 +84,10 @@ class Handle:
     def _client(self) -> "Core":
         """The client in this process, and for this event loop."""
         if self._core.needs_successor():
-            self._follow_fork()
+            self._follow_successor()
         return self._core
 
-    def _follow_fork(self) -> None:
+    def _follow_successor(self) -> None:
         """In a forked child, or after the event loop was closed, start afresh with the client's new session.
 
         `_client` does it.  Call this in a method that uses other private attributes first, such as the owner.
@@ -99,7 +100,7 @@ class Handle:
             if self._core.is_inherited():
                 forks.keep(vars(self).copy())
             fresh = vars(_repeat(self._recipe, self.path))
-            vars(self).update({key: fresh[key] for key in fresh if key[0] == "_" and key not in self._KEPT_AFTER_FORK})
+            vars(self).update({key: fresh[key] for key in fresh if key[0] == "_" and key not in self._KEPT_FOR_SUCCESSOR})
 
     def _copy_for(self, path: str) -> Self:
         """Return a new handle with the same settings.  Raises `InvalidRequest` if the path is not valid."""

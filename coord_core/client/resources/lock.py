@@ -349,7 +349,7 @@ class AsyncDistributedLock(AsyncLockHandle):
             UnsupportedVersion: `wait` needs machine version 4. Nothing was changed.
         """
         number = FencingToken(check_int("token", token))
-        self._follow_fork()
+        self._follow_successor()
         operation = LockBreak(self._full_path, number, text("reason", reason), self._owner, check_bool("wait", wait))
         try:
             broken: LockBroken = await self._client.driver().call(operation)[1]

@@ -283,9 +283,9 @@ class AsyncLockHandle(Handle, ABC):
     - If a task only runs a call that another one has made, what it does counts for that one, too: see `callers.records_caller`.
     """
 
-    # The grants of a parent process or a closed event loop stay until the next acquire, so that their release raises: see
-    # `_drop_former_grants`.
-    _KEPT_AFTER_FORK = ("_held", "_depth")
+    # The grants of a parent process or a closed event loop stay, so that their release raises.  The next acquire drops them
+    # (`_drop_former_grants`).  A reentrant handle must be released first, as after any lost session.
+    _KEPT_FOR_SUCCESSOR = ("_held", "_depth")
 
     def __init__(self, client: "Core", path: str, owner: Owner, timeout: Seconds | None = None, *, reentrant: bool = False) -> None:
         """`timeout`: for a `with` statement. `reentrant`: all tasks share the handle's grant."""
@@ -394,7 +394,7 @@ class AsyncLockHandle(Handle, ABC):
 
     def _for_call(self, path: str) -> Self:
         """Return the handle for a call of a decorated function.  Calls with one path share it, as they would share this one."""
-        self._follow_fork()
+        self._follow_successor()
         if self._by_path is None:
             self._by_path = weakref.WeakValueDictionary()
         return self._by_path.get(path) or self._by_path.setdefault(path, self._copy_for(path))

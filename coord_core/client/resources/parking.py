@@ -384,7 +384,7 @@ class AsyncParkingLot(Handle):
             A claim with a `token` that rises with every claim, and the `committed` offset. None
             if another process is the consumer.
         """
-        self._follow_fork()
+        self._follow_successor()
         operation = ParkingClaim(self._full_path, self._owner, check_bool("takeover", takeover))
         result = await self._run_operation(
             operation, release_of(self._client.claimed.get(self._key), ParkingRelease(self._full_path))

@@ -104,6 +104,8 @@ class AsyncWatch(Generic[T]):
 
     async def aclose(self) -> None:
         """Stop watching. Does nothing if it is closed already."""
+        if self._client.has_lost_loop():
+            return
         self._client.check_loop()
         self._end()
 

@@ -287,6 +287,10 @@ class Driver:
         """Whether there is no call and no subscription."""
         return not (self._futures or self._sinks)
 
+    @property
+    def has_subscriptions(self) -> bool:
+        return bool(self._sinks)
+
     def turn(self) -> Turn:
         """Return the turn of the last call, which is complete after the next flush.
 

@@ -4,6 +4,7 @@ Work is the body of a `with` statement, a listener of a leader or a consumer gro
 """
 
 import asyncio
+import secrets
 from collections.abc import Callable, Hashable, Mapping
 from contextvars import ContextVar
 from typing import Any
@@ -54,6 +55,8 @@ class RunningWork:
         self.on_stop: list[Callable[[], object]] = []
         #: The client is closing: no new work starts.
         self.is_stopping = False
+        #: Marks the messages that this work sends while the client closes, so that the client's own buses still take them.
+        self.mark = secrets.randbits(62)
 
     def __contains__(self, key: object) -> bool:
         return key in self._running

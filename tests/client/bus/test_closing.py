@@ -14,6 +14,7 @@ from coord_core.client.bus import bus as bus_module
 from coord_core.client.bus import listen_address
 from coord_core.client.bus.inbox import Inbox
 from coord_core.client.url import parse_url, split_address
+from tests.client.shells import ASYNC_ONLY
 from tests.support.fake_cluster import TIMEOUT_S
 from tests.support.waiting import until_async
 
@@ -189,3 +190,20 @@ async def test_message_that_arrives_just_before_its_consumer_closes_is_answered(
     inbox.offer(job)
     inbox.close()
     await until_async(lambda: len(answers) == 2)
+
+
+@ASYNC_ONLY
+async def test_work_for_which_close_waits_can_use_a_consumer_of_its_own_client(node, shell):
+    client, has_lock = shell.connect(node), asyncio.Event()
+    await client.bus("/own").consumer("double", lambda number: 2 * number)
+
+    async def work():
+        async with client.lock("/work"):
+            has_lock.set()
+            await until_async(lambda: client._core.driver().work.is_stopping)
+            return await client.bus("/own").producer("double").send(4)
+
+    working = asyncio.create_task(work())
+    await has_lock.wait()
+    await client.close()
+    assert await working == 8
