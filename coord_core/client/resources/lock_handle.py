@@ -500,7 +500,7 @@ class AsyncLockHandle(Handle, ABC):
 
     def _forget_grant(self, held: HeldGrant) -> None:
         self._held.remove(held)
-        self._client.end_work(self.path, held.grant.token)
+        self._core.end_work(self.path, held.grant.token)
 
     def _request_for_job(self, operation: Acquiring, job: Job) -> tuple[Acquiring | AcquireFor, str | None]:
         """Return the request, and the full path of the value that marks the job as done."""
@@ -547,7 +547,7 @@ class AsyncLockHandle(Handle, ABC):
             raise NotHolder(f"this handle does not hold {self.path}{why}")
         self._forget_grant(held)
         grant = held.grant
-        driver = self._client.driver()
+        driver = self._core.driver()
         if grant._client is not self._core or driver.session.session_id != grant.session_id:
             driver.let_go(self._full_path, grant.token)
             raise LockLost(
@@ -631,7 +631,7 @@ class AsyncLockHandle(Handle, ABC):
         assert held is not None
         held.is_in_statement = hold.exit is not None
         if held.is_in_statement:
-            grant._start_work(callers.caller(self._client.running_loop()))
+            grant._start_work(callers.caller(self._core.running_loop()))
         return grant
 
     async def _leave(self, held: HeldGrant | None, error: BaseException | None) -> None:
@@ -718,7 +718,7 @@ class AsyncLockHandle(Handle, ABC):
             if not session.holds(self._full_path, token) and (broken := self._release_if_broken(token)) is not None:
                 raise broken_error(self.path, token, broken.by, broken.reason)
             return AsyncGrant(
-                self.path, token, session.session_id, session.attachment_id, self._client, self._query_holder, self._leave_grant
+                self.path, token, session.session_id, session.attachment_id, self._core, self._query_holder, self._leave_grant
             )
         if type(result) is NotGranted:
             self._refusal = result
