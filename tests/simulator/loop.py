@@ -52,6 +52,9 @@ class ProcessLoop:
     def time(self) -> float:
         return self._process.clock.now_s()
 
+    def is_closed(self) -> bool:
+        return False
+
     def get_debug(self) -> bool:
         return False
 

@@ -61,7 +61,7 @@ class AsyncWatch(Generic[T]):
     def __init__(self, client: "Core", kind: str, path: str, view: View[T], *, is_awaited: bool = False) -> None:
         # Whether other clients' calls, such as `join`, wait until the reader has processed each change.
         self._is_awaited = is_awaited
-        self._client = client
+        self._client: Core = getattr(client, "_core", client)  # the released constructor takes an `AsyncClient`, too
         self._kind = kind
         self._path = path
         self._view = view
