@@ -73,7 +73,7 @@ async def test_leave_and_resign_sent_from_a_later_session_do_nothing(node: list[
     async with AsyncClient(f"coord://{node[0]}/test") as client, AsyncClient(f"coord://{node[0]}/test") as successor:
         member = await client.group("/g").join()
         candidacy = await client.election("/e").enter()
-        member._client = candidacy._client = successor
+        member._client = candidacy._client = successor._core
         await member.leave()
         await candidacy.resign()
         assert [each.member for each in await successor.group("/g").members()] == [member.member]
