@@ -1,9 +1,9 @@
-"""Detects objects that were made before a fork, and gives the child new ones.
+"""Detects objects that were made before a fork.
 
 A forked child has copies of its parent's objects, but not its threads, and shares its sockets. One byte written there, or one
 descriptor removed from the shared epoll set, would harm the parent. So a child must leave them untouched: whatever has a
 session or a thread remembers the process generation in which it was made, and refuses to work in another. The child makes a
-successor of it instead (`PerProcess`). Running event loops are kept referenced forever, so that no destructor runs in the child.
+successor of it instead (ADR 96). Running event loops are kept referenced forever, so that no destructor runs in the child.
 
 Python calls `os.register_at_fork` hooks only if the fork was made by Python. uWSGI forks its workers by itself, and runs no hooks
 unless it is started with `--py-call-uwsgi-fork-hooks`. So every use also checks a byte that the kernel sets to 0 in a child
@@ -14,9 +14,8 @@ import logging
 import mmap
 import os
 from _thread import RLock  # gevent and eventlet do not patch this RLock
-from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any
 
 from coord_core.errors import UsedAfterFork
 
@@ -74,32 +73,6 @@ def check(born: int) -> None:
 def lock() -> RLock:
     """Return the lock under which a child replaces what it has inherited.  No thread of the parent holds it."""
     return _fork_lock
-
-
-class PerProcess(ABC):
-    """An object that works only in the process that has made it.  A forked child gets a successor when it first needs one."""
-
-    def __init__(self) -> None:
-        self.fork_generation = generation()
-        self._successor: Self | None = None
-
-    def here(self) -> Self:
-        """Return the object for this process.  If there can be no successor, that is the parent's, which refuses to work."""
-        if self.fork_generation == generation():
-            return self
-        successor = self._successor
-        if successor is None:
-            with _fork_lock:
-                successor = self._successor = self._successor or self._make_successor()
-        return self if successor is None else successor.here()
-
-    def check_process(self) -> None:
-        """Raise `UsedAfterFork` if this object belongs to a parent process."""
-        check(self.fork_generation)
-
-    @abstractmethod
-    def _make_successor(self) -> Self | None:
-        """Return the object for a forked child; None if there can be none."""
 
 
 def keep(thing: Any) -> None:

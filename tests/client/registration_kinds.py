@@ -1,4 +1,4 @@
-"""The list of all that a program can register, what becomes of each kind, and how a test observes that."""
+"""Lists each kind of registration, with its expected behaviour and a way for tests to observe it."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""All that a program registers comes back by itself, or the program is told.  `registration_kinds` has the list."""
+"""Each registration comes back by itself, or the client reports its end.  `registration_kinds` has the list."""
 
 import asyncio
 import contextlib

@@ -26,11 +26,12 @@ _EXIT_TIMEOUT_S = 1.0
 _T = TypeVar("_T")
 
 
-class Bridge(forks.PerProcess):
+class Bridge:
     """The part of a blocking client that its resources use.  Like `Core`, it works only in the process that has made it."""
 
     def __init__(self, inner: AsyncClient) -> None:
-        super().__init__()
+        self.fork_generation = forks.generation()
+        self._successor: Self | None = None
         self._inner = inner
         self.core = inner._core
         self._runner = _ClientRunner(inner)
@@ -39,6 +40,20 @@ class Bridge(forks.PerProcess):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Bridge, (self._inner,)
+
+    def here(self) -> Self:
+        """Return the bridge for this process.  If there can be no successor, that is the parent's, which refuses to work."""
+        if self.fork_generation == forks.generation():
+            return self
+        successor = self._successor
+        if successor is None:
+            with forks.lock():
+                successor = self._successor = self._successor or self._make_successor()
+        return self if successor is None else successor.here()
+
+    def check_process(self) -> None:
+        """Raise `UsedAfterFork` if this belongs to a parent process."""
+        forks.check(self.fork_generation)
 
     def _make_successor(self) -> Self | None:
         return None if self._runner._closed or self._inner._core is self.core else type(self)(self._inner)
