@@ -18,6 +18,11 @@ from coord_core.text import escape_log
 logger = logging.getLogger(__name__)
 escape_log(__name__)
 
+_STUB_WARNING = (
+    "%s cannot protect %s: a @task.stub runs no Python, so it can work without its lock, or in a standby;"
+    ' start the program from a BashOperator instead, or see "Tasks in other languages" in the manual of coord'
+)
+
 
 class _RunListener:
     """For the scheduler and the API server, which end runs: see `coord_airflow.runs.run_end`."""
@@ -54,13 +59,15 @@ class SectionListener(_RunListener):
         ti = task_instance
         try:
             from coord_airflow import guard, section_end, standby
-            from coord_airflow.runs.shape import sections_of, takes
+            from coord_airflow.runs.shape import sections_of, stubs_under, takes
 
             sections, sensors = sections_of(ti.task), standby.sensors_before(ti)
             if sections or sensors or takes(ti.task):
                 internals.require_all(ti)
             if takes(ti.task):
                 ti.task._is_guarded = True
+                if stubs := stubs_under(ti.task):
+                    logger.warning(_STUB_WARNING, ti.task_id, ", ".join(stubs))
             if sections:
                 if self._processes[0] == os.getpid():
                     section_end.die_with_parent(self._processes[1])

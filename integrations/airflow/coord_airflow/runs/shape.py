@@ -74,6 +74,18 @@ def sections_of(task: Any) -> list[Section]:
     return [section for section in sections(task.dag) if task.task_id in section.members]
 
 
+def stubs_under(begin: Any) -> list[str]:
+    """Return the ids of the `@task.stub` tasks that a lock or a `LeaderSensor` should protect.  They run without a guard."""
+    stubs = [task for task in begin.dag.tasks if is_a(task.operator_class, "_StubOperator")]
+    if not stubs:
+        return []
+    if takes(begin) == "election":
+        protected = begin.get_flat_relative_ids()
+    else:
+        protected = {name for section in sections(begin.dag) if section.begin.task_id == begin.task_id for name in section.members}
+    return sorted(task.task_id for task in stubs if task.task_id in protected)
+
+
 def takes(task: Any) -> str | None:
     """Return "lock", "semaphore" or "election" if the task takes one for the tasks after it."""
     return getattr(task.operator_class, "_takes", None) if issubclass(task.operator_class, HoldLimit) else None
