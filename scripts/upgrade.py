@@ -12,6 +12,10 @@ PINS = {
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
         *("constraints/airflow-oldest.in", "--constraint", "constraints/airflow.in"),
     ],
+    "airflow-newest.txt": [
+        *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
+        *("constraints/airflow-newest.in", "--constraint", "constraints/airflow.in"),
+    ],
     "airflow-celery.txt": [
         *("pyproject.toml", "--extra", "dev", "--extra", "airflow"),
         *("constraints/airflow-celery.in", "--constraint", "constraints/airflow.in"),

@@ -1,4 +1,4 @@
-"""Runs tests with other versions: `lowest` packages, `mwaa`'s pins, newer `pythons`, the oldest `airflow`, or `airflow-celery`.
+"""Runs tests with other versions: `lowest` packages, `mwaa`, `pythons`, the oldest `airflow`, `airflow-newest`, `airflow-celery`.
 
 With `--short`, `lowest`, `pythons` and `airflow` run only the few tests that each build has time for.
 """
@@ -45,6 +45,8 @@ SQLALCHEMY_2_TESTS = [
 #: The tests of `CoordHook`, which works with older releases of Airflow than the rest of the provider:
 #: docs/adr/0040-older-airflow.md.
 HOOK_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_connection", "test_hook", "locks/test_plain_task")]
+#: These slow tests also run with the oldest and the newest Airflow, because they depend on how it loads DAGs and starts tasks.
+SLOW_AIRFLOW_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_testing_page", "deployment/test_stub")]
 #: The tests that are most affected by the packages of MWAA: the event loop, click and msgspec.
 MWAA_TESTS = [
     "tests/cli/test_main.py",
@@ -174,8 +176,17 @@ def airflow() -> None:
     install(oldest, PINS / "airflow-oldest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-oldest.in")])
     _run_tests(oldest, QUICK if _is_short() else "not slow", "tests/coord_airflow")
     if not _is_short():
+        _run_tests(oldest, "slow", *SLOW_AIRFLOW_TESTS)
         install(BUILD / "airflow-2", PINS / "airflow-2.txt", "", ["--requirement", str(PINS / "airflow-2.in")])
         _run_tests(BUILD / "airflow-2", "", *HOOK_TESTS)
+
+
+def airflow_newest() -> None:
+    """Run DAGs with the newest Airflow, which may be a beta."""
+    newest = BUILD / "airflow-newest"
+    install(newest, PINS / "airflow-newest.txt", "airflow,dev", ["--requirement", str(PINS / "airflow-newest.in")])
+    _run_tests(newest, "not slow", "tests/coord_airflow")
+    _run_tests(newest, "slow", *SLOW_AIRFLOW_TESTS)
 
 
 def airflow_celery() -> None:
@@ -190,5 +201,13 @@ def airflow_celery() -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, lambda *_: None)  # After Ctrl-C, pytest still stops its servers, and prints what has failed.
-    {"lowest": lowest, "mwaa": mwaa, "pythons": pythons, "airflow": airflow, "airflow-celery": airflow_celery}[sys.argv[1]]()
+    commands = {
+        "lowest": lowest,
+        "mwaa": mwaa,
+        "pythons": pythons,
+        "airflow": airflow,
+        "airflow-newest": airflow_newest,
+        "airflow-celery": airflow_celery,
+    }
+    commands[sys.argv[1]]()
     sys.exit(f"tests have failed in {', '.join(_failed)}" if _failed else 0)
