@@ -1,10 +1,13 @@
 """What coord uses of Airflow beyond its public interface, and that this changes nothing for other tasks."""
 
 import ast
+import re
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
+from importlib.util import find_spec
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,18 +18,22 @@ from airflow.providers.standard.operators.hitl import ApprovalOperator
 from airflow.providers.standard.operators.python import BranchPythonOperator, ShortCircuitOperator
 from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
 from airflow.providers.standard.sensors.time_delta import TimeDeltaSensor
-from airflow.sdk import DAG, Asset, BaseOperator, TaskGroup, task
-from coord_airflow import decorators, internals
+from airflow.providers.standard.triggers.file import FileDeleteTrigger, FileTrigger
+from airflow.sdk import DAG, Asset, BaseOperator, Context, TaskGroup, task
+from coord_airflow import decorators, guard, hold_limit, internals
+from coord_airflow.compat import AIRFLOW, TaskDeferred
 from coord_airflow.policy import TASK_ID, leader_only
 from coord_airflow.sections import locked_section
+from coord_airflow.triggers.renewing import RenewingTrigger
 
 import coord_core
 from tests.coord_airflow.conftest import serialize
 from tests.support.tiers import more
 
-#: Public operators that coord knows by their names.
+#: Operators of the standard provider that coord knows by their names.
 OPERATORS = {
     "HITLOperator": "airflow.providers.standard.operators.hitl",
+    "_StubOperator": "airflow.providers.standard.decorators.stub",
     "PythonSensor": "airflow.providers.standard.sensors.python",
     **dict.fromkeys((*decorators._SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),
 }
@@ -41,6 +48,10 @@ def arguments_of(function: str) -> set[str]:
     return {argument.value for call in own for argument in call.args if isinstance(argument, ast.Constant)}
 
 
+def source_of(module: str) -> str:
+    return Path(find_spec(module).origin).read_text()
+
+
 def test_each_internal_name_in_use_is_listed():
     used = arguments_of("is_a") | arguments_of("lookup") | arguments_of("ask_supervisor")
     assert len(used) > 15
@@ -51,14 +62,47 @@ def test_no_other_module_compares_class_names_or_imports_internals():
     for path, tree in MODULES.items():
         runs = [node for node in tree.body if not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")]
         source = "\n".join(map(ast.unparse, runs))
-        words = ["__mro__", "execution_time", "._internal", *(name.rpartition(".")[2] for name in internals.ATTRIBUTES[1:])]
+        words = ["__mro__", "execution_time", "._internal", "_ti_context_from_server", "_pre_execute_hook"]
         assert path.name == "internals.py" or not [word for word in words if word in source.replace("execution_timeout", "")], path
 
 
 @pytest.mark.parametrize("name", sorted({*internals.NAMES, *OPERATORS} - {"SUPERVISOR_COMMS"}))
 def test_this_airflow_has_each_listed_name(name: str):
-    found = getattr(import_module((internals.NAMES | OPERATORS)[name]), name)
-    assert name == "XCom" or found.__name__ == name  # XCom is the configured backend
+    found = attrgetter(name)(import_module((internals.NAMES | OPERATORS)[name]))
+    if name.isidentifier() and name != "XCom":  # XCom is the configured backend
+        assert found.__name__ == name
+
+
+@pytest.mark.skipif(AIRFLOW < (3, 2), reason="this Airflow has no queues for triggers")
+@pytest.mark.parametrize(("kind", "queue"), [(FileTrigger, "etl"), (FileDeleteTrigger, None)])
+def test_trigger_keeps_its_queue_in_a_section(kind: Any, queue: str | None, monkeypatch: Any):
+    monkeypatch.setenv("AIRFLOW__TRIGGERER__QUEUES_ENABLED", "True")
+    own, ti = kind(filepath="orders.csv"), Mock(task=Mock(queue="etl"))
+    for trigger in (own, RenewingTrigger.around(own, [])):
+        message, _ = internals.lookup("_defer_task")(TaskDeferred(trigger=trigger, method_name="execute"), ti, Mock())
+        assert message.queue == queue
+
+
+def test_each_attribute_that_the_triggerer_sets_is_listed():
+    source = source_of("airflow.jobs.triggerer_job_runner")
+    assigned = set(re.findall(r"trigger_instance\.(\w+) = ", source))
+    assert assigned - {"asset_state_store"} == set(internals.SET_BY_TRIGGERER)  # only asset watchers get that store
+
+
+def test_coord_knows_how_this_airflow_marks_failed_triggers_and_test_runs():
+    assert import_module("airflow.models.trigger").TRIGGER_FAIL_REPR == guard._FAIL_METHOD
+    assert hold_limit._TEST_RUN_ID_PREFIX in source_of("airflow.cli.commands.task_command")
+    assert f'triggering_user_name="{hold_limit._DAG_TEST_USER}"' in source_of("airflow.sdk.definitions.dag")
+
+
+def test_this_airflow_has_the_names_that_coord_reads_with_a_default():
+    """Not all releases or all tasks have them, so `require_all` cannot check them."""
+    assert BaseOperator.partial(task_id="load", retries=7).expand_kwargs([{}]).partial_kwargs["retries"] == 7
+    assert "triggering_user_name" in import_module("airflow.sdk.api.datamodels._generated").DagRun.model_fields
+    assert AIRFLOW < (3, 2) or hasattr(internals.lookup("RuntimeTaskInstance"), "get_dag")
+    assert "task_reschedule_count" in Context.__annotations__
+    assert internals.setting_of(DAG("d", schedule="0 * * * *").timetable, "expression") == "0 * * * *"
+    assert internals.setting_of(DAG("d", schedule=timedelta(days=1)).timetable, "delta") == timedelta(days=1)
 
 
 def test_classes_that_users_get_match_by_their_names():
@@ -129,7 +173,7 @@ def test_added_tasks_inherit_only_what_they_need_to_run():
     for added in (*section.locks, *section.unlocks, sensor):
         assert {name: getattr(added, name) for name in needed} == needed
         assert (added.pool, added.outlets, added.on_success_callback, added.email) == ("default_pool", [], [], None)
-        assert (added.do_xcom_push, added._pre_execute_hook, added.retries < 9) == (True, None, True)
+        assert (added.do_xcom_push, added._pre_execute_hook, added.retries != 9) == (True, None, True)
     assert (section.locks[0].coord_conn_id, section.locks[0].hold, sensor.coord_conn_id) == ("other", 77, "coord_default")
     assert section.locks[0].params["table"] == "orders"
     assert (load.pool, load._pre_execute_hook, dag.default_args.keys()) == ("one", print, defaults.keys())

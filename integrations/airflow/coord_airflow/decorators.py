@@ -14,6 +14,7 @@ from multiprocessing import parent_process
 from types import MappingProxyType
 from typing import Any, Literal, TypeVar
 
+from coord_airflow.child_process import SUBPROCESS_OPERATORS, is_child_of_task, require_section_lock
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowException, get_current_context
 from coord_airflow.holding import render_order
 from coord_airflow.hooks.coord import CoordHook
@@ -28,14 +29,12 @@ escape_log(__name__)
 
 #: The parameter in which a function gets its lock.
 _HELD_PARAMETER = "held"
-#: Supported operators, including their subclasses: they do all the work of a task inside the decorated function.
+#: Supported operators, including subclasses other than `SUBPROCESS_OPERATORS`: they do all their work inside the function.
 _SUPPORTED_OPERATORS = ("PythonOperator", "PythonSensor")
-#: These subclasses are not supported: they send the function's source text to another process.
-_SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
 
 
 class NoLock:
-    """The value of `held` in a function that no Airflow task has called.  Its fencing token is 0, and `check` always passes."""
+    """The value of `held` in a function that runs without a task context.  Its fencing token is 0, and `check` always passes."""
 
     token = 0
 
@@ -71,7 +70,8 @@ def locked(
     The function raises `TimedOut` if the lock was not free in time, and `LockLost` if it was lost while the function ran.
 
     Outside of an Airflow task, such as in a unit test, the function runs without the lock, and `held` is a `NoLock`, or what the
-    caller gives.
+    caller gives.  In a process that a task has started, as with `@task.virtualenv`, it runs in that way only if the task's section
+    has the lock.  Otherwise it raises a `RuntimeError`.
     """
 
     one_of("on_busy", on_busy, "wait", "skip")
@@ -100,7 +100,10 @@ def locked(
                 return functools.partial(function, *bound.args, **bound.kwargs)
 
             if context is None:
-                logger.warning("%s runs without the lock %s: no Airflow task has called it", function.__qualname__, name)
+                if _is_started_by_task():
+                    require_section_lock(function.__qualname__, str(name), arguments.arguments, coord_conn_id)
+                else:
+                    logger.warning("%s runs without the lock %s: no Airflow task has called it", function.__qualname__, name)
                 yield call(stand_in)
                 return
             task: Any = context["task"]
@@ -139,9 +142,14 @@ def _current_task_context() -> Any:
     try:
         return get_current_context()
     except (RuntimeError, AirflowException):
-        if parent_process() is not None and "AIRFLOW_CTX_TASK_ID" in os.environ:
-            raise  # A task has started this process, and the process must not work without the lock.
         return None
+
+
+def _is_started_by_task() -> bool:
+    # For `multiprocessing`, this also works where a task's process has no title, as on macOS.
+    if parent_process() is not None and "AIRFLOW_CTX_TASK_ID" in os.environ:
+        return True
+    return is_child_of_task()
 
 
 def _wrap_function(function: Callable[..., Any], holding: Callable[..., Any]) -> Callable[..., Any]:
@@ -189,7 +197,7 @@ class _OperatorCheckingSignature(inspect.Signature):
 
 
 def _require_supported_operator(operator: type) -> None:
-    if is_a(operator, *_SUPPORTED_OPERATORS) and not is_a(operator, *_SUBPROCESS_OPERATORS):
+    if is_a(operator, *_SUPPORTED_OPERATORS) and not is_a(operator, *SUBPROCESS_OPERATORS):
         return
     name = getattr(operator, "custom_operator_name", operator.__name__)
     raise TypeError(

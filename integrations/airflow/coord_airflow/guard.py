@@ -20,6 +20,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from coord_airflow.child_process import sharing_locks
 from coord_airflow.compat import AirflowTaskTimeout, TaskDeferred
 from coord_airflow.hold_limit import is_dag_test
 from coord_airflow.holding import locks_of_task, name_of, presence
@@ -108,6 +109,8 @@ class SectionGuard:
         if (limit := self._execution_timeout()) and self._since_s is not None:
             self._ti.task.execution_timeout = limit - timedelta(seconds=time.time() - self._since_s)
         locks_of_task.update((held["coord_conn_id"], held.get("lock", "").strip("/")) for _, held in self._held_locks())
+        if locks:
+            self._exit_stack.enter_context(sharing_locks(context, locks_of_task, [lock.section.begin for lock in locks]))
         if self._leases:
             self._watchdog = Watchdog(self._ti.task_id, [*self._leases.values()], owns_process=not is_dag_test(context["dag_run"]))
 

@@ -25,6 +25,8 @@ __all__ = ["LockedSection", "locked_section"]
 
 #: Airflow fails a task whose trigger fires, or that is rescheduled, before the scheduler knows that its process has ended.
 _RETRIES: dict[str, Any] = {"retries": 2, "retry_delay": timedelta(seconds=5)}
+#: `lock` runs that risk at each reschedule of a long wait, and Airflow never resets the count.  A `timeout` is not retried.
+_LOCK_RETRIES = 20
 
 
 def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
@@ -66,7 +68,11 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
             *(path for path in paths if not isinstance(path, str)),
         ]
         self._first_path = paths[0]
-        self._limit, self._quarantine, self._options = limit, quarantine, {"deferrable": None, **_RETRIES, **options}
+        self._limit, self._quarantine = limit, quarantine
+        defaults = {"deferrable": None, **_RETRIES}
+        if options.get("execution_timeout") is None:  # Airflow retries after that timeout, so more retries would multiply it.
+            defaults["retries"] = _LOCK_RETRIES
+        self._options = defaults | options
         #: The tasks that take the locks, in the order in which they run, and those that release them.
         self._locks: list[Any] = []
         self._unlocks: list[Any] = []

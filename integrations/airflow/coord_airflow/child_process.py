@@ -1,0 +1,146 @@
+"""Lets `@locked` recognize a process that a task has started, and find the locks of that task's section.
+
+Such a process has no task context, just like a unit test.  `AIRFLOW_CTX_TASK_ID` does not tell them apart: `dag.test()` leaves it
+in the environment, and `inherit_env=False` removes it.
+
+Rule: the process takes no lock.  It relies on the task's guard, which kills it if the section loses its lock.
+"""
+
+import contextlib
+import json
+import logging
+import os
+import re
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import jinja2
+from jinja2.meta import find_undeclared_variables
+from jinja2.sandbox import SandboxedEnvironment
+
+from coord_airflow.internals import is_a
+from coord_core.text import escape_log
+
+logger = logging.getLogger(__name__)
+escape_log(__name__)
+
+#: These operators send the function's source text to another interpreter.
+SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
+#: Names the file with the section's locks.  The environment itself is too small for them, and too often logged for `params`.
+_FILE_VARIABLE = "COORD_AIRFLOW_SECTION"
+#: The title of a task's process on a worker, in Airflow 3 and 2.
+_TASK_TITLE = re.compile(r"airflow worker -- [0-9a-f]{8}-|airflow task runner")
+#: Template variables that can differ between a task and the one that took its lock.
+_TASK_VARIABLES = {"params", "task", "task_instance", "task_instance_key_str", "ti"}
+
+
+# --- in the task's process --------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any]) -> Iterator[None]:
+    """Show the section's locks to the task's child processes.  `locks`: as `locks_of_task`.  `takers`: the tasks that took them."""
+    templates = [(taker.coord_conn_id, taker.lock) for taker in takers if _has_lock_template(taker)]
+    section = {"locks": list(locks), "templates": templates, "variables": _plain_variables(context)}
+    with contextlib.ExitStack() as stack:
+        try:
+            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coord-section-", delete=False, buffering=0))
+            stack.callback(Path(file.name).unlink, missing_ok=True)
+            file.write(json.dumps(section).encode())
+        except OSError as error:  # Most tasks don't need the file.
+            logger.warning("@locked functions will fail in the processes that this task starts: %s", error)
+        else:
+            _export(context["task"], {_FILE_VARIABLE: file.name})
+            stack.callback(os.environ.pop, _FILE_VARIABLE, None)
+        yield
+
+
+def _export(task: Any, variables: dict[str, str]) -> None:
+    """Set environment variables, also for operators that replace the environment."""
+    os.environ.update(variables)
+    if is_a(type(task), *SUBPROCESS_OPERATORS):
+        task.env_vars = {**(task.env_vars or {}), **variables}
+    elif is_a(type(task), "BashOperator") and isinstance(task.env, dict):
+        task.env = task.env | variables
+
+
+def _has_lock_template(taker: Any) -> bool:
+    if not type(taker).__module__.startswith("coord_airflow."):  # A user's subclass may choose its path when it runs.
+        return False
+    return isinstance(getattr(taker, "lock", None), str) and isinstance(taker.coord_conn_id, str)
+
+
+def _plain_variables(context: Any) -> dict[str, Any]:
+    """Return the template variables that JSON can represent."""
+    ti = context["ti"]
+    variables = {name: context[name] for name in ("ds", "ds_nodash", "ts", "ts_nodash", "run_id", "params") if name in context}
+    variables["dag"] = {"dag_id": ti.dag_id}
+    variables["dag_run"] = {"dag_id": ti.dag_id, "run_id": ti.run_id, "conf": context["dag_run"].conf}
+    variables["task"] = {"dag_id": ti.dag_id, "task_id": ti.task_id}
+    variables["ti"] = {name: getattr(ti, name) for name in ("dag_id", "task_id", "run_id", "map_index")}
+    variables["task_instance"] = variables["ti"]
+    plain = {}
+    for name, value in variables.items():
+        with contextlib.suppress(TypeError, ValueError):
+            plain[name] = json.loads(json.dumps(value))
+    return plain
+
+
+# --- in the child process ---------------------------------------------------------------------------------------------------------
+
+
+def is_child_of_task() -> bool:
+    """Return whether an Airflow task has started this process, directly or not."""
+    # The script of `SUBPROCESS_OPERATORS` sets both.  Airflow 2 has only the second.
+    if "PYTHON_OPERATORS_VIRTUAL_ENV_MODE" in os.environ or hasattr(sys.modules["__main__"], "virtualenv_string_args"):
+        return True
+    if hasattr(sys.modules.get("airflow.sdk.execution_time.task_runner"), "SUPERVISOR_COMMS"):
+        return False  # This is Airflow's own process, for example in a callback.
+    # `dag.test()` sets the second variable only while a task runs.
+    if _FILE_VARIABLE in os.environ or "__AIRFLOW_SUPERVISOR_FD" in os.environ:
+        return True
+    return any(_TASK_TITLE.match(title) for title in _ancestor_titles())
+
+
+def _ancestor_titles() -> Iterator[str]:
+    import psutil
+
+    with contextlib.suppress(psutil.Error):
+        process = psutil.Process()
+        while process := process.parent():
+            yield " ".join(process.cmdline())
+
+
+def require_section_lock(function: str, name: str, arguments: Mapping[str, Any], coord_conn_id: str) -> None:
+    """Raise a `RuntimeError` unless the task's section has the lock.  `name`: a template, which can use the `arguments`."""
+    section = _read_section()
+    problem = f"{function} is @locked, but cannot take a lock in a process that a task has started, which has no task context"
+    environment = SandboxedEnvironment(undefined=jinja2.StrictUndefined)
+    variables = {**section["variables"], **arguments}
+    try:
+        used = find_undeclared_variables(environment.parse(name))
+        if [coord_conn_id, name] in section["templates"] and used.isdisjoint({*_TASK_VARIABLES, *arguments}):
+            return
+        if unknown := used - variables.keys():  # A filter such as `default` would hide this.
+            raise jinja2.UndefinedError(f"{', '.join(sorted(unknown))} is not known here")
+        path = environment.from_string(name).render(variables)
+    except jinja2.TemplateError as error:
+        raise RuntimeError(
+            f"{problem}, and cannot render {name!r} ({error}): put the task into a locked_section with that lock,"
+            " and let the template use only the function's arguments"
+        ) from error
+    if [coord_conn_id, path.strip("/")] not in section["locks"]:
+        raise RuntimeError(
+            f"{problem}: put the task into `with locked_section({path!r}, coord_conn_id={coord_conn_id!r})`."
+            f"  If it is there already, pass the environment variable {_FILE_VARIABLE} on to this process"
+        )
+
+
+def _read_section() -> Any:
+    try:
+        return json.loads(Path(os.environ[_FILE_VARIABLE]).read_bytes())
+    except (KeyError, OSError, ValueError):  # The task has no section, or has ended.
+        return {"locks": [], "templates": [], "variables": {}}

@@ -1,0 +1,174 @@
+"""In a process that a task has started, a `@locked` function runs only if the task's section has its lock."""
+
+import asyncio
+import itertools
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from airflow.providers.standard.operators.bash import BashOperator
+from airflow.sdk import DAG, task, task_group
+from coord_airflow.decorators import locked
+from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
+from coord_airflow.sections import locked_section
+
+import coord_core
+
+#: Writes the tables for which the function has run into the file `journal`.
+PROGRAM = """
+from pathlib import Path
+from coord_airflow.decorators import locked
+
+@locked("/warehouse/{{ table }}")
+def write(table):
+    with Path(__file__).with_name("journal").open("a") as journal:
+        print(table, file=journal)
+
+write("orders")
+write("returns")
+"""
+KINDS = ["external_python", "no inherit_env", "virtualenv", "branch_external_python", "branch_virtualenv", "bash", "subprocess"]
+
+
+@pytest.fixture
+def program(tmp_path: Path) -> Path:
+    (tmp_path / "journal").touch()
+    (tmp_path / "program.py").write_text(PROGRAM)
+    return tmp_path / "program.py"
+
+
+def written(program: Path) -> list[str]:
+    return program.with_name("journal").read_text().split()
+
+
+def add_task(kind: str, program: Path) -> None:
+    def load(path, folders):
+        import runpy
+        import site
+
+        for folder in folders:
+            site.addsitedir(folder)
+        runpy.run_path(path)
+
+    if kind == "bash":
+        BashOperator(task_id="load", bash_command=f"{sys.executable} {program}")
+    elif kind == "subprocess":
+        task(lambda: subprocess.check_call([sys.executable, program]), task_id="load")()
+    elif kind == "no inherit_env":
+        variables = {"AIRFLOW_HOME": os.environ["AIRFLOW_HOME"]}
+        task.external_python(python=sys.executable, inherit_env=False, env_vars=variables)(load)(str(program), [])
+    else:
+        options = {"python": sys.executable} if "external" in kind else {"system_site_packages": False}
+        getattr(task, kind)(expect_airflow=False, **options)(load)(str(program), sys.path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_task_fails_without_a_section(kind: str, program: Path, client: coord_core.Client, run: Any):
+    with DAG("alone", schedule=None) as dag:
+        add_task(kind, program)
+    assert (run(dag).state, written(program)) == ("failed", [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_function_runs_only_for_the_lock_of_the_section(kind: str, program: Path, client: coord_core.Client, run: Any):
+    with DAG("inside", schedule=None) as dag, locked_section("/warehouse/orders", quarantine=0):
+        add_task(kind, program)
+    assert (run(dag).states["load"], written(program)) == ("failed", ["orders"])
+
+
+@pytest.mark.slow
+def test_unit_tests_and_their_subprocesses_work_after_dag_test(program: Path, client: coord_core.Client, run: Any):
+    """A callback is outside of its task, too."""
+    calls = []
+    write = locked("/returns")(lambda _context: calls.append(True))
+    with DAG("earlier", schedule=None) as dag, locked_section("/orders"):
+        task(lambda: None, task_id="load", on_success_callback=write)()
+    assert run(dag).state == "success"
+    write(None)
+    subprocess.check_call([sys.executable, program])
+    assert (calls, written(program)) == ([True, True], ["orders", "returns"])
+
+
+def runs_in_child(name: str, table: str = "orders", **options: Any) -> bool:
+    """Return whether functions of all kinds run, with the state that a child process has: the environment, and no context."""
+
+    def plain(table):
+        return table
+
+    def generator(table):
+        yield table
+
+    async def coroutine(table):
+        return table
+
+    def no_context():
+        raise RuntimeError
+
+    outcomes = set()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coord_airflow.decorators.get_current_context", no_context)
+        patch.setenv("PYTHON_OPERATORS_VIRTUAL_ENV_MODE", "1")
+        for function, finish in ((plain, str), (generator, next), (coroutine, asyncio.run)):
+            try:
+                outcomes.add(finish(locked(name, **options)(function)(table)) == table)
+            except RuntimeError as error:
+                if "locked_section" not in str(error):
+                    raise
+                outcomes.add(False)
+    [outcome] = outcomes
+    return outcome
+
+
+@pytest.mark.more
+def test_only_the_same_path_and_connection_count(client: coord_core.Client, run: Any):
+    dated = "/{{ macros.ds_add('2026-01-01', 1) }}"
+    expected = {
+        "/acme/orders": True,
+        "/{{ params.customer }}/{{ table }}": True,
+        "/{{ dag.dag_id }}/orders": True,
+        "/{{ dag_run.conf.get('customer', 'acme') }}/orders": True,
+        dated: True,
+        "/acme": False,
+        "/acme/orders/1": False,
+        "/permits": False,
+        "/{{ params.other }}/orders": False,
+        "/acme/orders{{ params.missing }}": False,
+        "/{{ var | default('acme') }}/orders": False,
+    }
+    found = {}
+
+    @task
+    def load() -> None:
+        found.update({name: runs_in_child(name) for name in expected})
+        assert not runs_in_child("/acme/orders", coord_conn_id="other")
+        assert not runs_in_child("/acme/{{ table }}", "returns")
+
+    dag = DAG("acme", schedule=None, params={"customer": "acme", "other": "globex"})
+    with dag, locked_section("/{{ params.customer }}/orders", dated), locked_section("/permits", limit=1):
+        load()
+    assert (run(dag).state, found) == ("success", expected)
+    assert not runs_in_child("/acme/orders")
+
+
+@pytest.mark.slow
+def test_mapped_item_has_only_its_own_lock(client: coord_core.Client, run: Any):
+    paths, found = ["/orders", "/returns"], {}
+
+    @task
+    def load(own: str) -> None:
+        found.update({(own, path): runs_in_child(path) for path in paths})
+
+    @task_group
+    def item(path: Any) -> None:
+        lock = AcquireLockOperator(task_id="lock", lock=path)
+        lock >> load(path) >> ReleaseLockOperator(task_id="unlock", held=lock.output).as_teardown(setups=lock)
+
+    with DAG("items", schedule=None) as dag:
+        item.expand(path=paths)
+    assert run(dag).state == "success"
+    assert found == {(own, path): own == path for own, path in itertools.product(paths, paths)}
