@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from datetime import datetime
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -78,10 +79,21 @@ class Api:
 
     def scheduled_run(self, dag_id: str) -> Run:
         """Wait for the only run of a DAG."""
-        path = f"/api/v2/dags/{dag_id}/dagRuns"
-        poll_slowly(lambda: self.has_parsed(dag_id) and self.call("GET", path)["dag_runs"], f"{dag_id} has a run")
-        [run] = self.call("GET", path)["dag_runs"]
-        return Run(self, dag_id, run["dag_run_id"])
+        poll_slowly(lambda: self.has_parsed(dag_id) and self.runs(dag_id), f"{dag_id} has a run")
+        [run] = self.runs(dag_id)
+        return run
+
+    def runs(self, dag_id: str) -> list[Run]:
+        return [Run(self, dag_id, run["dag_run_id"]) for run in self.call("GET", f"/api/v2/dags/{dag_id}/dagRuns")["dag_runs"]]
+
+    def backfill(self, dag_id: str, day: str) -> Run:
+        """Start the first backfill of a daily DAG, for one day."""
+        self.call("POST", "/api/v2/backfills", {"dag_id": dag_id, "from_date": f"{day}T00:00:00Z", "to_date": f"{day}T01:00:00Z"})
+        [run] = [run for run in self.runs(dag_id) if run.run_id.startswith("backfill")]
+        return run
+
+    def next_run_time(self, dag_id: str) -> datetime:
+        return datetime.fromisoformat(self.call("GET", f"/api/v2/dags/{dag_id}")["next_dagrun_run_after"])
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()

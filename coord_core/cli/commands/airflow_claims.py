@@ -13,7 +13,7 @@ from coord_core.cli.lists import RowPrinter, limit_option, print_pages
 from coord_core.cli.names import ELECTION
 from coord_core.cli.output import write_json
 from coord_core.cli.settings import Settings, output_option, pass_settings
-from coord_core.client.operators.airflow_claims import CLAIMS, Claim, ClaimsStart, claim_of, list_claims, record_start
+from coord_core.client.operators.airflow_claims import CLAIMS, ClaimsStart, free_claim, list_claims, record_start
 from coord_core.text import escaped
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def free(settings: Settings, name: str) -> None:
     Exit code 5: there is no such claim.
     """
     client = client_of(settings)
-    claim = run(client, _delete_airflow_claim(client, _claim_name(name)))
+    claim = run(client, free_claim(client, _claim_name(name)))
     if claim is None:
         raise CommandFailed(Exit.NOT_FOUND, f"there is no claim {name}: `coord airflow-claims ls` lists them")
     if settings.output in ("json", "jsonl"):
@@ -108,12 +108,6 @@ def first(settings: Settings, election: str, member: str | None) -> None:
     else:
         since = "the first claim" if start.since is None else f"{datetime.fromtimestamp(start.since, UTC):%Y-%m-%d %H:%M:%S} UTC"
         click.echo(f"{escaped(start.first)} may run intervals from before {since}")
-
-
-async def _delete_airflow_claim(client: "AsyncClient", name: str) -> Claim | None:
-    value = client.value(CLAIMS + name)
-    found = await value.get()
-    return claim_of(name, found.value) if found is not None and await value.delete(found.version) else None
 
 
 def _claim_name(given: str) -> str:

@@ -2,18 +2,32 @@
 
 A claim is a value below `CLAIMS`.  `coord_airflow.leader_check` writes it, as the JSON list `[deployment, DAG, run, outcome]`.
 Release 0.4.0 writes no outcome.
+
+Rule: that list must not grow, because earlier releases could not read it.  Further facts have values of their own.
 """
 
 import asyncio
 import json
+import re
 from collections.abc import Callable
 from dataclasses import astuple, dataclass
-from typing import TYPE_CHECKING, Any
+from datetime import UTC, datetime
+from typing import Any
 
-if TYPE_CHECKING:
-    from coord_core.protocol.locks import ListCursor
+from coord_core.protocol.locks import BY_NAME, ListCursor
 
 CLAIMS = "/airflow/claims/"
+#: Below this path, the name of a claim has the Unix time at which its run ended.  Only some unscheduled runs write it.
+ENDED = "/airflow/ended/"
+#: Below this path, each DAG has a JSON list of its intervals whose claims were freed last.
+_FREED = "/airflow/freed/"
+#: Maximum length of such a list.  An interval that has dropped out counts as one that no run has claimed.
+_FREED_MAX = 100
+_FREED_TTL_S = 90 * 86_400.0
+#: Maximum number of claims that `later_intervals` reads.
+_LATER_MAX = 50
+#: The name that a scheduled run claims with `claim=True`.  The time is in UTC, so the order of the names is that of the intervals.
+_INTERVAL = re.compile(r"(?P<dag_id>[^/]+)/(?P<interval>scheduled__[\d-]+T[\d:.]+\+00:00)")
 #: Maximum number of values that are read concurrently.
 _CONCURRENT_READS_MAX = 50
 
@@ -46,10 +60,10 @@ class ClaimListing:
 
     rows: tuple[Claim, ...]
     #: The cursor to pass as `after` for the next page; None: this is the last page.
-    next: "ListCursor | None"
+    next: ListCursor | None
 
 
-async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, after: "ListCursor | None" = None) -> ClaimListing:
+async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, after: ListCursor | None = None) -> ClaimListing:
     """Return about `limit` claims whose names start with `prefix`.  `client`: an `AsyncClient`.  Raises `Unavailable`."""
     listing = await client.list_locks(CLAIMS + prefix, limit=limit, after=after, kinds=("value",))
     start = client.full_path(CLAIMS + "x").removesuffix("x")
@@ -60,6 +74,44 @@ async def list_claims(client: Any, prefix: str = "", *, limit: int = 1_000, afte
         values = await asyncio.gather(*(client.value(CLAIMS + name).get() for name in part))
         claims += [claim_of(name, found.value) for name, found in zip(part, values, strict=True) if found is not None]
     return ClaimListing(tuple(claims), listing.next)
+
+
+async def later_intervals(client: Any, dag_id: str, due: float) -> list[Claim]:
+    """Return the claims of a DAG's next scheduled intervals after `due` (Unix time).  Raises `Unavailable`."""
+    prefix = f"{dag_id}/scheduled__"
+    last_path = client.full_path(CLAIMS + prefix + datetime.fromtimestamp(due, UTC).isoformat())
+    listing = await list_claims(client, prefix, limit=_LATER_MAX, after=ListCursor(BY_NAME, last_path))
+    return [claim for claim in listing.rows if _INTERVAL.fullmatch(claim.name)]
+
+
+async def free_claim(client: Any, name: str) -> Claim | None:
+    """Delete a claim and return it, or None if there is none.  Raises the errors of every write."""
+    value = client.value(CLAIMS + name)
+    found = await value.get()
+    if found is None or not await value.delete(found.version):
+        return None
+    # This comes after the deletion, which makes room in a cluster that has all the values it can have.
+    if parts := _INTERVAL.fullmatch(name):
+        await _record_freed(client, parts["dag_id"], parts["interval"])
+    await client.value(ENDED + name).delete()
+    return claim_of(name, found.value)
+
+
+async def _record_freed(client: Any, dag_id: str, interval: str) -> None:
+    value = client.value(_FREED + dag_id)
+    while True:
+        found = await value.get()
+        version, freed = (0, []) if found is None else (found.version, json.loads(found.value))
+        freed.append(interval)
+        if await value.compare_and_set(version, json.dumps(freed[-_FREED_MAX:]).encode(), _FREED_TTL_S):
+            return
+
+
+async def was_freed(client: Any, name: str) -> bool:
+    """Return whether a user has freed the claim of this scheduled interval.  Raises `Unavailable`."""
+    dag_id, _, interval = name.partition("/")
+    found = await client.value(_FREED + dag_id).get()
+    return found is not None and interval in json.loads(found.value)
 
 
 async def record_start(

@@ -13,6 +13,7 @@ from operator import attrgetter
 from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
+from uuid import UUID
 
 from coord_airflow.compat import AIRFLOW
 
@@ -23,6 +24,10 @@ _TIMETABLES, _SKIPMIXIN, _EXCEPTIONS, _LISTENERS = (
     if AIRFLOW >= (3, 2)
     else ("airflow.timetables", "airflow.providers.standard.utils.skipmixin", "airflow.exceptions", "airflow.listeners.listener")
 )
+#: The attribute of a trigger that says whether it runs in the queue of its task.  Airflow 3.1 has no queues for triggers.
+INHERITS_QUEUE = "trigger_queue_inherited_from_task" if AIRFLOW >= (3, 4) else "supports_triggerer_queue"
+#: The attributes that the triggerer sets on a trigger after it has created it.  Only a test can check these.
+SET_BY_TRIGGERER = ("task_instance", "trigger_id", "triggerer_job_id", "timeout_after")
 
 #: The module of each name that a protected task needs.
 NAMES = {
@@ -38,9 +43,15 @@ NAMES = {
     "SkipMixin": _SKIPMIXIN,
     "XCom": "airflow.sdk.execution_time.xcom",
     "get_listener_manager": _LISTENERS,
+    # coord overrides these, sets them, or reads them with a default.  So nothing else would fail if Airflow renamed one.
+    **({f"BaseTrigger.{INHERITS_QUEUE}": "airflow.triggers.base"} if AIRFLOW >= (3, 2) else {}),
+    "BaseOperator.prepare_template": "airflow.sdk",
+    "BaseOperator.resume_execution": "airflow.sdk",
+    "BaseOperator.update_relative": "airflow.sdk",
+    "BaseSensorOperator.reschedule": "airflow.sdk",
 }
 #: The attributes of a running task instance that a protected task needs.
-ATTRIBUTES = ("_ti_context_from_server.next_method", "task._pre_execute_hook")
+ATTRIBUTES = ("_ti_context_from_server.next_method", "_ti_context_from_server.next_kwargs", "task._pre_execute_hook")
 
 #: Gets the calls for listeners in a process whose DAGs use coord.  It is imported late, because it needs all other modules.
 _LISTENER = "coord_airflow.plugins.sections:LISTENER"
@@ -48,7 +59,7 @@ _monitored: set[Any] = set()
 
 
 def lookup(name: str) -> Any:
-    return getattr(import_module(NAMES[name]), name)
+    return attrgetter(name)(import_module(NAMES[name]))
 
 
 def require_all(ti: Any) -> None:
@@ -160,6 +171,18 @@ def run_around(task: Any, manager: Callable[[Any], contextlib.AbstractContextMan
 def next_method(ti: Any) -> str:
     """Return the method at which a task resumes after a deferral, or "" if it starts."""
     return ti._ti_context_from_server.next_method or ""
+
+
+def creation_time(ti: Any) -> float | None:
+    """Return the Unix time at which Airflow has created this try of a task: with its run, when it was cleared, or for a retry.
+
+    Airflow tells a task only when its run has left the queue.  But the id of a try is a UUID of version 7, which starts with its
+    time in milliseconds.  None: the id is of another kind.
+    """
+    identifier = UUID(str(ti.id))
+    if identifier.version != 7:
+        return None
+    return int.from_bytes(identifier.bytes[:6]) / 1000
 
 
 def start_again(ti: Any) -> None:

@@ -16,11 +16,12 @@ The names have the form of run ids, so a claim that was stored under a run id st
 import contextlib
 import logging
 import math
+import re
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from coord_airflow.compat import AirflowFailException
-from coord_airflow.internals import is_a, setting_of
+from coord_airflow.internals import creation_time, is_a, setting_of
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -66,6 +67,22 @@ def due_time(dag: Any, run: Any) -> float:
         with contextlib.suppress(AirflowFailException):  # The DAG has its own name for such intervals.
             due = _period_of(dag, timetable, due)
     return 0.0 if due.microsecond and is_a(type(timetable), "OnceTimetable") else float(due.timestamp())
+
+
+def request_time(run: Any, ti: Any) -> float:
+    """Return the Unix time at which an unscheduled run was created or last cleared.  In doubt, the result is too late."""
+    started: float = (run.start_date or datetime.now(UTC)).timestamp()
+    created = creation_time(ti)
+    if created is None:
+        return started
+    if run.clear_number:
+        return created  # A run that is cleared before its end keeps its start.
+    return min(created, started)  # A retry is created after the start.
+
+
+def has_repeatable_id(run: Any) -> bool:
+    """Return whether a later request may have the id of this run.  An id with microseconds was read from a clock."""
+    return re.search(r"T\d\d:\d\d:\d\d\.\d{6}", run.run_id) is None
 
 
 def warn_of_many_claims(dag: Any, ttl_s: float) -> None:

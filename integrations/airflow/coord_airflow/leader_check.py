@@ -5,13 +5,16 @@ about to end, it may be dead and counts as no leader.  Without a leader, all run
 same interval to the other one, and none would run it.
 
 Rule: Airflow counts a skipped run as a success.  So a run that another deployment has claimed is skipped only after its success.
+
+Rule: a takeover runs no interval that the former leader has left behind, and skips no request that it would have repeated.  Such
+a run fails, and a user decides.
 """
 
 import json
 import shlex
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -29,7 +32,7 @@ class MustNotRun:
     """This run must not continue, because another one does the work."""
 
     why: str
-    #: Why the run must stop.  True: another DAG run has claimed its schedule interval.  False: another candidate is the leader.
+    #: Why the run must stop.  True: the claims say so, whoever leads.  False: another candidate is the leader.
     is_claimed: bool = False
     #: Whether the run must fail, because the work has failed elsewhere, or its outcome is unknown.
     fails: bool = False
@@ -41,7 +44,7 @@ class MustNotRun:
 class LeaderCheck:
     """The inputs that decide whether a DAG run may continue.
 
-    It has plain values only, because triggers store it.  Triggers of an earlier release have these field names, too.
+    It has plain values only, because triggers store it.  Triggers of an earlier release have the fields without a default.
     """
 
     election: str
@@ -57,6 +60,11 @@ class LeaderCheck:
     claim: str | None
     #: The deployment, the DAG and this run, as a JSON list.  Release 0.4.0 stores only this in a claim.
     claimant: str
+    #: The Unix time at which a scheduled run was due, if it must not work after later intervals.
+    scheduled_at: float | None = None
+    #: The Unix time at which a person or a DAG has asked for an unscheduled run.
+    requested_at: float | None = None
+    is_backfill: bool = False
 
     async def evaluate(self, client: "AsyncClient", report: Callable[[str], None]) -> "Candidate | MustNotRun | None":
         """Return the leader if this run may continue, `MustNotRun` if it must not, or None to check again later.
@@ -66,10 +74,13 @@ class LeaderCheck:
         """
         claimed = await client.value(self.claim).get() if self.claim else None
         if claimed is not None and not _is_claim_of(self.claimant, claimed.value):
-            taken = self._interval_taken_error(claimed.value)
-            return await self._without_outcome(client, taken, report) if taken.is_pending and not self.stands else taken
+            return await self._follow_claim(client, claimed.value, report)
         leader, is_ours = await (self._enter_election(client) if self.stands else self._read_leader(client, report))
-        if leader is None or is_ours:
+        if leader is None:
+            return None
+        if claimed is None and (outdated := await self._check_later_intervals(client, leads=is_ours)):
+            return outdated
+        if is_ours:
             return leader
         must_not_run = MustNotRun(f"{leader.owner.label} leads {self.election}, not {'this run' if self.stands else self.member}")
         if not self.patient:
@@ -113,7 +124,12 @@ class LeaderCheck:
         return MustNotRun(f"{why}.  {advice}; see also `coord airflow-claims first --help`", is_claimed=True, fails=True)
 
     def plain(self) -> dict[str, Any]:
-        return asdict(self)
+        """Return the arguments for a trigger.  It leaves out defaults, which a triggerer of an earlier release would refuse."""
+        return {field.name: getattr(self, field.name) for field in fields(self) if getattr(self, field.name) is not field.default}
+
+    @property
+    def _claim_name(self) -> str:
+        return str(self.claim).removeprefix(CLAIMS)
 
     async def _read_leader(self, client: "AsyncClient", report: Callable[[str], None]) -> "tuple[Candidate | None, bool]":
         """Return the deployment whose lease proves that it leads, and whether it is this one."""
@@ -145,34 +161,108 @@ class LeaderCheck:
         leader = await election.leader()
         return leader, leader is not None and leader.candidate == candidacy.candidate
 
+    async def _check_later_intervals(self, client: "AsyncClient", *, leads: bool) -> MustNotRun | None:
+        """Refuse an unclaimed interval if another deployment has gone on to a later one."""
+        from coord_core.client.operators.airflow_claims import later_intervals, was_freed
+
+        if self.scheduled_at is None:
+            return None
+        _, dag_id, _ = json.loads(self.claimant)
+        later = [claim for claim in await later_intervals(client, dag_id, self.scheduled_at) if claim.deployment != self.member]
+        if not leads:
+            # The leader may be starting both intervals at once.  After a takeover, an unfinished run counts: it may have written.
+            later = [claim for claim in later if claim.outcome != "running"]
+        if not later or await was_freed(client, self._claim_name):
+            return None
+        why = (
+            f"no run has claimed this interval, and {later[0].deployment} has run a later one ({later[0].name}), as after a pause."
+            "  This run does no work, because it could write over newer results"
+        )
+        advice = f"To run it anyway, clear it when {self.member} leads, or backfill it in the deployment that leads"
+        return MustNotRun(f"{why}.  {advice}", is_claimed=True, fails=True)
+
+    async def _follow_claim(self, client: "AsyncClient", value: bytes, report: Callable[[str], None]) -> MustNotRun | None:
+        """Decide for a run whose claim belongs to another run."""
+        taken = self._interval_taken_error(value)
+        if self.stands or taken.fails:
+            return taken
+        if taken.is_pending:
+            return await self._without_outcome(client, taken, report)
+        if self.requested_at is not None and self._asks_for_same_run(value):
+            return await self._check_request(client, self.requested_at, taken, report)
+        return taken
+
+    def _asks_for_same_run(self, value: bytes) -> bool:
+        """Return whether this run would repeat that of the claim.  If not, they share a template, which is meant to skip one."""
+        from coord_core.client.operators.airflow_claims import claim_of
+
+        claim = claim_of(self._claim_name, value)
+        _, dag_id, run_id = json.loads(self.claimant)
+        if claim.dag_id != dag_id:
+            return False
+        if not self.is_backfill:
+            return bool(claim.run_id == run_id)
+        # A backfill keeps the id of the run that its deployment has for the date, so the ids can differ.
+        return claim.deployment != self.member or claim.name.startswith(f"{dag_id}/backfill__")
+
+    async def _check_request(
+        self, client: "AsyncClient", requested_at: float, taken: MustNotRun, report: Callable[[str], None]
+    ) -> MustNotRun | None:
+        """Skip a request that was sent to several deployments.  Fail one that asks the leader to do the work again."""
+        from coord_core.client.operators.airflow_claims import ENDED
+
+        ended = await client.value(ENDED + self._claim_name).get()
+        if ended is not None and requested_at < float(ended.value):
+            return taken
+        leader, is_ours = await self._read_leader(client, report)
+        if leader is None:
+            return None
+        if not is_ours:
+            return taken
+        elected_at = time.time() - leader.since_ms / 1000
+        if ended is None and requested_at < elected_at:
+            return taken  # Without a record of the end, the takeover stands for it.
+        why = f"this run was started or cleared to do work again, but {taken.why}.  Otherwise, mark this run as a success"
+        return MustNotRun(why, is_claimed=True, fails=True)
+
     async def _without_outcome(self, client: "AsyncClient", taken: MustNotRun, report: Callable[[str], None]) -> MustNotRun | None:
         """Decide for a run whose interval another deployment has begun.  A leader does not wait for one that may be dead."""
         leader, is_ours = await self._read_leader(client, report)
         if not is_ours:
             return None if leader is None else taken
-        why = f"{self.member} has taken over, and the other deployment may still finish this run: clear it here when that has ended"
+        advice = "clear it here when that has ended" if self.requested_at is None else "mark it here when that has ended"
+        why = f"{self.member} has taken over, and the other deployment may still finish this run: {advice}"
         return MustNotRun(f"{why}.  {taken.why}", is_claimed=True, fails=True)
 
     def _interval_taken_error(self, value: bytes) -> MustNotRun:
         from coord_core.client.operators.airflow_claims import claim_of
 
-        claim = claim_of(str(self.claim).removeprefix(CLAIMS), value)
+        claim = claim_of(self._claim_name, value)
         outcome = "" if claim.deployment == self.member else claim.outcome
         owner = f"{claim.deployment}: {claim.dag_id} {claim.run_id}" if claim.deployment else value.decode(errors="replace")
         free = f"use `coord airflow-claims free {shlex.quote(claim.name)}`, and clear the run in the deployment that leads"
+        follow = "this one" if self.requested_at is None else "mark this one"
         advice = {
             "running": f", which has not ended.  Only if that deployment is gone for good, {free}",
-            "failed": f", which has failed.  Clear that run, and this one after its success.  Or {free}",
+            "failed": f", which has failed.  Clear that run, and {follow} after its success.  Or {free}",
         }.get(outcome, f".  To repeat it, {free}")
         why = f"another DAG run has claimed this interval: {self.claim} belongs to {owner}{advice}"
         return MustNotRun(why, is_claimed=True, fails=outcome == "failed", is_pending=outcome == "running")
 
 
-def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: bool) -> None:
+def record_outcome(client: "Client", hint: Mapping[str, Any], has_succeeded: bool, ended_at: float) -> None:
     """Store the outcome of a run in its claim, unless a user has freed that.  `hint`: the sensor's XCom."""
+    from coord_core.client.operators.airflow_claims import ENDED
+
     value, ended = client.value(hint["claim"]), _with_outcome(hint["claimant"], "success" if has_succeeded else "failed")
-    while (claimed := value.get()) is not None and _is_claim_of(hint["claimant"], claimed.value) and claimed.value != ended:
-        value.compare_and_set(claimed.version, ended, hint["ttl"])
+    while True:
+        claimed = value.get()
+        if claimed is None or not _is_claim_of(hint["claimant"], claimed.value):
+            return
+        if claimed.value == ended or value.compare_and_set(claimed.version, ended, hint["ttl"]):
+            break
+    if has_succeeded and hint.get("records_end"):
+        client.value(ENDED + hint["claim"].removeprefix(CLAIMS)).set(b"%f" % ended_at, hint["ttl"])
 
 
 def has_lost_claim(client: "Client", hint: Mapping[str, Any]) -> bool:

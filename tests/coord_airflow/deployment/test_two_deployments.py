@@ -7,7 +7,7 @@ import contextlib
 import json
 import subprocess
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -304,6 +304,101 @@ def test_reports_in_the_new_leader_follow_the_outcome_of_loads_in_the_old_one(si
         report.wait()
         assert tasks.journal(report.dag_id) == ["report in new"]
     assert tasks.journal("good_load") == tasks.journal("bad_load") == ["load in old"]
+
+
+PRICES = """
+with DAG(
+    "prices",
+    schedule="* * * * *",
+    start_date=datetime(2020, 1, 1),
+    catchup=False,
+    max_active_runs=1,
+    tags=[ELECTION],
+    is_paused_upon_creation=os.environ["AIRFLOW__COORD__DEPLOYMENT"] == "old",
+):
+    work("publish")
+"""
+
+
+def test_interval_that_the_leader_has_left_out_blocks_no_run_and_works_only_when_cleared(sites: list[Site]):
+    old, new = sites
+    old.lead()
+    new.start_agent()
+    for site in sites:
+        site.deploy("prices", PRICES)
+    left_out = new.api.scheduled_run("prices")
+    due = datetime.fromisoformat(left_out.run_id.removeprefix("scheduled__"))
+    poll_slowly(lambda: datetime.now(UTC) > due + timedelta(minutes=1) and old.api.has_parsed("prices"), "the interval is over")
+    old.api.parse_again("prices")
+    poll_slowly(lambda: old.api.next_run_time("prices") > due, "the leader plans a later interval")
+    old.api.pause("prices", False)
+
+    left_out.wait("failed")
+    assert "old has run a later one" in new.sensor_log(left_out)
+    assert left_out.states()["publish"] == "upstream_failed"
+    poll_slowly(lambda: any(run.state() == "success" for run in new.api.runs("prices")), "the standby follows a later run")
+
+    take_over(old, new)
+    old.api.pause("prices")
+    left_out.clear_all()
+    left_out.wait()
+    new.api.pause("prices")
+    assert left_out.states()["publish"] == "success"
+
+
+REQUESTS = """
+from airflow.providers.standard.operators.trigger_dagrun import TriggerDagRunOperator
+
+with DAG("history", schedule="@daily", start_date=datetime(2020, 1, 1), end_date=datetime(2020, 2, 1), tags=[ELECTION]):
+    work("rebuild")
+
+with DAG("parent", schedule=None, tags=[ELECTION]):
+    TriggerDagRunOperator(task_id="start", trigger_dag_id="child", trigger_run_id="january", reset_dag_run=True)
+
+for name in ("child", "both"):
+    with DAG(name, schedule=None, tags=[ELECTION]):
+        work("load")
+"""
+
+
+def test_repeated_request_fails_in_the_new_leader_but_one_for_both_deployments_runs_once(sites: list[Site], tasks: Tasks):
+    def ask(site: Site) -> list[Run]:
+        site.api.run("parent").wait()
+        return [site.api.backfill("history", "2020-01-10"), Run(site.api, "child", "january")]
+
+    old, new = sites
+    old.lead()
+    new.start_agent()
+    for site in sites:
+        site.deploy("requested", REQUESTS)
+    poll_slowly(lambda: all(site.api.has_parsed("both") for site in sites), "the DAGs were read")
+    new.api.pause("both")  # So its run stays in the queue until after the takeover.
+    for site in (new, old):
+        site.api.call("POST", "/api/v2/dags/both/dagRuns", {"dag_run_id": "once", "logical_date": None})
+    for run in (*ask(old), Run(old.api, "both", "once")):
+        run.wait()
+        wait_for_outcome(run, "success")
+
+    take_over(old, new)
+    new.api.pause("both", False)
+    Run(new.api, "both", "once").wait()
+    assert tasks.journal("both") == ["load in old"]
+
+    backfill, child = ask(new)
+    for run in (backfill, child):
+        run.wait("failed")
+        assert f"coord airflow-claims free {run.dag_id}/{run.run_id}" in new.sensor_log(run)
+        assert claim_of(run) == ("old", "success")
+    child.mark_all("success")
+    new.api.run("parent").wait()
+    child.wait("failed")
+
+    for run in (backfill, child):
+        claims("free", f"{run.dag_id}/{run.run_id}")
+        run.clear_all()
+        run.wait()
+    assert tasks.journal("history") == ["rebuild in old", "rebuild in new"]
+    assert tasks.journal("child") == ["load in old", "load in new"]
 
 
 def warehouse(dag_id: str, *, has_dimensions: bool) -> str:

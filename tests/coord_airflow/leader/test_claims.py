@@ -5,52 +5,24 @@ import itertools
 import json
 import random
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any
 
 import pendulum
 import pytest
 from airflow.sdk import DAG, task
-from coord_airflow.compat import AirflowFailException, AirflowSkipException, TaskDeferred
-from coord_airflow.holding import CLAIM
+from coord_airflow.compat import TaskDeferred
 from coord_airflow.policy import leader_only
-from coord_airflow.runs.run_end import _follow_hints
 from coord_airflow.sensors.leader import LeaderSensor
 
 import coord_core
 from tests.coord_airflow.leader.deployments import campaign, nightly  # noqa: F401 -- a fixture
-from tests.coord_airflow.lock_tasks import task_context
+from tests.coord_airflow.leader.sensors import Scheduled
 from tests.coord_airflow.triggerer import Triggerer
 from tests.support.tiers import more
 
 # ruff: noqa: F811
 
 _claim_numbers = itertools.count()
-
-
-class Scheduled:
-    """The sensor of a scheduled run in one deployment."""
-
-    def __init__(self, member: str, due: Any = None, schedule: Any = "@daily", cleared: int = 0, **options: Any) -> None:
-        due = due or pendulum.now("UTC").add(days=1).start_of("day")
-        run = {"dag_id": "d", "run_id": f"scheduled__{due.isoformat()}", "run_type": "scheduled", "clear_number": cleared}
-        run |= dict.fromkeys(("run_after", "logical_date", "data_interval_start"), due)
-        self.xcoms: dict[str, Any] = {}
-        self.context = task_context(run_id=run["run_id"], xcom_push=self.xcoms.__setitem__)
-        self.context |= {"dag": DAG("d", schedule=schedule), "dag_run": SimpleNamespace(**run)}
-        self.sensor = LeaderSensor(**{"task_id": "leads", "election": "/leader", "member": member, "claim": True, **options})
-        self.sensor._inspect_dag_run(self.context)
-        self.why = ""
-
-    def check(self) -> str:
-        try:
-            return "passes" if self.sensor.poke(self.context) else "waits"
-        except (AirflowSkipException, AirflowFailException, coord_core.LeadershipLost) as error:
-            self.why = str(error)
-            return "skips" if isinstance(error, AirflowSkipException) else "fails"
-
-    def end(self, has_succeeded: bool) -> None:
-        _follow_hints([value for key, value in self.xcoms.items() if key.startswith(CLAIM)], has_succeeded)
 
 
 @pytest.mark.parametrize(

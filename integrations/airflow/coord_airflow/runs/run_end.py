@@ -44,6 +44,7 @@ def finish_run(run: Any) -> None:
 
 
 def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
+    ended_at = time.time()
     hints = [hint for hint in map(decode_xcom, values) if not is_foreign(hint.get("session", hint)["label"])]
     holders = {held["session"]["name"] for held in hints if "token" in held}
     for hint in (each for each in hints if "claim" in each or "token" in each or each["session"]["name"] not in holders):
@@ -51,7 +52,7 @@ def _follow_hints(values: list[Any], has_succeeded: bool) -> None:
             try:
                 if "claim" in hint:
                     with CoordHook(hint["coord_conn_id"]).open() as client:
-                        record_outcome(client, hint, has_succeeded)
+                        record_outcome(client, hint, has_succeeded, ended_at)
                 else:
                     _release_or_leave_queue(hint)
                 break

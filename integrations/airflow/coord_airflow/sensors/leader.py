@@ -32,7 +32,7 @@ from coord_airflow.compat import (
 from coord_airflow.hold_limit import HOLD_S, HoldLimit, is_dag_test
 from coord_airflow.holding import CLAIM
 from coord_airflow.hooks.coord import CoordHook
-from coord_airflow.intervals import claim_name, due_time, warn_of_many_claims
+from coord_airflow.intervals import claim_name, due_time, has_repeatable_id, request_time, warn_of_many_claims
 from coord_airflow.leader_check import CLAIM_TTL_S, CLAIMS, LeaderCheck, MustNotRun
 from coord_airflow.links import StatusLink, show_links
 from coord_airflow.mapping import partial_with_path
@@ -81,6 +81,8 @@ class LeaderSensor(HoldLimit, Interruptible):
     `claim`: True to claim the run's interval, or a template with a name for it.  The first DAG run that passes owns it for
     `claim_ttl` seconds, in all deployments.  Its retries pass again.  Other runs are skipped, or fail with `on_not_leader="fail"`.
     In another deployment, a run waits for the owner's end, and fails if the owner has failed or if this deployment takes over.
+    A backfill or a trigger that repeats a run of the former leader fails.  With True and without `catchup`, so does an unclaimed
+    interval after another deployment has run a later one.
 
     `unscheduled_timeout`: seconds after which a run that no timetable has started fails in a standby, because the leader may not
     have that run.  None: all deployments have such runs, so treat them as scheduled ones.  A run that was started by a task that
@@ -147,6 +149,9 @@ class LeaderSensor(HoldLimit, Interruptible):
         self._literal_claim: str | None = None
         # When the run's interval was due, in Unix time.  None: a user has asked for this run, by starting or clearing it.
         self._due: float | None = None
+        # See the fields of `LeaderCheck` with these names.
+        self._scheduled_at: float | None = None
+        self._requested_at: float | None = None
         # Whether the sensor waits for the end of another deployment's run.
         self._awaits_outcome = False
 
@@ -170,9 +175,14 @@ class LeaderSensor(HoldLimit, Interruptible):
             self._literal_claim = CLAIMS + (f"{run.dag_id}/{run.run_id}" if claim is True else str(claim).strip("/"))
             if run.run_type == "scheduled" and not run.clear_number:
                 self._due = due_time(context["dag"], run)
+                waits_in_standby = self.scope == "deployment" and self.on_not_leader != "skip"
+                if claim is True and waits_in_standby and not context["dag"].catchup:
+                    self._scheduled_at = run.run_after.timestamp()
         if run.run_type != "scheduled" and not is_dag_test(run):  # the run of `dag.test()` counts as a scheduled one
             self._unscheduled_run = run
             self._is_only_run = self.unscheduled_timeout is not None
+            if self.claim is not None and self.scope == "deployment":
+                self._requested_at = request_time(run, context["ti"])
         earlier = [task for task in self.get_flat_relatives(upstream=True) if isinstance(task, LeaderSensor)]
         self._is_only_run |= any(sensor.claim for sensor in earlier)
 
@@ -268,6 +278,9 @@ class LeaderSensor(HoldLimit, Interruptible):
             min_remaining=self.min_remaining,
             claim=None if self.claim is None else CLAIMS + str(self.claim).strip("/"),
             claimant=json.dumps([member, run.dag_id, run.run_id]),
+            scheduled_at=self._scheduled_at,
+            requested_at=self._requested_at,
+            is_backfill=self._requested_at is not None and self._unscheduled_run.run_type == "backfill",
         )
 
     def _standby_deadline(self) -> float:
@@ -327,6 +340,7 @@ class LeaderSensor(HoldLimit, Interruptible):
         """Let the end of the run record its outcome in the claim."""
         if check.claim is not None:
             hint = {"claim": check.claim, "claimant": check.claimant, "ttl": self.claim_ttl, "label": label_of(context["ti"])}
+            hint["records_end"] = self._requested_at is not None and has_repeatable_id(self._unscheduled_run)
             context["ti"].xcom_push(f"{CLAIM}_{self.task_id}", {**hint, "coord_conn_id": self.coord_conn_id})
 
     def _must_not_run_error(self, answer: MustNotRun) -> BaseException:
@@ -352,7 +366,8 @@ class LeaderSensor(HoldLimit, Interruptible):
                 check = await self._with_legacy_claim_path(client, check)
                 return 0 if await check.owns_claim(client) else await self._resolve_epoch(client, check, claims=state == "success")
 
-        check, self._due = self._create_leader_check(context), None
+        self._due = self._scheduled_at = None  # A user who marks the sensor asks for the interval, however old it is.
+        check = self._create_leader_check(context)
         answer = asyncio.run(query_cluster(check))
         if answer is None:
             raise LeadershipLost(f"{self.task_id} has not run, and no deployment surely leads {escaped(self.election)}")
