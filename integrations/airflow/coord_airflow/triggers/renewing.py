@@ -10,12 +10,10 @@ from typing import Any
 
 from airflow.triggers.base import BaseTrigger, TriggerEvent
 
+from coord_airflow.internals import INHERITS_QUEUE, SET_BY_TRIGGERER
 from coord_airflow.runs.lease import Lease, keep_all
 from coord_airflow.session import is_foreign
 from coord_core import LockLost
-
-#: Attributes that the triggerer sets on a trigger after it has created it.
-_SET_BY_AIRFLOW = ("task_instance", "trigger_id", "triggerer_job_id", "timeout_after")
 
 
 class RenewingTrigger(BaseTrigger):
@@ -33,7 +31,7 @@ class RenewingTrigger(BaseTrigger):
     def around(cls, trigger: BaseTrigger, leases: list[Lease]) -> "RenewingTrigger":
         classpath, arguments = trigger.serialize()
         renewing = cls(classpath=classpath, arguments=arguments, leases=[lease.plain() for lease in leases])
-        renewing.supports_triggerer_queue = getattr(trigger, "supports_triggerer_queue", True)
+        setattr(renewing, INHERITS_QUEUE, getattr(trigger, INHERITS_QUEUE, True))
         return renewing
 
     def serialize(self) -> tuple[str, dict[str, Any]]:
@@ -45,7 +43,7 @@ class RenewingTrigger(BaseTrigger):
             # Do not start the task's trigger: killing it would stop the work of that deployment.
             raise LockLost(f"this task was deferred in another deployment, under the lock of {held['session']['label']}")
         self._inner = resolve_name(self.classpath)(**self.arguments)
-        for name in filter(lambda name: hasattr(self, name), _SET_BY_AIRFLOW):
+        for name in filter(lambda name: hasattr(self, name), SET_BY_TRIGGERER):
             setattr(self._inner, name, getattr(self, name))
         task = asyncio.current_task()
         assert task is not None
