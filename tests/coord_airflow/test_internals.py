@@ -35,7 +35,7 @@ OPERATORS = {
     "HITLOperator": "airflow.providers.standard.operators.hitl",
     "_StubOperator": "airflow.providers.standard.decorators.stub",
     "PythonSensor": "airflow.providers.standard.sensors.python",
-    **dict.fromkeys((*decorators._SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),
+    **dict.fromkeys((*decorators.SUBPROCESS_OPERATORS, "PythonOperator"), "airflow.providers.standard.operators.python"),
 }
 PACKAGE = Path(internals.__file__).parent
 MODULES = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py")}

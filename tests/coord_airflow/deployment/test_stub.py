@@ -100,7 +100,8 @@ def test_only_the_graph_protects_a_stub(client: coord_core.Client, tmp_path: Pat
 
         # A stub that is cleared without `lock` does not wait for the lock.
         assert client.lock("/long").acquire(120)
-        long.clear_tasks(task_ids=["load"], only_failed=False)
+        long.mark("load", "failed")
+        long.clear_tasks(only_failed=True)
         finish_stub("long")
         short.wait()
         assert short.states() == {"lock": "success", "load": "success", "unlock": "failed"}
