@@ -32,6 +32,7 @@ from tests.support.tiers import more
 
 #: Operators of the standard provider that coord knows by their names.
 OPERATORS = {
+    "BashOperator": "airflow.providers.standard.operators.bash",
     "HITLOperator": "airflow.providers.standard.operators.hitl",
     "_StubOperator": "airflow.providers.standard.decorators.stub",
     "PythonSensor": "airflow.providers.standard.sensors.python",
