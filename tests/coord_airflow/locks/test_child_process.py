@@ -16,6 +16,8 @@ from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperato
 from coord_airflow.sections import locked_section
 
 import coord_core
+from tests.coord_airflow.runs import Api
+from tests.coord_airflow.stack import Stack
 
 #: Writes the tables for which the function has run into the file `journal`.
 PROGRAM = """
@@ -172,3 +174,41 @@ def test_mapped_item_has_only_its_own_lock(client: coord_core.Client, run: Any):
         item.expand(path=paths)
     assert run(dag).state == "success"
     assert found == {(own, path): own == path for own, path in itertools.product(paths, paths)}
+
+
+DAG_FILE = """
+import os, sys
+from airflow.providers.standard.operators.bash import BashOperator
+from airflow.sdk import DAG, task
+from coord_airflow.sections import locked_section
+
+def add_tasks():
+    program, variables = "{{ dag_run.conf.program }}", {"AIRFLOW_HOME": os.environ["AIRFLOW_HOME"]}
+
+    @task.external_python(python=sys.executable, inherit_env=False, env_vars=variables)
+    def load(path):
+        import runpy
+        runpy.run_path(path)
+
+    load(program)
+    BashOperator(task_id="command", bash_command=f"{sys.executable} {program}", env=variables)
+
+with DAG("alone", schedule=None):
+    add_tasks()
+with DAG("inside", schedule=None), locked_section("/warehouse/orders", quarantine=0):
+    add_tasks()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_processes_with_their_own_environment_are_checked_on_a_worker(program: Path, tmp_path: Path, client: coord_core.Client):
+    """Only there does the task's process have the title by which a command is recognized."""
+    (tmp_path / "dags").mkdir()
+    (tmp_path / "dags" / "children.py").write_text(DAG_FILE)
+    with Stack(tmp_path) as stack:
+        for dag_id, tables in (("alone", []), ("inside", ["orders", "orders"])):
+            Api(stack.api).run(dag_id, program=str(program)).wait("failed")
+            assert written(program) == tables
+    logs = [path.read_text() for path in tmp_path.glob("logs/dag_id=alone/**/*.log")]
+    assert ["put the task into `with locked_section('/warehouse/orders'" in log for log in logs] == [True, True]
