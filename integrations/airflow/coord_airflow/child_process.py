@@ -21,7 +21,7 @@ import jinja2
 from jinja2.meta import find_undeclared_variables
 from jinja2.sandbox import SandboxedEnvironment
 
-from coord_airflow.internals import is_a
+from coord_airflow.internals import NAMES, is_a
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -97,7 +97,7 @@ def is_child_of_task() -> bool:
     # The script of `SUBPROCESS_OPERATORS` sets both.  Airflow 2 has only the second.
     if "PYTHON_OPERATORS_VIRTUAL_ENV_MODE" in os.environ or hasattr(sys.modules["__main__"], "virtualenv_string_args"):
         return True
-    if hasattr(sys.modules.get("airflow.sdk.execution_time.task_runner"), "SUPERVISOR_COMMS"):
+    if hasattr(sys.modules.get(NAMES["SUPERVISOR_COMMS"]), "SUPERVISOR_COMMS"):
         return False  # This is Airflow's own process, for example in a callback.
     # `dag.test()` sets the second variable only while a task runs.
     if _FILE_VARIABLE in os.environ or "__AIRFLOW_SUPERVISOR_FD" in os.environ:
