@@ -59,7 +59,7 @@ PARALLEL = -n $(PROCESSES) --dist loadgroup --max-worker-restart 2
 
 .PHONY: help setup setup-more demo airflow-demo test test-commit test-more test-versions test-all $(PARTS) fmt check sim bench \
         bench-celery bench-day bench-peers docs build blocking deps deps-more lint types airflow-types macos-types quick-tests \
-        quick-airflow-tests longer-tests longer-airflow-tests
+        quick-airflow-tests longer-tests longer-airflow-tests short-lowest short-pythons short-airflow
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 19
@@ -140,9 +140,13 @@ longer-tests:
 	$(PYTEST) $(PARALLEL) $(MORE)
 
 test-versions: deps ## run a few tests with the lowest packages, the newest Python and the oldest Airflow
-	$(PYTHON) -m scripts.versions lowest --short
-	$(PYTHON) -m scripts.versions pythons --short
-	$(PYTHON) -m scripts.versions airflow --short
+	@$(MAKE) --no-print-directory -j 3 short-lowest short-pythons short-airflow
+
+# Each is one process, so they run side by side.
+short-lowest short-pythons short-airflow: short-%:
+	@mkdir -p build
+	@trap : INT; $(PYTHON) -m scripts.versions $* --short >build/$@.log 2>&1 || { cat build/$@.log; exit 1; }
+	@echo "$*: $$(tail -n 1 build/$@.log)"
 
 # As in CI, a test whose program is missing fails.
 test-all: export CI = true
