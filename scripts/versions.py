@@ -46,7 +46,9 @@ SQLALCHEMY_2_TESTS = [
 #: docs/adr/0040-older-airflow.md.
 HOOK_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_connection", "test_hook", "locks/test_plain_task")]
 #: These slow tests also run with the oldest and the newest Airflow, because they depend on how it loads DAGs and starts tasks.
-SLOW_AIRFLOW_TESTS = [f"tests/coord_airflow/{name}.py" for name in ("test_testing_page", "deployment/test_stub")]
+SLOW_AIRFLOW_TESTS = [
+    f"tests/coord_airflow/{name}.py" for name in ("test_testing_page", "deployment/test_stub", "locks/test_child_process")
+]
 #: The tests that are most affected by the packages of MWAA: the event loop, click and msgspec.
 MWAA_TESTS = [
     "tests/cli/test_main.py",

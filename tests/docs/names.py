@@ -24,6 +24,8 @@ ELSEWHERE = {
     "COORD_SHAPE_SEEDS",
     # a metric whose name the source builds from parts
     "coord_celery_waiting_tasks",
+    # a name of Airflow
+    "on_skipped_callback",
     # names of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # names of Celery, its brokers, and packages that are compared
