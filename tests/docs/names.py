@@ -24,8 +24,6 @@ ELSEWHERE = {
     "COORD_SHAPE_SEEDS",
     # a metric whose name the source builds from parts
     "coord_celery_waiting_tasks",
-    # a name of Airflow
-    "on_skipped_callback",
     # names of MariaDB and MySQL
     "rpl_semi_sync_master_timeout",
     # names of Celery, its brokers, and packages that are compared
@@ -64,6 +62,7 @@ ELSEWHERE = {
     *("ExternalTaskSensor", "allowed_states", "failed_states"),  # a sensor of Airflow
     "include_deferred",  # an attribute of Airflow's pools
     "lock.output",  # an attribute of Airflow's operators
+    *("max_consecutive_failed_dag_runs", "on_skipped_callback"),  # arguments of Airflow
     "logging_level",  # a setting of Airflow
     "max_active_runs",
     "on_failure_fail_dagrun",

@@ -38,6 +38,8 @@ class MustNotRun:
     fails: bool = False
     #: Whether the run that has the claim has yet to end.
     is_pending: bool = False
+    #: Whether this run asks a standby for finished work.  It may be a late copy of the request that the leader has got.
+    is_repeat: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,11 +219,12 @@ class LeaderCheck:
         leader, is_ours = await self._read_leader(client, report)
         if leader is None:
             return None
-        if not is_ours:
-            return taken
-        elected_at = time.time() - leader.since_ms / 1000
-        if ended is None and requested_at < elected_at:
+        is_from_before_election = requested_at < time.time() - leader.since_ms / 1000
+        if is_from_before_election and ended is None:
             return taken  # Without a record of the end, the takeover stands for it.
+        if not is_from_before_election and not is_ours:
+            return replace(taken, is_repeat=True)
+        # This deployment leads, or may have led when it got the request.
         why = f"this run was started or cleared to do work again, but {taken.why}.  Otherwise, mark this run as a success"
         return MustNotRun(why, is_claimed=True, fails=True)
 

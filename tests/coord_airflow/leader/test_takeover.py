@@ -12,6 +12,7 @@ from airflow.sdk import DAG
 from coord_airflow.compat import TaskDeferred
 from coord_airflow.hooks.coord import CoordHook
 from coord_airflow.internals import creation_time
+from coord_airflow.standby import marker_paths
 
 import coord_core
 from coord_core.client.operators import airflow_claims
@@ -195,6 +196,19 @@ def test_end_of_the_first_run_counts_and_not_the_election(eu: Any, monkeypatch: 
     Requested("eu").work()
     eu.resign()
     assert Requested("us", created=created).check() == result
+
+
+def test_repeated_request_fails_in_a_deployment_that_has_stopped_leading_since(client: coord_core.Client, eu: Any):
+    Requested("eu").work()
+    client.value("/airflow/ended/d/january").set(b"0")
+    assert Requested("us", created=-10).check() == "fails"
+
+
+def test_repeated_request_of_a_task_that_has_outlasted_the_leadership_fails(client: coord_core.Client, eu: Any):
+    Requested("eu").work()
+    child = Requested("us", kind="operator_triggered")
+    client.value(marker_paths("/leader", "us", child.context["dag_run"])[0]).set(b"1")
+    assert (child.check(), "airflow-claims free" in child.why) == ("fails", True)
 
 
 def test_repeated_request_waits_while_no_deployment_leads(campaign: Any):

@@ -394,6 +394,9 @@ class LeaderSensor(HoldLimit, Interruptible):
             if is_claiming and (too_old := await check.check_start(client, answer, self._due, self.claim_ttl)):
                 return too_old
             epoch: int | None = answer.epoch
+        elif answer is not None and answer.is_repeat:
+            # If a task of this deployment has asked for the run, the leader has no such request.
+            return replace(answer, fails=await self._epoch_of_triggering_task(client, check) is not None)
         elif check.stands or (answer is not None and answer.is_claimed):
             return answer
         else:
