@@ -19,8 +19,9 @@ from typing import Any
 
 import jinja2
 from jinja2.meta import find_undeclared_variables
-from jinja2.sandbox import SandboxedEnvironment
+from jinja2.nodes import Name
 
+from coord_airflow.compat import AIRFLOW, OPERATORS
 from coord_airflow.internals import NAMES, is_a
 from coord_core.text import escape_log
 
@@ -33,8 +34,8 @@ SUBPROCESS_OPERATORS = ("PythonVirtualenvOperator", "ExternalPythonOperator")
 _FILE_VARIABLE = "COORD_AIRFLOW_SECTION"
 #: The title of a task's process on a worker, in Airflow 3 and 2.
 _TASK_TITLE = re.compile(r"airflow worker -- [0-9a-f]{8}-|airflow task runner")
-#: Template variables that can differ between a task and the one that took its lock.
-_TASK_VARIABLES = {"params", "task", "task_instance", "task_instance_key_str", "ti"}
+#: Template variables that differ between a task and the one that took its lock.
+_TASK_VARIABLES = {"task", "task_instance", "task_instance_key_str", "ti"}
 
 
 # --- in the task's process --------------------------------------------------------------------------------------------------------
@@ -43,8 +44,11 @@ _TASK_VARIABLES = {"params", "task", "task_instance", "task_instance_key_str", "
 @contextlib.contextmanager
 def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterable[Any]) -> Iterator[None]:
     """Show the section's locks to the task's child processes.  `locks`: as `locks_of_task`.  `takers`: the tasks that took them."""
-    templates = [(taker.coord_conn_id, taker.lock) for taker in takers if _has_lock_template(taker)]
-    section = {"locks": list(locks), "templates": templates, "variables": _plain_variables(context)}
+    task = context["task"]
+    templates = [(taker.coord_conn_id, taker.lock) for taker in takers if _has_template_for(task, taker)]
+    # `params` and `conf` can have secrets, so they are written only where a name is likely to need them.
+    needs_variables = bool(templates) or is_a(type(task), *SUBPROCESS_OPERATORS)
+    section = {"locks": list(locks), "templates": templates, "variables": _plain_variables(context) if needs_variables else {}}
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coord-section-", delete=False, buffering=0))
@@ -53,7 +57,7 @@ def sharing_locks(context: Any, locks: Iterable[tuple[str, str]], takers: Iterab
         except OSError as error:  # Most tasks don't need the file.
             logger.warning("@locked functions will fail in the processes that this task starts: %s", error)
         else:
-            _export(context["task"], {_FILE_VARIABLE: file.name})
+            _export(task, {_FILE_VARIABLE: file.name})
             stack.callback(os.environ.pop, _FILE_VARIABLE, None)
         yield
 
@@ -67,10 +71,16 @@ def _export(task: Any, variables: dict[str, str]) -> None:
         task.env = task.env | variables
 
 
-def _has_lock_template(taker: Any) -> bool:
+def _has_template_for(task: Any, taker: Any) -> bool:
+    """Return whether the path of `taker` is a template that has the same `params` in `task`."""
     if not type(taker).__module__.startswith("coord_airflow."):  # A user's subclass may choose its path when it runs.
         return False
-    return isinstance(getattr(taker, "lock", None), str) and isinstance(taker.coord_conn_id, str)
+    path = getattr(taker, "lock", None)
+    if not isinstance(path, str) or not isinstance(taker.coord_conn_id, str):
+        return False
+    if "params" in path and taker.params != task.params:
+        return False
+    return "{" in path
 
 
 def _plain_variables(context: Any) -> dict[str, Any]:
@@ -116,15 +126,20 @@ def _ancestor_titles() -> Iterator[str]:
 
 def require_section_lock(function: str, name: str, arguments: Mapping[str, Any], coord_conn_id: str) -> None:
     """Raise a `RuntimeError` unless the task's section has the lock.  `name`: a template, which can use the `arguments`."""
-    section = _read_section()
     problem = f"{function} is @locked, but cannot take a lock in a process that a task has started, which has no task context"
-    environment = SandboxedEnvironment(undefined=jinja2.StrictUndefined)
+    if AIRFLOW < OPERATORS:  # It has no sections.
+        raise RuntimeError(f"{problem}: call it from an ordinary @task")
+    from airflow.sdk import DAG
+
+    section = _read_section()
+    environment = DAG("coord").get_template_env()  # It has Airflow's filters, such as `ds`.
     variables = {**section["variables"], **arguments}
     try:
-        used = find_undeclared_variables(environment.parse(name))
+        tree = environment.parse(name)
+        used = {node.name for node in tree.find_all(Name)}
         if [coord_conn_id, name] in section["templates"] and used.isdisjoint({*_TASK_VARIABLES, *arguments}):
             return
-        if unknown := used - variables.keys():  # A filter such as `default` would hide this.
+        if unknown := find_undeclared_variables(tree) - variables.keys():  # A filter such as `default` would hide this.
             raise jinja2.UndefinedError(f"{', '.join(sorted(unknown))} is not known here")
         path = environment.from_string(name).render(variables)
     except jinja2.TemplateError as error:

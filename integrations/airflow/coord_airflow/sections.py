@@ -11,7 +11,7 @@ from datetime import timedelta
 from itertools import count, pairwise
 from typing import Any
 
-from coord_airflow.compat import TriggerRule
+from coord_airflow.compat import TriggerRule, conf
 from coord_airflow.default_args import FOR_SECTIONS, inheriting_little
 from coord_airflow.internals import lookup
 from coord_airflow.operators.lock import AcquireLockOperator, ReleaseLockOperator
@@ -27,6 +27,13 @@ __all__ = ["LockedSection", "locked_section"]
 _RETRIES: dict[str, Any] = {"retries": 2, "retry_delay": timedelta(seconds=5)}
 #: `lock` runs that risk at each reschedule of a long wait, and Airflow never resets the count.  A `timeout` is not retried.
 _LOCK_RETRIES = 20
+
+
+def _has_quick_retries(options: dict[str, Any]) -> bool:
+    """Return whether the user has set no timeout or delay that many retries would multiply."""
+    if options.get("retry_delay") or options.get("retry_exponential_backoff"):
+        return False
+    return not options.get("execution_timeout", conf.gettimedelta("core", "default_task_execution_timeout"))
 
 
 def locked_section(*paths: Any, limit: int | None = None, quarantine: Seconds = QUARANTINE_S, **options: Any) -> "LockedSection":
@@ -70,7 +77,7 @@ class LockedSection(lookup("DependencyMixin")):  # type: ignore[misc]
         self._first_path = paths[0]
         self._limit, self._quarantine = limit, quarantine
         defaults = {"deferrable": None, **_RETRIES}
-        if options.get("execution_timeout") is None:  # Airflow retries after that timeout, so more retries would multiply it.
+        if _has_quick_retries(options):
             defaults["retries"] = _LOCK_RETRIES
         self._options = defaults | options
         #: The tasks that take the locks, in the order in which they run, and those that release them.

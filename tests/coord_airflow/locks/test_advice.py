@@ -56,8 +56,16 @@ def test_timeout_alerts_once_and_is_not_retried(option: str, state: str, tmp_pat
     assert (done.states["lock"], done.instances["lock"].try_number, len(alerts)) == (state, 1, 1)
 
 
-@pytest.mark.parametrize(("options", "retries"), [({}, 20), ({"retries": 1}, 1), ({"execution_timeout": timedelta(hours=1)}, 2)])
+@pytest.mark.parametrize(
+    ("options", "retries"),
+    [({}, 20), ({"retries": 1}, 1), ({"execution_timeout": timedelta(hours=1)}, 2), ({"retry_delay": 600}, 2)],
+)
 def test_lock_has_the_retries_that_the_reference_names(options: dict[str, Any], retries: int):
     with DAG("d", schedule=None) as dag, locked_section("/orders", **options):
         BaseOperator(task_id="load")
     assert (dag.get_task("lock").retries, dag.get_task("unlock").retries) == (retries, 2)
+
+
+def test_default_execution_timeout_is_not_multiplied(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("AIRFLOW__CORE__DEFAULT_TASK_EXECUTION_TIMEOUT", "3600")
+    test_lock_has_the_retries_that_the_reference_names({}, 2)

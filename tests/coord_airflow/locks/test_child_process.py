@@ -5,6 +5,7 @@ import itertools
 import os
 import subprocess
 import sys
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -96,7 +97,7 @@ def test_unit_tests_and_their_subprocesses_work_after_dag_test(program: Path, cl
     assert (calls, written(program)) == ([True, True], ["orders", "returns"])
 
 
-def runs_in_child(name: str, table: str = "orders", **options: Any) -> bool:
+def runs_in_child(name: str, table: Any = "orders", **options: Any) -> bool:
     """Return whether functions of all kinds run, with the state that a child process has: the environment, and no context."""
 
     def plain(table):
@@ -115,7 +116,7 @@ def runs_in_child(name: str, table: str = "orders", **options: Any) -> bool:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coord_airflow.decorators.get_current_context", no_context)
         patch.setenv("PYTHON_OPERATORS_VIRTUAL_ENV_MODE", "1")
-        for function, finish in ((plain, str), (generator, next), (coroutine, asyncio.run)):
+        for function, finish in ((plain, lambda result: result), (generator, next), (coroutine, asyncio.run)):
             try:
                 outcomes.add(finish(locked(name, **options)(function)(table)) == table)
             except RuntimeError as error:
@@ -128,7 +129,7 @@ def runs_in_child(name: str, table: str = "orders", **options: Any) -> bool:
 
 @pytest.mark.more
 def test_only_the_same_path_and_connection_count(client: coord_core.Client, run: Any):
-    dated = "/{{ macros.ds_add('2026-01-01', 1) }}"
+    dated = "/{{ params.customer | shout }}/{{ macros.datetime(2026, 1, 1) | ds }}"
     expected = {
         "/acme/orders": True,
         "/{{ params.customer }}/{{ table }}": True,
@@ -149,12 +150,33 @@ def test_only_the_same_path_and_connection_count(client: coord_core.Client, run:
         found.update({name: runs_in_child(name) for name in expected})
         assert not runs_in_child("/acme/orders", coord_conn_id="other")
         assert not runs_in_child("/acme/{{ table }}", "returns")
+        assert runs_in_child("/ACME/{{ table | ds }}", date(2026, 1, 1))
 
-    dag = DAG("acme", schedule=None, params={"customer": "acme", "other": "globex"})
+    @task(params={"customer": "globex"})
+    def other_customer() -> None:
+        assert not runs_in_child("/{{ params.customer }}/orders")
+
+    dag = DAG("acme", schedule=None, params={"customer": "acme", "other": "globex"}, user_defined_filters={"shout": str.upper})
     with dag, locked_section("/{{ params.customer }}/orders", dated), locked_section("/permits", limit=1):
-        load()
+        load() >> other_customer()
     assert (run(dag).state, found) == ("success", expected)
     assert not runs_in_child("/acme/orders")
+
+
+@pytest.mark.slow
+def test_ordinary_task_in_a_section_with_a_fixed_path_writes_no_params(client: coord_core.Client, run: Any):
+    texts = []
+    with DAG("fixed", schedule=None, params={"password": "swordfish"}) as dag, locked_section("/orders"):
+        task(lambda: texts.append(Path(os.environ["COORD_AIRFLOW_SECTION"]).read_text()), task_id="load")()
+    run(dag)
+    [text] = texts
+    assert ("orders" in text, "swordfish" in text) == (True, False)
+
+
+def test_advice_names_no_section_where_airflow_has_none(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("coord_airflow.child_process.AIRFLOW", (2, 11))
+    with pytest.raises(RuntimeError, match="call it from an ordinary @task"):
+        runs_in_child("/orders")
 
 
 @pytest.mark.slow
