@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import pytest
-from coord_airflow.compat import AIRFLOW
 
 import coord_core
 from coord_core.server.ports import reserve
@@ -31,11 +30,9 @@ os.environ |= {
     "AIRFLOW__CORE__UNIT_TEST_MODE": "False",
     "AIRFLOW__COORD__DEPLOYMENT": "tests",
     "AIRFLOW__LOGGING__LOGGING_LEVEL": "WARNING",
-}
-
-if AIRFLOW < (3, 3):
     # Tests have DAGs of the same name, and Airflow would cache the first one for 30 s.
-    os.environ["AIRFLOW__CORE__MIN_SERIALIZED_DAG_UPDATE_INTERVAL"] = "0"
+    "AIRFLOW__CORE__MIN_SERIALIZED_DAG_UPDATE_INTERVAL": "0",
+}
 
 _namespace_numbers = itertools.count()
 
