@@ -1,6 +1,8 @@
 """Keeps the released names of internal members working, without showing them to editors, type checkers and the reference.
 
 Rule: coord's own code uses only the private name.  An alias forwards to it, so overriding an alias in a subclass has no effect.
+
+Add no more aliases, and hide no more members: a new name is public only if the manual or the reference has it.
 """
 
 from collections.abc import Callable
