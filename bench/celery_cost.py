@@ -31,7 +31,7 @@ from bench.cluster import Cluster
 from bench.peers.install import ROOT
 from bench.peers.redis import Redis
 from bench.processes import thread_seconds
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 #: The environment variable for this program's subprocesses.  It has the servers' URLs and pids, as JSON.
 _SERVERS_VARIABLE = "CELERY_COST"

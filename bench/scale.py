@@ -30,7 +30,7 @@ from bench.processes import cpu_seconds_of, resident_mb
 from bench.scale_nodes import TIMEOUT_S, ScaleCluster
 from bench.scale_rows import ROWS, Row
 from coord_core import AsyncClient
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 #: Number of processes that fill the cluster.
 FILLERS = 2

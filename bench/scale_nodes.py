@@ -17,8 +17,8 @@ from types import TracebackType
 
 from bench.cluster import COORD, Cluster
 from bench.tls import Secret, describe, make_secret
-from coord_core.cli.processes import die_with_parent
 from coord_core.server.ports import reserve
+from coord_core.system.parent_death import die_with_parent
 
 HOST = "127.0.0.1"
 #: Higher than the default: 10,000 sessions have a connection each, and programs that send queries have another one.

@@ -27,7 +27,7 @@ from bench.peers.redis import Redis
 from bench.processes import cpu_seconds, resident_mb
 from bench.scale_nodes import running_cluster
 from bench.tls import OPTION_HELP
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 _QUEUE = "celery"
 _THREADS = 32

@@ -21,7 +21,7 @@ from redis.retry import Retry
 from bench.duplicates import tasks
 from bench.peers import install
 from bench.peers.redis import Redis
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 #: The timeout for the steps that set up an event.
 SETUP_TIMEOUT_S = 120.0

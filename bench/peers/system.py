@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar, TypeVar
 
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 VALUE = b"v" * 128
 

@@ -1,7 +1,6 @@
 """Helpers for processes: children and how they end, children that end with their parent, signals to groups, exit codes."""
 
 import contextlib
-import ctypes
 import os
 import signal
 import sys
@@ -11,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from coord_core.system.descriptors import open_files
+from coord_core.system.parent_death import die_with_parent
 
 #: Signals that ask a process to end.
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -28,7 +28,6 @@ MARK = "COORD_GUARD"
 #: The Unix session (setsid(2)) of `coord` and its commands.  The watchdog process (guard) starts its own.
 _UNIX_SESSION = os.getsid(0)
 
-_PR_SET_PDEATHSIG = 1
 #: How often a process checks whether its parent is alive, if the kernel does not notify it.
 _POLL_INTERVAL_S = 0.2
 
@@ -75,18 +74,6 @@ class ForkedProcess:
         if self.wait_status is None:
             _, self.wait_status = os.waitpid(self.pid, 0)
         return self.wait_status
-
-
-def die_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
-    """Let the kernel send `signum` to this process when its parent ends (prctl(2), PR_SET_PDEATHSIG).
-
-    Call this in the child directly after fork; `parent` is the parent's pid.  The setting survives exec.  On other systems than
-    Linux it does nothing.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signum, 0, 0, 0)
-        if os.getppid() != parent:  # the parent died before the prctl call, so the kernel sends no signal
-            os.kill(os.getpid(), signum)
 
 
 def end_with_parent(parent: int) -> None:

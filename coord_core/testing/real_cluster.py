@@ -7,7 +7,6 @@ To test faults in thousands of different orders, use the simulator.
 """
 
 import contextlib
-import ctypes
 import json
 import os
 import select
@@ -20,6 +19,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -27,13 +27,13 @@ from typing import Any
 import coord_core
 from coord_core.system import pidfds
 from coord_core.system.interpreter import module_command, module_environment
+from coord_core.system.parent_death import die_with_parent
 from coord_core.testing.proxies import CLIENTS, Link, Proxies
 
 _TIMEOUT_S = 120.0
 #: Maximum time for ending the sessions of all clients.  It is short, because no session can be ended if most nodes are down.
 _CLIENT_CLOSE_TIMEOUT_S = 0.5
 _POLL_INTERVAL_S = 0.02
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclass(slots=True)
@@ -179,7 +179,8 @@ class RealCluster:
 
     def _start_process(self, words: list[str], signum: int, **options: Any) -> "subprocess.Popen[Any]":
         """Start `coord` with these arguments, as a process that gets `signum` when this one ends."""
-        command, ends = module_command("coord_core.cli.main", words), _signal_on_parent_death(os.getpid(), signum)
+        command = module_command("coord_core.cli.main", words)
+        ends = partial(die_with_parent, os.getpid(), signum)
         return self._starter.submit(lambda: subprocess.Popen(command, preexec_fn=ends, **options)).result()
 
     def _has_rejoined(self, node: _Node) -> bool:
@@ -226,16 +227,3 @@ def _is_stopped(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return False  # A thread has just ended, so the caller must check again.
     return states <= {"T", "t", "Z", "X"}
-
-
-def _signal_on_parent_death(parent: int, signum: int) -> Callable[[], None]:
-    """Return a function for a child process: on Linux, the kernel then sends it `signum` when its parent ends (prctl(2))."""
-    libc = ctypes.CDLL(None, use_errno=True)
-
-    def bind() -> None:
-        if sys.platform == "linux":
-            libc.prctl(_PR_SET_PDEATHSIG, int(signum), 0, 0, 0)
-            if os.getppid() != parent:
-                os.kill(os.getpid(), signum)
-
-    return bind

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import amqp
 
-from coord_core.cli.processes import die_with_parent
 from coord_core.server.ports import reserve
+from coord_core.system.parent_death import die_with_parent
 from tests.support.programs import missing, program
 from tests.support.waiting import until
 

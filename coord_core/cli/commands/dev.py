@@ -18,9 +18,10 @@ from coord_core.cli.command_argument import WORDS, CommandRunner
 from coord_core.cli.dev_nodes import LocalCluster, url_of
 from coord_core.cli.exits import CommandFailed, Exit
 from coord_core.cli.output import console, table, write_json, write_plain
-from coord_core.cli.processes import FORWARDED, die_with_parent, not_ignored
+from coord_core.cli.processes import FORWARDED, not_ignored
 from coord_core.cli.settings import Settings, output_option, pass_settings
 from coord_core.cli.supervisor.starting import command_environment, command_line, not_started
+from coord_core.system.parent_death import die_with_parent
 
 #: Maximum time until there is a leader.  On a busy machine, starting the interpreters alone can take half a minute.
 START_SECONDS_MAX = 120.0

@@ -18,8 +18,9 @@ from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
 from coord_core.cli.exits import Exit
-from coord_core.cli.processes import ForkedProcess, die_with_parent, forward, signal_group
+from coord_core.cli.processes import ForkedProcess, forward, signal_group
 from coord_core.cli.supervisor.starting import command_environment, command_line, not_started
+from coord_core.system.parent_death import die_with_parent
 
 #: Signals that CPython ignores.  Their default action is restored for the command.
 _RESTORED_SIGNALS = (signal.SIGPIPE, signal.SIGXFSZ)

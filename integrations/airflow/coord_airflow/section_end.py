@@ -9,10 +9,6 @@ has failed: a command that it has started may still be running.  The end does no
 because a killed task never ends its own.
 """
 
-import ctypes
-import os
-import signal
-import sys
 import time
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -38,7 +34,6 @@ if TYPE_CHECKING:
 _RETRY_DELAY_S = 1.0
 #: Seconds for which the process of a successful task may keep running, for the task's `on_success_callback`.
 _EXIT_GRACE_S = 5.0
-_PR_SET_PDEATHSIG = 1
 
 
 @released_names("end end_section releases")
@@ -110,15 +105,3 @@ class SectionEnd(BaseOperator):
             "the process of %s may still be running, so the next holder waits for %g s", failed or "a task", self.quarantine
         )
         return self.quarantine
-
-
-def die_with_parent(supervisor: int) -> None:
-    """Let the kernel kill this process when its parent, the task's supervisor, ends.  Does nothing if this system is not Linux.
-
-    If a supervisor is killed, nobody stops its task.  Airflow gives the task up after some minutes, and the teardown releases the
-    lock while the task is still working.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != supervisor:  # the supervisor exited before `prctl` took effect
-            os.kill(os.getpid(), signal.SIGKILL)

@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from coord_core.cli.exits import CommandFailed, Exit
-from coord_core.cli.processes import die_with_parent, exit_code_of
+from coord_core.cli.processes import exit_code_of
 from coord_core.cli.supervisor.child import Child
 from coord_core.cli.supervisor.guard import POLL_INTERVAL_S, Act, CommandGuard, _SharedState
+from coord_core.system.parent_death import die_with_parent
 from tests.support.dev_cluster import is_running
 from tests.support.waiting import until
 

@@ -21,6 +21,7 @@ from coord_airflow.sensors.lock import LockSensor
 from coord_airflow.sensors.semaphore import SemaphoreSensor
 
 import coord_core
+from coord_core.system.parent_death import die_with_parent
 from tests.coord_airflow.lock_tasks import task_context
 from tests.support.waiting import until
 
@@ -164,7 +165,7 @@ def test_task_is_killed_together_with_its_supervisor():
         try:
             itself = os.getpid()
             if os.fork() == 0:
-                section.die_with_parent(itself)
+                die_with_parent(itself)
                 os.write(write, b"started")
             time.sleep(120)
             os.write(write, b"survived")

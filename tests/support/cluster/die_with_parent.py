@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from coord_core.cli.processes import die_with_parent
+from coord_core.system.parent_death import die_with_parent
 
 
 def tied_to_parent(command: Sequence[str]) -> list[str]:

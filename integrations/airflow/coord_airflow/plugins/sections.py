@@ -13,6 +13,7 @@ from airflow.listeners import hookimpl
 
 from coord_airflow import internals
 from coord_airflow.compat import AIRFLOW, OPERATORS, AirflowPlugin
+from coord_core.system.parent_death import die_with_parent
 from coord_core.text import escape_log
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ class SectionListener(_RunListener):
     def on_task_instance_running(self, task_instance: Any) -> None:
         ti = task_instance
         try:
-            from coord_airflow import guard, section_end, standby
+            from coord_airflow import guard, standby
             from coord_airflow.runs.shape import sections_of, stubs_under, takes
 
             sections, sensors = sections_of(ti.task), standby.sensors_before(ti)
@@ -69,8 +70,11 @@ class SectionListener(_RunListener):
                 if stubs := stubs_under(ti.task):
                     logger.warning(_STUB_WARNING, ti.task_id, ", ".join(stubs))
             if sections:
-                if self._processes[0] == os.getpid():
-                    section_end.die_with_parent(self._processes[1])
+                task_pid, supervisor_pid = self._processes
+                if task_pid == os.getpid():
+                    # If a supervisor is killed, nobody stops its task.  Airflow gives the task up after some minutes, and the
+                    # teardown would release the lock while the task is still working.
+                    die_with_parent(supervisor_pid)
                 self._guard = guard.SectionGuard(ti, sections)
             if sensors:  # This check runs first, so that a standby deployment takes no lock.
                 standby.guard(ti, sensors)
