@@ -99,38 +99,74 @@ def target_of(settings: Settings, *, ttl: float | None = None, own: OwnSecrets |
         click.UsageError: options that do not go together.
         AuthenticationFailed: the token's file cannot be read.
     """
-    url = given = parse_url(settings.url or DEFAULT_URL)
-    is_bare = settings.url is None or (url.tls and not (url.token or url.token_file or url.ca or settings.token_file))
-    if is_bare and not settings.cacert and (own := own or own_secrets()):
-        url = _add_node_credentials(url if settings.url else ClientUrl(addresses_of(own.config)), own)
-    elif settings.url is None:
-        url = _default_url()
-    if (settings.cacert or settings.cert or settings.key) and not url.tls:
-        raise click.UsageError("--cacert, --cert and --key need TLS: use a URL that begins with coords://")
-    url = replace(
-        url,
-        ca=settings.cacert or url.ca,
-        trust="" if settings.cacert else url.trust,
-        cert=settings.cert or url.cert,
-        key=settings.key or url.key,
-        timeout_ms=round(settings.timeout * 1000),
-    )
+    given = parse_url(settings.url or DEFAULT_URL)
+    url = _with_node_defaults(given, settings, own)
+    url = _with_tls_options(url, settings)
+    url = replace(url, timeout_ms=round(settings.timeout * 1000))
     if settings.namespace is not None:
-        check_namespace(settings.namespace, "--namespace", is_encoded=False)
-        if url.namespace and not settings.namespace:
-            raise click.UsageError("--namespace is empty, as from a variable that is not set; for no namespace, write -n /")
-        url = replace(url, namespace="/" + settings.namespace.strip("/") if settings.namespace.strip("/") else "")
+        url = _with_namespace(url, settings.namespace)
     if ttl is not None:
         url = replace(url, ttl_ms=round(ttl * 1000))
-    is_pipe = settings.token_file is not None and stamp_of(settings.token_file) == ONCE
-    if settings.token_file is not None:
-        first = read_tokens(settings.token_file)[0]
+
+    token_file = settings.token_file
+    if token_file is not None:
+        is_pipe = stamp_of(token_file) == ONCE
+        first = read_tokens(token_file)[0]
         if url.embedded or is_pipe:
             url = replace(url, token=first.text, token_file="")
         else:  # keep only the path, so that the client can read the token file again when it changes
-            url = replace(url, token="", token_file=os.path.abspath(settings.token_file))
+            url = replace(url, token="", token_file=os.path.abspath(token_file))
+        if is_pipe:
+            token_file = None  # A child process cannot read the pipe again.
+
     # Parse the URL once more, so that values from options are checked like those in a URL.
-    return Target(parse_url(format_url(url)), None if is_pipe else settings.token_file, given)
+    return Target(url=parse_url(format_url(url)), token_file=token_file, given=given)
+
+
+def _with_node_defaults(url: ClientUrl, settings: Settings, own: OwnSecrets | None) -> ClientUrl:
+    """Fill in the addresses and credentials that the user has left out, from the settings of this machine's node."""
+    if _needs_node_credentials(url, settings):
+        own = own or own_secrets()
+        if own is not None:
+            if not settings.url:
+                url = ClientUrl(addresses_of(own.config))
+            return _add_node_credentials(url, own)
+    if settings.url is None:
+        return _default_url()
+    return url
+
+
+def _needs_node_credentials(url: ClientUrl, settings: Settings) -> bool:
+    if settings.cacert:
+        return False
+    if settings.url is None:
+        return True
+    if url.token or url.token_file or settings.token_file:
+        return False
+    return url.tls and not url.ca
+
+
+def _with_tls_options(url: ClientUrl, settings: Settings) -> ClientUrl:
+    has_tls_option = settings.cacert or settings.cert or settings.key
+    if has_tls_option and not url.tls:
+        raise click.UsageError("--cacert, --cert and --key need TLS: use a URL that begins with coords://")
+    if settings.cacert:
+        url = replace(url, ca=settings.cacert, trust="")
+    if settings.cert:
+        url = replace(url, cert=settings.cert)
+    if settings.key:
+        url = replace(url, key=settings.key)
+    return url
+
+
+def _with_namespace(url: ClientUrl, namespace: str) -> ClientUrl:
+    check_namespace(namespace, "--namespace", is_encoded=False)
+    if url.namespace and not namespace:
+        raise click.UsageError("--namespace is empty, as from a variable that is not set; for no namespace, write -n /")
+    name = namespace.strip("/")
+    if not name:
+        return replace(url, namespace="")
+    return replace(url, namespace=f"/{name}")
 
 
 def _add_node_credentials(url: ClientUrl, own: OwnSecrets) -> ClientUrl:
@@ -147,33 +183,55 @@ def with_all_nodes(settings: Settings, url: ClientUrl) -> ClientUrl:
     if url.embedded:
         return url
     try:
-        own = own_secrets() if url.trust else None
-        # During a rotation, only the oldest secret is known to all nodes.
-        asking = with_secret(url, own.secrets[0]) if own and url.trust in [each.trust for each in own.secrets] else url
-        cluster = ask_addresses(settings, asking)
+        cluster = ask_addresses(settings, _with_oldest_secret(url))
         error = next((each.error for each in cluster.nodes), None)
     except CoordError as raised:
         cluster, error = None, raised
     if cluster is None or not cluster.members:
         settings.note(f"coord: warning: the URL may lack nodes, because the cluster cannot be asked: {error}")
         return url
+    addresses = _current_addresses(settings, list(url.addresses), cluster)
+    if addresses is None:
+        return url
+    return replace(url, addresses=tuple(dict.fromkeys(addresses)))
+
+
+def _with_oldest_secret(url: ClientUrl) -> ClientUrl:
+    """Use this machine's secret, if the URL is for its cluster.  During a rotation, all nodes know only the oldest secret."""
+    if not url.trust:
+        return url
+    own = own_secrets()
+    if own is None:
+        return url
+    if url.trust not in [each.trust for each in own.secrets]:
+        return url
+    return with_secret(url, own.secrets[0])
+
+
+def _current_addresses(settings: Settings, addresses: list[str], cluster: "ClusterReport") -> list[str] | None:
+    """Add the members that a URL's `addresses` lack, and remove replaced nodes.  None: the URL may name a load balancer."""
     members = [each.client_address for each in cluster.members if each.client_address]
     answering = [each.address for each in cluster.nodes if each.status is not None and each not in cluster.foreign]
+    gone = [each for each in addresses if each not in members + answering]
     is_complete = {each.name for each in cluster.members} <= {each.node for each in cluster.answered}
-    kept = list(url.addresses)
+
     if cluster.answered[0].engine:
         # Only running nodes are members here, and behind a load balancer their addresses may change with each start.
-        if not is_complete and not set(kept) & set(members):
+        if not is_complete and set(addresses).isdisjoint(members):
             settings.note(f"coord: unless {answering[0]} is a load balancer, add the nodes to the URL: {','.join(members)}")
-            return url
+            return None
     elif not any(each.leader for each in cluster.answered):
         settings.note("coord: warning: the URL may lack nodes, because those that answer know no leader")
-    elif gone := [each for each in kept if each not in members + answering]:
-        # If the cluster has fewer nodes than the URL, the others may have yet to join, as after a restore.
-        are_replaced = len(members) >= len(kept)
-        settings.note(f"coord: the URL {'leaves out' if are_replaced else 'has'} {', '.join(gone)}, where the cluster has no node")
-        kept = [each for each in kept if not (are_replaced and each in gone)]
-    return replace(url, addresses=tuple(dict.fromkeys(kept if is_complete else kept + members)))
+    elif gone and len(members) >= len(addresses):
+        settings.note(f"coord: the URL leaves out {', '.join(gone)}, where the cluster has no node")
+        addresses = [each for each in addresses if each not in gone]
+    elif gone:
+        # The cluster has fewer nodes than the URL.  The others may have yet to join, as after a restore.
+        settings.note(f"coord: the URL has {', '.join(gone)}, where the cluster has no node")
+
+    if is_complete:
+        return addresses
+    return addresses + members
 
 
 def ask_addresses(settings: Settings, url: ClientUrl) -> "ClusterReport":

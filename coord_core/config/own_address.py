@@ -89,44 +89,82 @@ def defaults_of(config: "ServerConfig", given: Iterable[str]) -> dict[str, objec
 
     Raises `ValueError` if it is unknown which of `nodes` this node is.
     """
-    entries, is_given = [*map(entry_of, config.nodes)], set(given).__contains__
-    own = _entries_for_this_node(entries, config, has_listen=is_given("listen"))
-    if len(own) == 1 and _resolves_to_several_machines(own[0].host) and not (config.name or config.advertise):
-        if not config.has_engine:  # without a shared database, each machine would form its own cluster behind the same URL
-            raise ValueError(f"nodes has {own[0].host}, which is also the name of other machines: give each node an address")
-        own = []
-    if len(own) == 1:
-        listen = own[0].address if is_loopback(own[0].host) else f":{own[0].port}"
-        found: dict[str, object] = {"name": own[0].name, "advertise": own[0].address, "listen": listen}
-        if config.has_engine:
-            return found
-        if config.name and config.name != own[0].name and not config.founders:
-            raise ValueError(f"nodes has no node {config.name!r}: leave out name, or write {config.name}={own[0].address} in nodes")
-        if config.init or (config.peer_listen and not config.join):
-            other = "init" if config.init else "peer_listen"
-            raise ValueError(f"nodes and {other} exclude each other: leave out {other}, or give founders and join instead of nodes")
-        founders, join = [each.name for each in entries], [each.address for each in entries]
-        return found | {"founders": founders, "join": join, "data_dir": DATA_DIR}
-    if own:
-        several = ", ".join(each.address for each in own)
-        raise ValueError(f"nodes has several addresses of this machine ({several}): set advertise to the one of this node")
+    entries = [entry_of(text) for text in config.nodes]
+    has_listen = "listen" in given
+    own = _own_entry(entries, config, has_listen=has_listen)
+    if own is not None:
+        return _defaults_from_entry(own, entries, config)
     if config.has_engine and config.has_secret:
-        listen = config.listen if is_given("listen") else f":{DEFAULT_PORT}"
-        host = _reachable_host(config) if host_of(listen) in WILDCARDS and not config.advertise else ""
-        return {"listen": listen} | ({"advertise": format_address(host, parse_address(listen)[1])} if host else {})
-    if entries and config.advertise and not _has_port(config.advertise):
-        raise ValueError(f"advertise {config.advertise} does not say which of nodes this is: write HOST:PORT")
-    if entries and config.advertise:
-        raise ValueError(
-            f"advertise {config.advertise} is none of nodes, but it must be this node's own address there: correct one of them.  "
-            "A load balancer needs no advertise: write its address only into the programs' URL"
-        )
-    if entries:
+        return _defaults_on_database(config, has_listen=has_listen)
+    if not entries:
+        return {}
+
+    if not config.advertise:
         raise ValueError(
             f"nodes has no address of this machine ({socket.gethostname()}): add it.  If others reach the machine by an address "
             "that it does not have itself, as behind NAT, set advertise to that address"
         )
-    return {}
+    if not _has_port(config.advertise):
+        raise ValueError(f"advertise {config.advertise} does not say which of nodes this is: write HOST:PORT")
+    raise ValueError(
+        f"advertise {config.advertise} is none of nodes, but it must be this node's own address there: correct one of them.  "
+        "A load balancer needs no advertise: write its address only into the programs' URL"
+    )
+
+
+def _own_entry(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_listen: bool) -> NodeEntry | None:
+    """Return this node's entry in `nodes`, or None if it has none.  Raises `ValueError` if that is ambiguous."""
+    matches = _entries_for_this_node(entries, config, has_listen=has_listen)
+    if not matches:
+        return None
+    if len(matches) > 1:
+        several = ", ".join(each.address for each in matches)
+        raise ValueError(f"nodes has several addresses of this machine ({several}): set advertise to the one of this node")
+
+    [own] = matches
+    if config.name or config.advertise:
+        return own
+    if not _resolves_to_several_machines(own.host):
+        return own
+    if config.has_engine:
+        return None
+    # Without a shared database, each machine would form its own cluster behind the same URL.
+    raise ValueError(f"nodes has {own.host}, which is also the name of other machines: give each node an address")
+
+
+def _defaults_from_entry(own: NodeEntry, entries: Sequence[NodeEntry], config: "ServerConfig") -> dict[str, object]:
+    listen = own.address if is_loopback(own.host) else f":{own.port}"
+    defaults: dict[str, object] = {"name": own.name, "advertise": own.address, "listen": listen}
+    if config.has_engine:
+        return defaults
+
+    has_other_name = config.name not in ("", own.name)
+    if has_other_name and not config.founders:
+        raise ValueError(f"nodes has no node {config.name!r}: leave out name, or write {config.name}={own.address} in nodes")
+    if config.init:
+        raise _conflict_with_nodes("init")
+    if config.peer_listen and not config.join:
+        raise _conflict_with_nodes("peer_listen")
+
+    defaults["founders"] = [each.name for each in entries]
+    defaults["join"] = [each.address for each in entries]
+    defaults["data_dir"] = DATA_DIR
+    return defaults
+
+
+def _conflict_with_nodes(key: str) -> ValueError:
+    return ValueError(f"nodes and {key} exclude each other: leave out {key}, or give founders and join instead of nodes")
+
+
+def _defaults_on_database(config: "ServerConfig", *, has_listen: bool) -> dict[str, object]:
+    """Return the defaults of a node that keeps its data in a database, and has no entry in `nodes`."""
+    listen = config.listen if has_listen else f":{DEFAULT_PORT}"
+    defaults: dict[str, object] = {"listen": listen}
+    if host_of(listen) in WILDCARDS and not config.advertise:
+        host = _reachable_host(config)
+        if host:
+            defaults["advertise"] = format_address(host, parse_address(listen)[1])
+    return defaults
 
 
 def _entries_for_this_node(entries: Sequence[NodeEntry], config: "ServerConfig", *, has_listen: bool) -> list[NodeEntry]:

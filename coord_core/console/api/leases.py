@@ -117,6 +117,7 @@ _ATTEMPTS = 5
 #: and each one from the third on is a `LimitWait`.
 _FIRST_REQUEST, _SECOND_REQUEST, _THIRD_REQUEST = RequestNumber(1), RequestNumber(2), RequestNumber(3)
 _NO_CANDIDATE = CandidateId(0)
+_NO_TOKEN = FencingToken(0)
 #: Upper bound of log indexes, and so of session numbers and fencing tokens.
 _INDEX_MAX = 2**53
 
@@ -239,9 +240,8 @@ class Leases:
                     # end the session, or the next attempt could wait for a resource that this session holds
                     self.end(opened.session, opened.attachment)
                 elif acquisition.has_place and not (await self.state(opened)).alive:
-                    if (
-                        self.clock() - acquisition.renewed_s < opened.ttl_ms / 1000
-                    ):  # The session's TTL has not passed, so it was closed and did not expire.
+                    is_within_ttl = self.clock() - acquisition.renewed_s < opened.ttl_ms / 1000
+                    if is_within_ttl:  # So the session was closed, and did not expire.
                         return NotGranted(ENDED)
                     raise Unavailable("the request has lost its place in the queue, because its session has expired") from None
                 continue
@@ -481,58 +481,107 @@ class _Acquisition:
 
     async def run(self) -> FencingToken | NotGranted:
         """Return the fencing token of the grant, or the refusal.  Raises `LostError` if the session has ended."""
-        claim, opened, token = self._claim, self._opened, FencingToken(0)
         self._submit_acquire()
-        if claim.key and opened.resumed:
+        if self._claim.key and self._opened.resumed:
             await self._set_wait_timeout()
+
+        token = _NO_TOKEN
         while True:
             result = await self._next_result()
             if isinstance(result, NotGranted):
                 self.is_answered = True
                 return result
             if result is not None:
-                token = FencingToken(result.epoch if isinstance(result, Entered) else result.token)
-                if isinstance(result, Entered) and claim.key and (self._is_limited or not token):
-                    # The candidate is not the leader now.  If the result has an epoch, it led earlier, and an operator has replaced
-                    # it since.
-                    self._candidate, token = result.candidate, FencingToken(0)
-                    if not opened.resumed:
-                        await self._set_wait_timeout()
-                # Return the token unchecked only if this request has just acquired it. If an earlier request acquired it, or some
-                # time has passed, an operator may have broken the lock.
-                if token and not opened.resumed and self._leases.clock() - self.renewed_s < opened.ttl_ms / 10_000:
+                token = await self._accept_result(result)
+                if token and self._is_fresh_grant():
                     return token
+
             try:
-                held = await self._keep_alive()
-                if held and claim.kind == ELECTION and claim.key and not token:
-                    await self._leases.stay(opened, claim.path)
-                    held = await self._keep_alive()
-                # Query whether the wait was refused. The cluster sends a refusal only to the latest request with this idempotency
-                # key, and never to an election candidate, so this request may not have received it.
-                is_refused = held is None and bool(claim.key) and (await self._leases.state(opened)).refusals > 0
+                held = await self._confirm_holding(token)
+                is_decided = held is not None or await self._was_refused()
             except LockLost:
                 return NotGranted("moved")  # The sender of an earlier request with this idempotency key may still use the lock.
             except RetryableError as error:
                 if self._has_timed_out():
                     raise OutcomeUnknown(error.message) from None
                 continue
-            if held is not None and (token := held or token):
+
+            if held:
+                return held
+            if held is not None and token:
                 return token
-            if held is not None or is_refused:
-                if self._pending_result is None or not self._pending_result.done():
-                    # Another request with the same idempotency key has received the result.  Resubmitting returns it at once.
-                    self._submit_acquire()
-            elif token and claim.kind == ELECTION:
-                return NotGranted("moved")  # The replaced leader may still lead until its lease runs out.
+
+            if is_decided:
+                self._request_result_again()
             elif token:
-                self._leases.end(opened.session, opened.attachment)  # End the session, because it no longer holds anything.
-                raise LockLost(f"an operator has taken the {claim.kind} away")
+                return self._refuse_revoked_grant()
             elif self._has_timed_out():
-                if self._candidate and not self._is_limited:
-                    self.is_answered = await self._leases.withdraw(opened, claim.path, self._candidate)
-                if claim.key and not self.is_answered:
-                    raise OutcomeUnknown("the wait is over, but another request with the same key may still wait")
-                return NotGranted("timeout")
+                return await self._refuse_after_timeout()
+
+    async def _accept_result(self, result: Any) -> FencingToken:
+        """Return the fencing token in the cluster's result, or `_NO_TOKEN` for an election's candidate that has to wait."""
+        if not isinstance(result, Entered):
+            return FencingToken(result.token)
+        if not self._claim.key:
+            return FencingToken(result.epoch)
+        if result.epoch and not self._is_limited:
+            return FencingToken(result.epoch)
+
+        # The candidate is not the leader now.  If the result has an epoch, it led earlier, and an operator has replaced it since.
+        self._candidate = result.candidate
+        if not self._opened.resumed:
+            await self._set_wait_timeout()
+        return _NO_TOKEN
+
+    def _is_fresh_grant(self) -> bool:
+        """Return whether this request has just got the grant, so that it needs no check.
+
+        If an earlier request got it, or a tenth of the TTL has passed, an operator may have broken the lock.
+        """
+        if self._opened.resumed:
+            return False
+        return self._leases.clock() - self.renewed_s < self._opened.ttl_ms / 10_000
+
+    async def _confirm_holding(self, token: FencingToken) -> FencingToken | None:
+        """Like `_keep_alive`, but also make sure that no other request withdraws a candidate that was elected while it waited."""
+        held = await self._keep_alive()
+        if token or not held:
+            return held
+        if self._claim.kind == ELECTION and self._claim.key:
+            await self._leases.stay(self._opened, self._claim.path)
+            return await self._keep_alive()
+        return held
+
+    async def _was_refused(self) -> bool:
+        """Return whether the cluster has refused the wait without telling this request.
+
+        The cluster sends a refusal only to the latest request with an idempotency key, and never to an election's candidate.
+        """
+        if not self._claim.key:
+            return False
+        state = await self._leases.state(self._opened)
+        return state.refusals > 0
+
+    def _request_result_again(self) -> None:
+        """Ask for a result that another request with the same idempotency key has received.  The cluster repeats it at once."""
+        has_arrived = self._pending_result is not None and self._pending_result.done()
+        if not has_arrived:
+            self._submit_acquire()
+
+    def _refuse_revoked_grant(self) -> NotGranted:
+        """End a request whose grant an operator has taken away.  Raises `LockLost` unless the resource is an election."""
+        if self._claim.kind == ELECTION:
+            return NotGranted("moved")  # The replaced leader may still lead until its lease runs out.
+        self._leases.end(self._opened.session, self._opened.attachment)  # The session no longer holds anything.
+        raise LockLost(f"an operator has taken the {self._claim.kind} away")
+
+    async def _refuse_after_timeout(self) -> NotGranted:
+        """End a request whose wait is over.  Raises `OutcomeUnknown` if its session may still get the resource."""
+        if self._candidate and not self._is_limited:
+            self.is_answered = await self._leases.withdraw(self._opened, self._claim.path, self._candidate)
+        if self._claim.key and not self.is_answered:
+            raise OutcomeUnknown("the wait is over, but another request with the same key may still wait")
+        return NotGranted("timeout")
 
     async def _set_wait_timeout(self) -> None:
         self._is_limited = await self._leases.limit_wait(self._opened, self._remaining_wait_ms())
