@@ -301,10 +301,13 @@ async def test_closing_a_watch_ends_an_iteration_that_is_waiting_for_it(shell: S
     client = shell.connect(node)
     watch = client.value("/v").watch()
     await next_of(shell, watch)
-    waiting = shell.start(
-        watch.__anext__ if hasattr(watch, "__anext__") else _next_or_raise, *([] if hasattr(watch, "__anext__") else [watch])
-    )
-    await asyncio.sleep(0)
+    is_async = hasattr(watch, "__anext__")
+    inner = watch if is_async else watch._inner
+    assert inner._item is not None
+    waiting = shell.start(watch.__anext__) if is_async else shell.start(_next_or_raise, watch)
+    # The watch drops its last item in the step of the loop in which it starts to wait.
+    await until_async(lambda: inner._item is None, "the iteration waits")
+    assert not waiting.done()
     await shell.go(watch.aclose if hasattr(watch, "aclose") else watch.close)
     with pytest.raises((StopAsyncIteration, EndOfWatch)):
         await asyncio.wait_for(waiting, TIMEOUT_S)

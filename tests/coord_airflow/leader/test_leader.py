@@ -80,14 +80,20 @@ def test_run_is_not_skipped_without_a_confirmed_leader(campaign: Any, run: Any, 
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("policy", ["fail", "wait"])
+@pytest.mark.parametrize(("policy", "error"), [("fail", "Unavailable"), ("wait", "AirflowSensorTimeout")])
 def test_run_is_not_skipped_while_the_cluster_does_not_answer(
-    run: Any, unused_address: str, monkeypatch: pytest.MonkeyPatch, policy: str
+    run: Any, unused_address: str, monkeypatch: pytest.MonkeyPatch, policy: str, error: str
 ):
     nowhere = {"conn_type": "coord", "host": unused_address, "extra": {"timeout": "200ms"}}
     monkeypatch.setenv("AIRFLOW_CONN_COORD_DEFAULT", json.dumps(nowhere))
-    dag = nightly("outage", on_not_leader="skip", on_unavailable=policy, **SHORT_TIMEOUT)
+    errors = []
+
+    def record_error(context):
+        errors.append(type(context["exception"]).__name__)
+
+    dag = nightly("outage", on_not_leader="skip", on_unavailable=policy, on_failure_callback=record_error, **SHORT_TIMEOUT)
     assert run(dag).states["leads"] == "failed"
+    assert errors == [error]
 
 
 @pytest.mark.more

@@ -115,14 +115,15 @@ def test_batch_larger_than_the_free_space_stops_the_node_without_data_loss(
     disk: SmallDisk, open_on: Callable[[], SqliteStorage]
 ) -> None:
     """No batch is partial or lost: acknowledged writes are there when there is space again."""
+    if not disk.is_real:
+        pytest.skip("only root may mount a small file system")
     storage = open_on()
     storage.form(BOOTSTRAP)
     storage.write(Batch(entries(2, 10), state(1)))
     disk.fill(leave=0)
     batch = Batch(entries(12, 4_000, size=1000), state(2, voted_for=2))
-    if disk.is_real:
-        with pytest.raises(StorageFailed, match="the disk is full"):
-            storage.write(batch)
+    with pytest.raises(StorageFailed, match="the disk is full"):
+        storage.write(batch)
     storage.close()
     disk.clear()
     assert content(open_on()) == (state(1), entries(2, 10))
