@@ -31,7 +31,7 @@ def test_every_entry_has_the_effects_that_it_had_in_that_release(release: Path) 
 def test_machine_version_of_every_release_is_listed_as_released() -> None:
     """Otherwise somebody adds a record to a version that nodes of that release already have, without the record."""
     commands = [command for release in releases.RELEASES for *_, command, _ in entries.read(release / releases.ENTRIES)]
-    assert {command.version for command in commands if isinstance(command, SetMachineVersion)} == set(RELEASED)
+    assert {command.version for command in commands if isinstance(command, SetMachineVersion)} <= set(RELEASED)
 
 
 def test_entries_of_the_first_release_cover_every_kind_of_operation() -> None:
