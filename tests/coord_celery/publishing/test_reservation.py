@@ -92,7 +92,7 @@ def test_new_reservation_lasts_at_least_as_long_as_the_one_it_replaces(values):
 
 def test_second_message_of_a_parked_task_does_not_overwrite_the_result_of_the_first(values, monkeypatch):
     """The dispatcher may send a task twice.  Its reservation is deleted, as if a newer call had replaced it."""
-    monkeypatch.setattr(replacing, "_holder_task_ids", lambda _: [])
+    monkeypatch.setattr(replacing, "_holder_task_id", lambda _: None)
     headers = {CONDITION_HEADER: Condition(time.time() + 600).header()}
     link = SimpleNamespace(client=lambda: values, connection=lambda: link)
     request = SimpleNamespace(headers=headers, delivery_info={})

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 from coord_celery.definition.call_key import KeyFunction, template_fields
 from coord_celery.definition.limit import Limit, is_number, key_errors, rate_errors, returned_rate, starts_a_second
-from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
+from coord_celery.definition.released import KeyLock, KeyPermit, RunLock
 from coord_celery.paths import lock_path, permits_path
 from coord_core import Client
 from coord_core.aliases import released_names
@@ -281,7 +281,7 @@ class SingletonOptions(GuardOptions):
         return lock_path(task_name, key)
 
     def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        return key_lock(client, path, task_id, after_parked=after_parked)
+        return KeyLock(client.lock(path, label=task_id, after_parked=after_parked))
 
     def _faults(self) -> Iterable[str]:
         yield from _choice_errors("scope", self.scope, SCOPES)
@@ -364,7 +364,8 @@ class LimitedOptions(GuardOptions):
         return permits_path(task_name, key)
 
     def _gate(self, client: Client, path: str, task_id: str, call: Call, *, after_parked: bool) -> RunLock:
-        return key_permit(client, path, task_id, after_parked=after_parked, limit=self._limit_of(call) or PERMITS_MAX)
+        limit = self._limit_of(call) or PERMITS_MAX
+        return KeyPermit(client.semaphore(path, limit, label=task_id, after_parked=after_parked, adjust=True), task_id)
 
     def _limit_of(self, call: Call) -> int | None:
         if self.limit is None:

@@ -12,13 +12,12 @@ import time
 from collections.abc import Sequence
 from fractions import Fraction
 
-from coord_celery.definition.run_lock import RunLock, key_lock, key_permit
 from coord_celery.errors import SingletonConflict
 from coord_celery.project import Project
 from coord_celery.running import ending
 from coord_celery.running.decide import RUN, Outcome, fail, skip, timed_out
 from coord_celery.running.run_state import Phase, Run
-from coord_core import errors
+from coord_core import DistributedLock, DistributedSemaphore, Owner, errors
 from coord_core.client.jobs import Jobs, Part
 from coord_core.protocol.jobs import LOCK, RATE, Need
 
@@ -32,20 +31,31 @@ MAP_TASKS = ("celery.map", "celery.starmap")
 
 
 def acquire(run: Run, callers: Sequence[Run]) -> Outcome:
-    needs = run.demand.needs
-    if not needs:
+    """Wait until the call has all its needs, or return the outcome of a conflict.  `callers`: the runs in this thread."""
+    if not run.demand.needs:
         return RUN
+
     deadline = time.monotonic() + (run.options.wait_timeout or math.inf)
     if (outcome := _wait_for_pauses(run, deadline)) is not None:
         return outcome
+
     run.add_fence()
-    gates = [need for need in needs if need.kind != RATE]
-    for need in sorted(gates, key=lambda need: (need.path != run.lock_path, need.limit, need.kind == LOCK, need.path)):
-        if not _borrow(run, need, callers) and (outcome := _take(run, need, deadline)) is not None:
+    for need in _in_locking_order(run):
+        if _borrow(run, need, callers):
+            continue
+        if (outcome := _take(run, need, deadline)) is not None:
             return outcome
+
     if (outcome := _wait_for_rates(run, deadline)) is not None:
         return outcome
-    return _wait_for_pauses(run, deadline) or RUN  # the holder that it has waited for may have started one
+    # A holder for which the call has waited may have started a pause.
+    return _wait_for_pauses(run, deadline) or RUN
+
+
+def _in_locking_order(run: Run) -> list[Need]:
+    """Return the locks and semaphores of a call: that of its own key first, and then the others from the smallest limit up."""
+    needs = [need for need in run.demand.needs if need.kind != RATE]
+    return sorted(needs, key=lambda need: (need.path != run.lock_path, need.limit, need.kind == LOCK, need.path))
 
 
 def _timeout_until(deadline: float) -> float | None:
@@ -69,14 +79,17 @@ def _wait_for_rates(run: Run, deadline: float) -> Outcome | None:
 
 def _is_item_of_map(run: Run) -> bool:
     if not run.task._coord_link.eager:
-        return True  # no other calls take their needs then
+        return True  # without `coord_eager`, only items of a map get here
     caller = run.task.app.current_worker_task
     return caller is not None and caller.name in MAP_TASKS
 
 
 def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
     jobs = Jobs(run.task._coord_link.client())
-    paths = {path for need in run.demand.needs for path in need.pauses}
+    paths: set[str] = set()
+    for need in run.demand.needs:
+        paths.update(need.pauses)
+
     with contextlib.suppress(errors.UnsupportedVersion):  # older nodes have no pauses
         while left_s := max(map(jobs.paused_s, paths), default=0):
             timeout_s = deadline - time.monotonic()
@@ -87,41 +100,75 @@ def _wait_for_pauses(run: Run, deadline: float) -> Outcome | None:
 
 
 def _borrow(run: Run, need: Need, callers: Sequence[Run]) -> bool:
+    """Use the lock or permit of a run in this thread, and return whether there is one to use."""
+    rejects_duplicates = run.is_own(need) and run.options._conflict in ("skip", "fail")
     for caller in callers:
-        may_borrow = not run.is_own(need) or run.options._conflict in ("wait", "join") or caller.phase is Phase.ENDING
-        if may_borrow and (part := next((part for part in caller.held if part.grant.path == need.path), None)):
-            run.borrowed.append(part)
-            return True
+        if rejects_duplicates and caller.phase is not Phase.ENDING:
+            continue
+        for part in caller.held:
+            if part.grant.path == need.path:
+                run.borrowed.append(part)
+                return True
     return False
 
 
 def _take(run: Run, need: Need, deadline: float) -> Outcome | None:
     """Take one lock or limit, or return the outcome of a conflict."""
-    options = run.options
-    client = run.task._coord_link.client()
-    is_own = run.is_own(need)
-    how = options._conflict if is_own else options._when_limit_is_full
-    if need.kind == LOCK:
-        lock: RunLock = key_lock(client, need.path, run.task_id, after_parked=False)
-    else:
-        lock = key_permit(client, need.path, run.task_id, after_parked=False, limit=need.limit, permits=need.amount)
+    policy = run.options._conflict if run.is_own(need) else run.options._when_limit_is_full
+    waits = policy in ("wait", "join")
+    handle = _handle_of(run, need)
+    timeout = _timeout_until(deadline) if waits else 0
     try:
-        if lock.take(_timeout_until(deadline) if how in ("wait", "join") else 0) is not None:
+        if handle.acquire(timeout) is not None:
             return None
-        owners = lock.holders()
-        holders = [owner.label for owner in owners]
-        if how in ("skip", "fail"):
-            is_foreign = is_own and any(run.task._coord_link.settings.project.is_other(Project.of_owner(each)) for each in owners)
-            is_ending = ending.is_any_ending(run, holders) if is_own else ending.has_any_ended(run, holders)
-            is_brief = not holders or run.task_id in holders
-            if is_brief:
-                deadline = min(deadline, time.monotonic() + SAME_TASK_WAIT_S)
-            if (is_brief or is_foreign or is_ending) and lock.take(_timeout_until(deadline)):
-                return None
+        owners = _owners_of(handle)
+        if not waits and _acquire_unless_conflict(run, need, handle, owners, deadline):
+            return None
     finally:
-        if lock.grant is not None:
-            run.held.append(Part(lock.grant, need.kind == LOCK))
-    holder = holders[0] if holders else None
-    if how == "skip":
-        return skip(f"task {holder} has {need.path}, or its cooldown is not over", need.path, holder)
-    return fail(SingletonConflict(run.key, holder) if is_own else SingletonConflict(need.path, holder, "the limit is reached"))
+        if handle.grant is not None:
+            run.held.append(Part(handle.grant, is_lock=need.kind == LOCK))
+
+    holder = owners[0].label if owners else None
+    if policy == "skip":
+        return skip(f"task {holder} has {need.path}, or its cooldown is not over", path=need.path, other=holder)
+    if run.is_own(need):
+        return fail(SingletonConflict(run.key, holder))
+    return fail(SingletonConflict(need.path, holder, "the limit is reached"))
+
+
+def _acquire_unless_conflict(
+    run: Run, need: Need, handle: DistributedLock | DistributedSemaphore, owners: list[Owner], deadline: float
+) -> bool:
+    """For a call that skips or fails at a conflict: wait if these holders are no conflict.  Returns whether it has the grant."""
+    holders = [owner.label for owner in owners]
+    if run.is_own(need):
+        project = run.task._coord_link.settings.project
+        is_foreign = any(project.is_other(Project.of_owner(owner)) for owner in owners)
+        is_ending = ending.is_any_ending(run, holders)
+    else:
+        is_foreign = False
+        is_ending = ending.has_any_ended(run, holders)
+
+    if not holders or run.task_id in holders:  # the holder has just left, or is the previous attempt of this task
+        deadline = min(deadline, time.monotonic() + SAME_TASK_WAIT_S)
+    elif not (is_foreign or is_ending):
+        return False
+    return handle.acquire(_timeout_until(deadline)) is not None
+
+
+def _handle_of(run: Run, need: Need) -> DistributedLock | DistributedSemaphore:
+    client = run.task._coord_link.client()
+    if need.kind == LOCK:
+        return client.lock(need.path, label=run.task_id, after_parked=False)
+    # With `adjust`, the limit that was given last counts, so it can change while tasks run.
+    return client.semaphore(need.path, need.limit, permits=need.amount, label=run.task_id, after_parked=False, adjust=True)
+
+
+def _owners_of(handle: DistributedLock | DistributedSemaphore) -> list[Owner]:
+    """Return the holders, whose labels are task ids.  During a lock's cooldown, that is its last holder."""
+    if isinstance(handle, DistributedSemaphore):
+        return [party.owner for party in handle.holders()]
+    holder = handle.holder() or handle.closure()
+    if holder is None:
+        return []
+    return [holder.owner]

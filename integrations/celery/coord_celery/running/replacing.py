@@ -16,7 +16,6 @@ import time
 from dataclasses import replace
 
 from coord_celery.copies import is_redelivered
-from coord_celery.definition.run_lock import key_lock
 from coord_celery.messages import ATTEMPT_HEADER, Condition, Reservation, expiry_of, number_of
 from coord_celery.reservations.reservation import ANY_TASK, QueuedTask
 from coord_celery.revoked import is_revoked
@@ -25,31 +24,52 @@ from coord_celery.running.run_state import Run
 
 
 def check(run: Run) -> Outcome | None:
-    """Return the outcome of a message that a newer call has replaced; None if it can request the lock.
-
-    If the reservation is missing, another task may have started in its place.  But this very message may have started, too, and its
-    worker was killed.  So if the broker or a worker has sent it before, it runs: better twice than not at all.
-    """
+    """Return the outcome of a message that a newer call has replaced; None if it can request the lock."""
     condition = Condition.from_headers(run.headers)
     own = run.reservation
     if condition is None or own is None:
         return None
-    present = run.task._coord_link.client().value(own.path).get()
-    if present is None:
-        has_been_sent = is_redelivered(run.request) or ATTEMPT_HEADER in run.headers
-        return None if has_been_sent or time.time() >= condition.until else _drop_message(run)
-    queued = QueuedTask.decode(present.value)
-    if queued is None or present.version == own.version or run.task_id in queued.instead_of:
+
+    stored = run.task._coord_link.client().value(own.path).get()
+    if stored is None:
+        return _check_without_reservation(run, condition)
+    newest = QueuedTask.decode(stored.value)
+    if newest is None or stored.version == own.version:
         return None
-    if queued.is_of(run.task_id, number_of(run.request)):  # the reservation has a new version, but is still this message's
-        run.reservation = Reservation(own.path, present.version)
+    if run.task_id in newest.instead_of:  # the newer call is not sent yet
         return None
-    if _runs_despite_newer(run, own, queued):
+
+    current = Reservation(own.path, stored.version)
+    if newest.is_of(run.task_id, number_of(run.request)):  # the reservation has a new version, but is still this message's
+        run.reservation = current
+        return None
+    if _may_run_although_replaced(run, own, newest):
         run.is_replaced = own.version > 0
         return None
-    if not (queued.turn or queued.instead_of) and queued.due <= time.time() and not _holder_task_ids(run):
-        _write_reservation(run, Reservation(own.path, present.version), replace(queued, turn=present.version))
-    return _drop_message(run, queued.task_id)
+
+    _give_turn(run, current, newest)
+    return _drop_message(run, newest.task_id)
+
+
+def _check_without_reservation(run: Run, condition: Condition) -> Outcome | None:
+    """Return the outcome of a message whose reservation is missing; None if it can request the lock.
+
+    Another task may have started in its place.  But this very message may have started, too, and its worker was killed.  So if the
+    broker or a worker has sent it before, it runs: better twice than not at all.
+    """
+    if is_redelivered(run.request) or ATTEMPT_HEADER in run.headers:
+        return None
+    if time.time() >= condition.until:  # the reservation may have expired
+        return None
+    return _drop_message(run)
+
+
+def _give_turn(run: Run, reservation: Reservation, newest: QueuedTask) -> None:
+    """Give the turn to the newest call if it is sent and due, no call has the turn, and nothing runs."""
+    if newest.turn or newest.instead_of:
+        return
+    if newest.due <= time.time() and _holder_task_id(run) is None:
+        _write_reservation(run, reservation, replace(newest, turn=reservation.version))
 
 
 def check_at_start(run: Run) -> Outcome | None:
@@ -57,50 +77,93 @@ def check_at_start(run: Run) -> Outcome | None:
     own = Reservation.from_headers(run.headers)
     if own is None or Condition.from_headers(run.headers) is None:
         return None
-    while True:
-        present = run.task._coord_link.client().value(own.path).get()
-        queued = None if present is None else QueuedTask.decode(present.value)
-        if present is not None and queued is not None and queued.is_of(run.task_id, number_of(run.request)):
+
+    while True:  # repeated if the reservation changes between the read and the write
+        stored = run.task._coord_link.client().value(own.path).get()
+        if stored is None:
+            return _drop_if_replaced(run)
+        newest = QueuedTask.decode(stored.value)
+        if newest is None:
+            return _drop_if_replaced(run)
+
+        if newest.is_of(run.task_id, number_of(run.request)):
             # No grant has deleted the reservation.  Do it here: a call that takes it over now would give it back if it fails.
-            if not run.task._coord_link.client().value(own.path).delete(expected=present.version):
+            if not run.task._coord_link.client().value(own.path).delete(expected=stored.version):
                 continue
             run.reservation = None
             return None
-        if present is None or queued is None or not 0 < queued.oldest <= own.version:
-            return _drop_message(run) if run.is_replaced else None
-        if run.task_id in queued.instead_of:
-            queued = queued.instead_of_any()
-        if _write_reservation(run, Reservation(own.path, present.version), replace(queued, oldest=own.version + 1, turn=0)):
+        if _is_overtaken(own, newest):
+            return _drop_if_replaced(run)
+
+        if run.task_id in newest.instead_of:
+            newest = newest.instead_of_any()
+        newest = replace(newest, oldest=own.version + 1, turn=0)
+        if _write_reservation(run, Reservation(own.path, stored.version), newest):
             return None
 
 
-def _runs_despite_newer(run: Run, own: Reservation, newest: QueuedTask) -> bool:
+def _is_overtaken(own: Reservation, newest: QueuedTask) -> bool:
+    """Whether the message is no longer among the replaced messages that can still run."""
+    return not 0 < newest.oldest <= own.version
+
+
+def _may_run_although_replaced(run: Run, own: Reservation, newest: QueuedTask) -> bool:
     """Whether a message runs although a newer call has the reservation."""
-    # The version is 0 for a retry that was published after the newest call.
-    if own.version and not 0 < newest.oldest <= own.version:
+    is_older = own.version != 0  # the version is 0 for a retry that was published after the newest call
+    if is_older and _is_overtaken(own, newest):
         return False
-    if 0 < newest.turn <= own.version or newest.is_abandoned or ANY_TASK in newest.instead_of or (own.version and newest.is_retry):
+    if is_older and newest.is_retry:
         return True
-    may_expire = 0 < newest.expires < max(time.time(), expiry_of(run.request) or math.inf)
-    last_sent = newest.instead_of[-1] if newest.instead_of else newest.task_id
-    return may_expire or is_revoked(run.task._coord_link.client(), last_sent)
+
+    has_turn = 0 < newest.turn <= own.version
+    if has_turn:
+        return True
+    if newest.is_abandoned or ANY_TASK in newest.instead_of:
+        return True
+    if _may_expire_first(run, newest):
+        return True
+    last_sent_id = newest.instead_of[-1] if newest.instead_of else newest.task_id
+    return is_revoked(run.task._coord_link.client(), last_sent_id)
 
 
-def _holder_task_ids(run: Run) -> list[str]:
-    lock = key_lock(run.task._coord_link.client(), run.lock_path, "", after_parked=False)
-    return [owner.label for owner in lock.holders()] if run.takes_lock else []
+def _may_expire_first(run: Run, newest: QueuedTask) -> bool:
+    """Whether the newest call has expired, or expires before this message."""
+    if newest.expires <= 0:
+        return False
+    own_expiry = expiry_of(run.request) or math.inf
+    return newest.expires < max(time.time(), own_expiry)
 
 
-def _write_reservation(run: Run, place: Reservation, queued: QueuedTask) -> bool:
-    value = run.task._coord_link.client().value(place.path)
-    return value.compare_and_set(place.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
+def _holder_task_id(run: Run) -> str | None:
+    """Return the id of the task that has the run's lock, or whose cooldown keeps it closed."""
+    if not run.takes_lock:
+        return None
+    lock = run.task._coord_link.client().lock(run.lock_path, label="")
+    holder = lock.holder() or lock.closure()
+    if holder is None:
+        return None
+    return holder.owner.label
+
+
+def _write_reservation(run: Run, reservation: Reservation, queued: QueuedTask) -> bool:
+    value = run.task._coord_link.client().value(reservation.path)
+    return value.compare_and_set(reservation.version, queued.encode(), ttl=max(1.0, queued.ttl())) is not None
+
+
+def _drop_if_replaced(run: Run) -> Outcome | None:
+    if run.is_replaced:
+        return _drop_message(run)
+    return None
 
 
 def _drop_message(run: Run, newest_task_id: str | None = None) -> Outcome:
     run.reservation = None
-    why = "a newer call has replaced it"
     if (dropped := run.check_copies()) is not None:  # a task that has waited may be delivered twice; keep the first run's result
         return dropped
-    if newest_task_id == run.task_id or (run.grant is None and run.task_id in _holder_task_ids(run)):
-        return Outcome(Action.DROP, reason=why)  # the result belongs to a copy that runs, a retry or a newer call
-    return skip(why, other=newest_task_id)
+
+    reason = "a newer call has replaced it"
+    if newest_task_id == run.task_id:  # the result belongs to a retry or a newer call
+        return Outcome(Action.DROP, reason=reason)
+    if run.grant is None and _holder_task_id(run) == run.task_id:  # the result belongs to a copy that runs
+        return Outcome(Action.DROP, reason=reason)
+    return skip(reason, other=newest_task_id)
