@@ -251,7 +251,7 @@ bench-peers: setup ## compare the speed with etcd, ZooKeeper, Redis and NATS; te
 docs: setup ## build the documentation as a site: build/site/index.html
 	@$(BIN)/python -c 'import mkdocstrings_handlers.python, zensical' 2>/dev/null || $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
 	rm -rf build/pages build/site && mkdir -p build/pages
-	cp --parents *.md tests/released/README.md docs/site.css docs/coord.svg docs/console.png $$(find bench deploy docs examples integrations model -name '*.md') build/pages
+	cp --parents *.md tests/README.md tests/released/README.md docs/site.css docs/coord.svg docs/console.png $$(find bench deploy docs examples integrations model -name '*.md') build/pages
 	@# Files that pages link to.
 	cp --parents bench/peers_adapter.py docs/dashboard.json $$(find deploy docs examples integrations -name '*.y*ml' -o -path '*examples/*.py' -o -path 'examples/http/*') build/pages
 	$(BIN)/python -m scripts.reference build/pages/docs/reference

@@ -63,9 +63,10 @@ def test_client_examples_run(cluster: Dev, capsys: pytest.CaptureFixture[str]):
 
 
 def test_readme_figures_match_the_benchmarks_page():
-    """A new measurement must update both pages."""
+    """The README rounds them.  A new measurement that differs by more than a fifth must update both pages."""
     speed = README.partition("## Speed")[2].partition("\n## ")[0].replace(",", "")
-    measured = re.sub(r"(\d)\.(\d)k\b", r"\1\g<2>00", (ROOT / "bench" / "README.md").read_text().replace(",", ""))
-    rates = re.findall(r"\b\d{3,}\b", speed)
-    assert rates
-    assert [rate for rate in rates if not re.search(rf"\b{rate}\b", measured)] == []
+    benchmarks = (ROOT / "bench" / "README.md").read_text().replace(",", "")
+    rounded = re.findall(r"\b\d{3,}\b", speed)
+    measured = re.findall(r"^\| lock pairs a second \| (?:1|64) \| (\d+) \|", benchmarks, re.MULTILINE)
+    assert len(measured) == 2
+    assert list(map(int, rounded)) == pytest.approx(list(map(int, measured)), rel=0.2)

@@ -20,7 +20,7 @@ from tests.docs.pages import blocks_of
 HERE = Path(__file__).parent
 
 README = (PAGES / "README.md").read_text()
-EVIDENCE = HERE.parents[1] / "docs" / "evidence.md"
+EVIDENCE = HERE.parent / "README.md"
 
 #: The examples only publish, and no worker runs, so they need no servers.
 SERVERS = {

@@ -31,7 +31,8 @@ def test_examples_of_a_page_run(page: Path, cluster: Dev, tmp_path: Path):
 
 
 def test_tests_cited_for_the_guarantees_exist():
-    named = re.findall(r"`(tests/[\w/.]+)`", (GUIDE.parent / "evidence.md").read_text())
+    named = re.findall(r"`(tests/[\w/.]+)`", (GUIDE.parents[1] / "tests" / "README.md").read_text())
+    assert named
     assert [name for name in named if not (GUIDE.parents[1] / name).exists()] == []
 
 
