@@ -129,17 +129,34 @@ TICKET = "coord_ticket"
 #: Headers and fields that apply to one message only, and are not passed on to the next message of the same task.
 _PER_MESSAGE_HEADERS = frozenset(
     {
-        *(RESERVATION_HEADER, CONDITION_HEADER, ATTEMPT_HEADER, PARKED_HEADER, JOINED_HEADER, PROJECT_HEADER, HELD_HEADER),
-        *(DEADLINE_HEADER, LINE_HEADER, PUBLISHED_HEADER, FORMER_HEADER, RECEIVED, DELIVERY, UNREPORTED_END, OBSERVED, TICKET),
-        *(STAND_IN_HEADER, SPARE_HEADER),
+        RESERVATION_HEADER,
+        CONDITION_HEADER,
+        ATTEMPT_HEADER,
+        PARKED_HEADER,
+        JOINED_HEADER,
+        PROJECT_HEADER,
+        HELD_HEADER,
+        DEADLINE_HEADER,
+        LINE_HEADER,
+        PUBLISHED_HEADER,
+        FORMER_HEADER,
+        RECEIVED,
+        DELIVERY,
+        UNREPORTED_END,
+        OBSERVED,
+        TICKET,
+        STAND_IN_HEADER,
+        SPARE_HEADER,
     }
 )
 
 #: Suffix that is appended to a message's id (NUMBER_HEADER) when its task is resent.
 _RESENT_SUFFIX = "-again"
 
-#: The header that makes kombu decompress the body, and kombu's name for zlib.
-COMPRESSION_HEADER, _ZLIB = "compression", "application/x-gzip"
+#: The header that makes kombu decompress the body.
+COMPRESSION_HEADER = "compression"
+#: kombu's name for zlib.
+_ZLIB = "application/x-gzip"
 
 #: A body of at least this size is compressed, so that most tasks with large arguments can be parked, too.
 COMPRESSED_BYTES_MIN = MESSAGE_BYTES_MAX // 4
@@ -162,8 +179,16 @@ _FIRST_PUBLISH_OPTIONS = frozenset({"MessageDeduplicationId", "DelaySeconds", "d
 
 #: Properties of a delivered message that kombu or the broker has added, or that are elsewhere in a `TaskMessage`.
 _DELIVERY_PROPERTIES = _PUBLISH_OPTIONS | {
-    *("application_headers", "content_type", "content_encoding", "body_encoding", "delivery_info", "delivery_tag"),
-    *("exchange", "routing_key", "compression", "expiration"),
+    "application_headers",
+    "content_type",
+    "content_encoding",
+    "body_encoding",
+    "delivery_info",
+    "delivery_tag",
+    "exchange",
+    "routing_key",
+    "compression",
+    "expiration",
 }
 
 #: Prefixes of the headers that brokers add.  If `x-death` is sent again and the message has to wait in one of the same queues,
@@ -187,11 +212,10 @@ class Reservation:
 
     @classmethod
     def from_headers(cls, headers: Any) -> "Reservation | None":
-        text = (headers or {}).get(RESERVATION_HEADER)
-        if not isinstance(text, str):
+        version, _, path = _text_header(headers, RESERVATION_HEADER).partition(" ")
+        if not version.isdigit() or not path:
             return None
-        version, _, path = text.partition(" ")
-        return cls(path, int(version)) if version.isdigit() and path else None
+        return cls(path, int(version))
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +231,10 @@ class Condition:
 
     @classmethod
     def from_headers(cls, headers: Any) -> "Condition | None":
-        text = (headers or {}).get(CONDITION_HEADER)
-        kind, _, until = text.partition(" ") if isinstance(text, str) else ("", "", "")
-        return cls(int(until)) if kind == "replaceable" and until.isdigit() else None
+        kind, _, until = _text_header(headers, CONDITION_HEADER).partition(" ")
+        if kind != "replaceable" or not until.isdigit():
+            return None
+        return cls(int(until))
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,9 +253,10 @@ class WindowHeader:
 
     @classmethod
     def from_headers(cls, headers: Any) -> "WindowHeader | None":
-        text = (headers or {}).get(WINDOW_HEADER)
-        ticket, _, path = text.partition(" ") if isinstance(text, str) else ("", "", "")
-        return cls(path, int(ticket)) if ticket.isdigit() and path else None
+        ticket, _, path = _text_header(headers, WINDOW_HEADER).partition(" ")
+        if not ticket.isdigit() or not path:
+            return None
+        return cls(path, int(ticket))
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,21 +271,37 @@ class ParkedHeader:
     expired: bool = False
 
     def header(self) -> str:
-        return f"{self.number} {'expired' if self.expired else 'ok'} {self.key}"
+        status = "expired" if self.expired else "ok"
+        return f"{self.number} {status} {self.key}"
 
     @classmethod
     def from_headers(cls, headers: Any) -> "ParkedHeader | None":
-        text = (headers or {}).get(PARKED_HEADER)
-        if not isinstance(text, str) or text.count(" ") < 2:
+        text = _text_header(headers, PARKED_HEADER)
+        if text.count(" ") < 2:
             return None
-        number, how, key = text.split(" ", 2)
-        return cls(number, key, how == "expired")
+        message_id, status, key = text.split(" ", 2)
+        return cls(message_id, key, expired=status == "expired")
+
+
+def _text_header(headers: Any, name: str) -> str:
+    """Return the value of a header; "" if it is missing or is no text."""
+    if not headers:
+        return ""
+    value = headers.get(name)
+    return value if isinstance(value, str) else ""
 
 
 def turn_keys(headers: Any) -> set[str]:
     """Return the keys under which a message that was parked may have a turn."""
-    parked_header, line = ParkedHeader.from_headers(headers), (headers or {}).get(LINE_HEADER)
-    return set() if parked_header is None else {parked_header.key, line if isinstance(line, str) else parked_header.key}
+    parked_header = ParkedHeader.from_headers(headers)
+    if parked_header is None:
+        return set()
+
+    keys = {parked_header.key}
+    second_key = headers.get(LINE_HEADER)
+    if isinstance(second_key, str):
+        keys.add(second_key)
+    return keys
 
 
 def new_number() -> str:
@@ -267,8 +309,10 @@ def new_number() -> str:
 
 
 def second_number(number: str) -> str:
-    """Return the number of all messages that are sent after the one with this number, because it may be lost."""
-    return number if is_second_number(number) else number + _RESENT_SUFFIX
+    """Return the number under which a task is resent if its message may be lost.  All resends have the same number."""
+    if is_second_number(number):
+        return number
+    return number + _RESENT_SUFFIX
 
 
 def is_second_number(number: str | None) -> bool:
@@ -285,18 +329,25 @@ def fresh_headers(task_id: str | None, options: dict[str, Any]) -> dict[str, Any
 
     A beat gives a number of its own, because the next beat may publish the same message.
     """
-    headers, is_new_call = options.get("headers") or {}, not options.get("retries")
-    theirs = {
-        name: value
-        for name, value in headers.items()
-        if name not in _PER_MESSAGE_HEADERS and not name.startswith(_BROKER_HEADER_PREFIXES)
-    }
-    if is_new_call:
-        theirs.pop(WINDOW_HEADER, None)
-    if task_id and is_new_call and headers.get(NUMBER_HEADER) == task_id:
-        return theirs
-    is_given = task_id and (is_new_call or may_share_id(headers))
-    return {**theirs, NUMBER_HEADER: new_number(), **({GIVEN_ID_HEADER: True} if is_given else {})}
+    given_headers = options.get("headers") or {}
+    headers = {}
+    for name, value in given_headers.items():
+        if name not in _PER_MESSAGE_HEADERS and not name.startswith(_BROKER_HEADER_PREFIXES):
+            headers[name] = value
+
+    if options.get("retries"):
+        headers[NUMBER_HEADER] = new_number()
+        if task_id and may_share_id(given_headers):
+            headers[GIVEN_ID_HEADER] = True
+        return headers
+
+    headers.pop(WINDOW_HEADER, None)
+    if task_id and given_headers.get(NUMBER_HEADER) == task_id:  # a beat has numbered the message
+        return headers
+    headers[NUMBER_HEADER] = new_number()
+    if task_id:
+        headers[GIVEN_ID_HEADER] = True
+    return headers
 
 
 def may_share_id(headers: dict[str, Any]) -> bool:
@@ -304,12 +355,18 @@ def may_share_id(headers: dict[str, Any]) -> bool:
 
     For `send_task` and other programs, that cannot be ruled out.
     """
-    return GIVEN_ID_HEADER in headers or not (NUMBER_HEADER in headers or PARKED_HEADER in headers)
+    if GIVEN_ID_HEADER in headers:
+        return True
+    is_from_plugin = NUMBER_HEADER in headers or PARKED_HEADER in headers
+    return not is_from_plugin
 
 
 def expiry_of(request: Any) -> float | None:
     """Return when the running task's message expires, in seconds of the wall clock; None if it never does."""
-    return None if not request.expires else float(maybe_make_aware(maybe_iso8601(request.expires)).timestamp())
+    if not request.expires:
+        return None
+    expires = maybe_make_aware(maybe_iso8601(request.expires))
+    return float(expires.timestamp())
 
 
 def number_of(request: Any) -> str | None:
@@ -317,11 +374,17 @@ def number_of(request: Any) -> str | None:
 
     Messages of `send_task` and of other programs have none of ours.  Redis and SQS number them; RabbitMQ does not.
     """
-    parked_header = ParkedHeader.from_headers(request.headers)
+    headers = request.headers or {}
+    parked_header = ParkedHeader.from_headers(headers)
     if parked_header is not None:
         return parked_header.number
-    number = (request.headers or {}).get(NUMBER_HEADER) or (request.properties or {}).get("delivery_tag")
-    return number if isinstance(number, str) else None
+    message_id = headers.get(NUMBER_HEADER) or _delivery_tag(request)
+    return message_id if isinstance(message_id, str) else None
+
+
+def _delivery_tag(request: Any) -> Any:
+    properties = request.properties or {}
+    return properties.get("delivery_tag")
 
 
 def own_headers(headers: dict[str, Any]) -> dict[str, Any]:
@@ -342,68 +405,90 @@ class Changes(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_headers(cls, headers: Any) -> "Changes":
-        """Return no changes for a retry that a worker of an older release has sent: it has the header of the run before."""
+        """Return the changes that PUBLISHED_HEADER records; none if it is missing or damaged."""
         text = headers.get(PUBLISHED_HEADER)
-        if not isinstance(text, str) or not (ATTEMPT_HEADER in headers or PARKED_HEADER in headers):
+        if not isinstance(text, str):
             return cls()
+        has_waited = ATTEMPT_HEADER in headers or PARKED_HEADER in headers
+        if not has_waited:  # a worker of an older release has sent a retry, with the header of the run before
+            return cls()
+
         try:
-            found = msgspec.convert(typed_json.loads(text), cls)  # type: ignore[no-untyped-call]
+            changes = msgspec.convert(typed_json.loads(text), cls)  # type: ignore[no-untyped-call]
         except (msgspec.MsgspecError, ValueError, TypeError, KeyError, RecursionError):
             return cls()
-        return cls(found.headers, {name: value for name, value in found.options.items() if name not in _PUBLISH_OPTIONS})
+        options = {name: value for name, value in changes.options.items() if name not in _PUBLISH_OPTIONS}
+        return cls(changes.headers, options)
 
 
 def receive(request: Any) -> None:
     """Main process: prepare the request of a task whose message has just been received.
 
-    Add when that was, and the message, so that the pool process can send it again.  Show the task what its publisher has sent.
+    Add the time of receipt, and the raw message, so that the pool process can send it again.  Undo coord's changes to the message,
+    so that the task sees what its publisher has sent.
     """
-    message, facts = request.message, request.request_dict
-    facts[RECEIVED] = time.time()
+    message = request.message
+    fields = request.request_dict
+    fields[RECEIVED] = time.time()
+
     # Including the body costs nothing: Celery sends the same object to the pool process anyway, and pickle sends an object once.
-    rest = message.body, message.content_type, message.content_encoding, message.headers
-    facts["properties"] = {**(message.properties or {}), _RAW_MESSAGE_PROPERTY: rest}
+    raw_message = message.body, message.content_type, message.content_encoding, message.headers
+    properties = message.properties or {}
+    fields["properties"] = {**properties, _RAW_MESSAGE_PROPERTY: raw_message}
+
     # With Amazon SQS, kombu marks no message as redelivered, and each delivery of a message has another tag.
-    if sqs := (message.delivery_info or {}).get("sqs_message"):
-        facts["properties"]["delivery_tag"] = sqs["MessageId"]
-        facts["delivery_info"]["redelivered"] = int((sqs.get("Attributes") or {}).get("ApproximateReceiveCount", 1)) > 1
+    delivery_info = message.delivery_info or {}
+    if sqs_message := delivery_info.get("sqs_message"):
+        fields["properties"]["delivery_tag"] = sqs_message["MessageId"]
+        attributes = sqs_message.get("Attributes") or {}
+        receive_count = int(attributes.get("ApproximateReceiveCount", 1))
+        fields["delivery_info"]["redelivered"] = receive_count > 1
+
     if PUBLISHED_HEADER in message.headers:
         changes = Changes.from_headers(message.headers)
-        facts.update(changes.headers)
-        place = {name: changes.options[name] for name in ("exchange", "routing_key", "priority") if name in changes.options}
-        facts["delivery_info"] = {**facts["delivery_info"], **place}
-        if "priority" in place:
-            facts["properties"]["priority"] = place["priority"]
-    seen = facts.get("headers")
-    # A tracing tool such as Datadog has set the field `headers`.  Celery then shows the task only the headers in that field, so add
-    # ours to it.
-    if isinstance(seen, dict):
-        facts["headers"] = seen | own_headers(facts)
+        fields.update(changes.headers)
+        route = {name: changes.options[name] for name in ("exchange", "routing_key", "priority") if name in changes.options}
+        fields["delivery_info"] = {**fields["delivery_info"], **route}
+        if "priority" in route:
+            fields["properties"]["priority"] = route["priority"]
+
+    # A tracing tool such as Datadog may have set the field `headers`.  Celery then shows the task only the headers in that field,
+    # so add ours to it.
+    nested_headers = fields.get("headers")
+    if isinstance(nested_headers, dict):
+        fields["headers"] = nested_headers | own_headers(fields)
 
 
-def forget_waiting(facts: dict[str, Any]) -> None:
+def forget_waiting(fields: dict[str, Any]) -> None:
     """Remove the fields that apply to one message from the request of a plain task, whose retry would inherit them."""
-    seen = facts.get("headers")
+    nested_headers = fields.get("headers")
     for name in _PER_MESSAGE_HEADERS:
-        facts.pop(name, None)
-        if isinstance(seen, dict):
-            seen.pop(name, None)
+        fields.pop(name, None)
+        if isinstance(nested_headers, dict):
+            nested_headers.pop(name, None)
 
 
 def headers_of_copies(request: Any, held_s: float | None) -> dict[str, Any]:
-    """Return the headers with what is known of a message's copies, for resending the running task's message.
+    """Return the headers to add when the running task's message is resent, so that workers can recognize its copies.
 
     `held_s`: for how many seconds workers have kept the message, if there may be copies.
     """
-    number, former = number_of(request), (request.properties or {}).get("delivery_tag")
-    headers: dict[str, Any] = {} if number is None else {NUMBER_HEADER: number}
-    if number is not None and may_share_id(request.headers or {}):
-        headers[GIVEN_ID_HEADER] = True
-    # If another program has sent the message without this header, this worker has added the header.
-    if tenant := (request.headers or {}).get(TENANT_HEADER):
+    received = request.headers or {}
+    headers: dict[str, Any] = {}
+
+    message_id = number_of(request)
+    if message_id is not None:
+        headers[NUMBER_HEADER] = message_id
+        if may_share_id(received):
+            headers[GIVEN_ID_HEADER] = True
+
+    # The raw message lacks the tenant if another program has sent it.  This worker has then added the header to the request.
+    if tenant := received.get(TENANT_HEADER):
         headers[TENANT_HEADER] = tenant
-    if isinstance(former, str):
-        headers[FORMER_HEADER] = former
+
+    delivery_tag = _delivery_tag(request)
+    if isinstance(delivery_tag, str):
+        headers[FORMER_HEADER] = delivery_tag
     if held_s is not None:
         headers[HELD_HEADER] = round(held_s)
     return headers
@@ -426,47 +511,73 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         properties = request.properties
         body, content_type, encoding, received = properties[_RAW_MESSAGE_PROPERTY]
         changes = Changes.from_headers(received)
-        kept = {name: value for name, value in received.items() if not name.startswith(_BROKER_HEADER_PREFIXES)} | changes.headers
-        kept.pop(PUBLISHED_HEADER, None)
-        kept.setdefault("eta", request.eta)  # with `task_protocol = 1` the ETA is in the body, and a header takes precedence
-        options = {
-            name: value for name, value in properties.items() if name not in _DELIVERY_PROPERTIES and name != _RAW_MESSAGE_PROPERTY
-        }
-        options |= {"exchange": request.delivery_info["exchange"] or "", "routing_key": request.delivery_info["routing_key"] or ""}
-        if options["exchange"] == DELAY_EXIT_EXCHANGE:
-            options["routing_key"] = without_delay(options["routing_key"])
-        options |= {"content_type": content_type, "content_encoding": encoding, "compression": kept.pop(COMPRESSION_HEADER, None)}
+
+        original_headers = {name: value for name, value in received.items() if not name.startswith(_BROKER_HEADER_PREFIXES)}
+        original_headers.update(changes.headers)
+        original_headers.pop(PUBLISHED_HEADER, None)
+        # With `task_protocol = 1` the ETA is in the body, and a header takes precedence.
+        original_headers.setdefault("eta", request.eta)
+        compression = original_headers.pop(COMPRESSION_HEADER, None)
+
+        exchange = request.delivery_info["exchange"] or ""
+        routing_key = request.delivery_info["routing_key"] or ""
+        if exchange == DELAY_EXIT_EXCHANGE:
+            routing_key = without_delay(routing_key)
+
+        options = {name: value for name, value in properties.items() if name not in _DELIVERY_PROPERTIES}
+        del options[_RAW_MESSAGE_PROPERTY]
+        options |= {"exchange": exchange, "routing_key": routing_key}
+        options |= {"content_type": content_type, "content_encoding": encoding, "compression": compression}
         options |= {"expiration": _expiration_s(properties, received), **changes.options}
-        encoded = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
-        return cls(encoded, kept | headers, {name: value for name, value in options.items() if value is not None})
+        options = {name: value for name, value in options.items() if value is not None}
+
+        return cls(_body_bytes(body, encoding), original_headers | headers, options)
 
     def as_new_call(self, app: Celery, request: Any) -> "TaskMessage":
         """Return a call with the same arguments and route, but a new task id.  It has no result, callbacks or expiry."""
-        task_id, (hard, soft) = str(uuid.uuid4()), request.timelimit or (None, None)
-        # callers override these headers to hide secret arguments
-        texts = {name: self.headers.get(name) for name in ("argsrepr", "kwargsrepr")}
+        task_id = str(uuid.uuid4())
+        time_limit, soft_time_limit = request.timelimit or (None, None)
         call = app.amqp.as_task_v2(
-            task_id, request.task, request.args, request.kwargs, time_limit=hard, soft_time_limit=soft, ignore_result=True, **texts
+            task_id,
+            request.task,
+            request.args,
+            request.kwargs,
+            time_limit=time_limit,
+            soft_time_limit=soft_time_limit,
+            ignore_result=True,
+            # Keep these two, because callers override them to hide secret arguments.
+            argsrepr=self.headers.get("argsrepr"),
+            kwargsrepr=self.headers.get("kwargsrepr"),
         )
         serializer = serialization.registry.type_to_name[self.options["content_type"]]
         content_type, encoding, body = serialization.dumps(call.body, serializer)  # type: ignore[no-untyped-call]
-        kept = {name: value for name, value in self.headers.items() if not name.startswith("coord_") or name == TENANT_HEADER}
+
+        headers = {}
+        for name, value in self.headers.items():
+            if name == TENANT_HEADER or not name.startswith("coord_"):
+                headers[name] = value
+        headers.update(call.headers)
+        headers[NUMBER_HEADER] = new_number()
+
         options = {name: value for name, value in self.options.items() if name not in ("expiration", "reply_to")}
         options |= {"correlation_id": task_id, "content_type": content_type, "content_encoding": encoding}
-        encoded = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
-        return TaskMessage(encoded, {**kept, **call.headers, NUMBER_HEADER: new_number()}, options)
+        return TaskMessage(_body_bytes(body, encoding), headers, options)
 
     def delayed(self, app: Celery, pause_s: float) -> "TaskMessage":
-        """Return the message with an ETA: a worker keeps it until then, or RabbitMQ if it would do that for the app's own ETAs."""
+        """Return the message with an ETA.  It waits where the app's other messages with an ETA do: in a worker, or in RabbitMQ."""
         eta = (datetime.now(UTC) + timedelta(seconds=pause_s)).isoformat()
-        before, options = Changes({"eta": self.headers.get("eta")}), self.options
+        options = self.options
+        original_options = {}
         if _is_delayed_by_broker(app, options["exchange"]):
+            original_options = {name: options.get(name) for name in ("exchange", "routing_key", "expiration")}
+            routing_key = with_delay(options["routing_key"], int(pause_s))
             # Remove the expiration: in RabbitMQ's delay queues, it would move the message to the next queue and deliver it too
             # early.
-            before = Changes(before.headers, {name: options.get(name) for name in ("exchange", "routing_key", "expiration")})
-            routing_key = with_delay(options["routing_key"], int(pause_s))
             options = {**options, "exchange": DELAY_ENTRY_EXCHANGE, "routing_key": routing_key, "expiration": None}
-        return TaskMessage(self.body, {**self.headers, "eta": eta, PUBLISHED_HEADER: before.header()}, options)
+
+        changes = Changes(headers={"eta": self.headers.get("eta")}, options=original_options)
+        headers = {**self.headers, "eta": eta, PUBLISHED_HEADER: changes.header()}
+        return TaskMessage(self.body, headers, options)
 
     def compressed(self) -> "TaskMessage":
         """Return the message with a compressed body if it is large and that makes it smaller."""
@@ -480,9 +591,11 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         return TaskMessage(body, {**self.headers, COMPRESSION_HEADER: _ZLIB}, options)
 
     def packed(self) -> "TaskMessage":
-        """Return the message as all releases can store and read it: the rest is in PUBLISHED_HEADER."""
-        headers, options = _msgpack_safe(self.headers), _msgpack_safe(self.options)
+        """Return the message in a form that all releases can store and read.  PUBLISHED_HEADER keeps the original values."""
+        headers = _msgpack_safe(self.headers)
+        options = _msgpack_safe(self.options)
         options.pop("expiration", None)
+
         changes = Changes(_changed_values(headers, self.headers), _changed_values(options, self.options))
         if changes.headers or changes.options:
             headers[PUBLISHED_HEADER] = changes.header()
@@ -498,12 +611,12 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         """Return arguments, keyword arguments and callbacks of a message in JSON.  Raises `ValueError` or `RecursionError`."""
         if COMPRESSION_HEADER not in self.headers:
             return json.loads(self.body)
-        unpacking = zlib.decompressobj()
+        decompressor = zlib.decompressobj()
         try:
-            body = unpacking.decompress(self.body, _UNPACKED_BYTES_MAX)
+            body = decompressor.decompress(self.body, _UNPACKED_BYTES_MAX)
         except zlib.error as error:
             raise ValueError(str(error)) from error
-        if self.headers[COMPRESSION_HEADER] != _ZLIB or not unpacking.eof:
+        if self.headers[COMPRESSION_HEADER] != _ZLIB or not decompressor.eof:
             raise ValueError("its body cannot be unpacked")
         return json.loads(body)
 
@@ -515,25 +628,41 @@ class TaskMessage(msgspec.Struct, array_like=True, frozen=True):
         parked_header = ParkedHeader.from_headers(self.headers)
         assert parked_header is not None, "checked by `decode_message`"
         headers = {**self.headers, PARKED_HEADER: replace(parked_header, expired=expired).header()}
-        changed: dict[str, Any] = {} if priority in (None, self.options.get("priority") or 0) else {"priority": priority}
+
+        changed: dict[str, Any] = {}
+        published_priority = self.options.get("priority") or 0
+        if priority is not None and priority != published_priority:
+            changed["priority"] = priority
         # Remove the expiration, or RabbitMQ would silently drop the expired message.  Without the expiration, a worker gets the
         # message, revokes the task, and lets the next waiting task run.
         if self.headers.get("expires") and self.options.get("expiration") is not None:
             changed["expiration"] = None
+
         if changed:
-            headers[PUBLISHED_HEADER] = Changes(options={name: self.options.get(name) for name in changed}).header()
+            original_options = {name: self.options.get(name) for name in changed}
+            headers[PUBLISHED_HEADER] = Changes(options=original_options).header()
         return TaskMessage(self.body, headers, self.options | changed)
 
-    def publish(self, app: Celery, producer: Any, **how: Any) -> None:
-        """Publish it.  `how`: options of this publish, such as `retry`."""
+    def publish(self, app: Celery, producer: Any, **publish_options: Any) -> None:
+        """Publish the message.  `publish_options`, such as `retry`, go to the producer."""
         exchange = _exchange(app, self.options.get("exchange", ""))
         if exchange is not None and _driver_type(app) != "amqp":
-            how["declare"] = [exchange]  # otherwise kombu treats it as a direct exchange
+            publish_options["declare"] = [exchange]  # otherwise kombu treats it as a direct exchange
+
         options = {name: value for name, value in self.options.items() if name not in _FIRST_PUBLISH_OPTIONS}
         options.setdefault("priority", None)  # kombu's default is 0
-        if (user := options.get("user_id")) and user != (producer.connection.userid or "guest"):
-            del options["user_id"]  # RabbitMQ lets nobody send messages in the name of another user
-        producer.publish(self.body, headers=dict(self.headers), confirm_timeout=CONFIRM_S, **options, **how)
+        if options.get("user_id"):
+            own_user = producer.connection.userid or "guest"
+            if options["user_id"] != own_user:
+                del options["user_id"]  # RabbitMQ lets nobody send messages in the name of another user
+
+        producer.publish(self.body, headers=dict(self.headers), confirm_timeout=CONFIRM_S, **options, **publish_options)
+
+
+def _body_bytes(body: Any, encoding: str | None) -> bytes:
+    if isinstance(body, str):
+        return body.encode(encoding or "utf-8")
+    return bytes(body)
 
 
 def _expiration_s(properties: dict[str, Any], headers: dict[str, Any]) -> float | None:
@@ -542,30 +671,43 @@ def _expiration_s(properties: dict[str, Any], headers: dict[str, Any]) -> float 
     RabbitMQ removes the expiration when the message leaves a delay queue.
     """
     deaths = headers.get("x-death") or ()
-    found = [properties.get("expiration"), *(death.get("original-expiration") for death in deaths)]
-    text = next((str(each) for each in found if each is not None), "")
+    expirations = [properties.get("expiration")]
+    expirations += [death.get("original-expiration") for death in deaths]
+    milliseconds = next((str(expiration) for expiration in expirations if expiration is not None), "")
+    if not milliseconds.isdigit():
+        return None
     # Add half a millisecond, because kombu rounds down when it converts the seconds back to milliseconds.
-    return (int(text) + 0.5) / 1000 if text.isdigit() else None
+    return (int(milliseconds) + 0.5) / 1000
 
 
 def _msgpack_safe(value: Any) -> Any:
     """Return the value, with each part that msgpack would not round-trip converted to text."""
     if isinstance(value, dict):
-        return {str(name): _msgpack_safe(each) for name, each in value.items()}
+        return {str(name): _msgpack_safe(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_msgpack_safe(each) for each in value]
-    is_number = isinstance(value, int) and -(2**63) <= value < 2**64
-    return value if is_number or value is None or isinstance(value, str | bytes | float) else str(value)
+        return [_msgpack_safe(item) for item in value]
+    if isinstance(value, int) and -(2**63) <= value < 2**64:
+        return value
+    if value is None or isinstance(value, str | bytes | float):
+        return value
+    return str(value)
 
 
-def _changed_values(plain: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if name not in plain or plain[name] != value}
+def _changed_values(packed: dict[str, Any], original: dict[str, Any]) -> dict[str, Any]:
+    """Return the original items that packing has removed or changed."""
+    changed = {}
+    for name, value in original.items():
+        if name not in packed or packed[name] != value:
+            changed[name] = value
+    return changed
 
 
 def delay_s(app: Celery, seconds: float) -> float:
     """Return the countdown for a delay.  With quorum queues, Celery rounds it down to whole seconds, and refuses 0."""
     driver_type = app.producer_pool.connections.connection.transport.driver_type
-    return math.ceil(seconds) if uses_quorum_queues(app, driver_type) else seconds
+    if uses_quorum_queues(app, driver_type):
+        return math.ceil(seconds)
+    return seconds
 
 
 def _is_delayed_by_broker(app: Celery, exchange: str) -> bool:
@@ -576,32 +718,46 @@ def _is_delayed_by_broker(app: Celery, exchange: str) -> bool:
     """
     if not exchange or not uses_quorum_queues(app, _driver_type(app)):
         return False
-    known = _exchange(app, exchange)
-    return exchange == DELAY_EXIT_EXCHANGE or (known is not None and known.type != "direct")
+    if exchange == DELAY_EXIT_EXCHANGE:
+        return True
+    declared = _exchange(app, exchange)
+    return declared is not None and declared.type != "direct"
 
 
-def queue_of(app: Celery, place: dict[str, Any] | None) -> str | None:
-    """Return the name of the queue of an exchange and a routing key, if one of the app's queues has just these."""
-    exchange, routing_key = (place or {}).get("exchange"), (place or {}).get("routing_key") or ""
+def queue_of(app: Celery, delivery_info: dict[str, Any] | None) -> str | None:
+    """Return the name of the app's queue that has exactly this exchange and routing key; None if there is none."""
+    if not delivery_info or not delivery_info.get("exchange"):
+        return None
+    exchange = delivery_info["exchange"]
+    routing_key = delivery_info.get("routing_key") or ""
     if exchange == DELAY_EXIT_EXCHANGE:
         routing_key = without_delay(routing_key)
-    for queue in app.amqp.queues.values() if exchange else ():
-        if queue.exchange and queue.routing_key == routing_key and exchange in (queue.exchange.name, DELAY_EXIT_EXCHANGE):
+
+    for queue in app.amqp.queues.values():
+        if not queue.exchange or queue.routing_key != routing_key:
+            continue
+        if exchange in (queue.exchange.name, DELAY_EXIT_EXCHANGE):
             return str(queue.name)
     return None
 
 
 def top_priority(app: Celery) -> int | None:
     """Return the highest priority of the app's queues in RabbitMQ; None if they have no priorities."""
-    queues = list(app.amqp.queues.values())
-    found = [queue.max_priority or (queue.queue_arguments or {}).get("x-max-priority") for queue in queues]
-    return max((int(each) for each in (app.conf.task_queue_max_priority, *found) if each), default=None)
+    priorities = [app.conf.task_queue_max_priority]
+    for queue in list(app.amqp.queues.values()):
+        arguments = queue.queue_arguments or {}
+        priorities.append(queue.max_priority or arguments.get("x-max-priority"))
+    return max((int(priority) for priority in priorities if priority), default=None)
 
 
 def _exchange(app: Celery, name: str) -> Any:
     """Return the exchange with this name if one of the app's queues has it."""
-    exchanges = (queue.exchange for queue in app.amqp.queues.values() if queue.exchange)
-    return next((exchange for exchange in exchanges if exchange.name == name), None) if name else None
+    if not name:
+        return None
+    for queue in app.amqp.queues.values():
+        if queue.exchange and queue.exchange.name == name:
+            return queue.exchange
+    return None
 
 
 def _driver_type(app: Celery) -> str:

@@ -70,43 +70,69 @@ class WorkflowRun:
             raise CoordUnavailable(self.path, None, str(error)) from error
 
 
-def stamp_in(facts: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
-    """Return a stamp of a message; None if it has none.  `facts`: its headers, or the fields of its request."""
-    stamps = facts.get("stamps")
-    return stamps.get(name) if isinstance(stamps, dict) else None
-
-
-def call_in(facts: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the content of a step's `CALL_STAMP`; None if the message is no step, or a worker of release 0.4 has started it."""
-    if not (stamp_in(facts) and isinstance(stamp := stamp_in(facts, CALL_STAMP), str)):
+def stamp_in(fields: Mapping[str, Any], name: str = RUN_STAMP) -> Any:
+    """Return a stamp of a message; None if it has none.  `fields`: its headers, or the fields of its request."""
+    stamps = fields.get("stamps")
+    if not isinstance(stamps, dict):
         return None
+    return stamps.get(name)
+
+
+def call_in(fields: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the content of a step's `CALL_STAMP`; None if the message is no step, or a worker of release 0.4 has started it."""
+    if not stamp_in(fields):
+        return None
+    stamp = stamp_in(fields, CALL_STAMP)
+    if not isinstance(stamp, str):
+        return None
+
     try:
         call: dict[str, Any] = json.loads(stamp)
-        return call if "id" in call and 0 < call["started"] < 2**53 else None
+        is_valid = "id" in call and 0 < call["started"] < 2**53
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
+    return call if is_valid else None
 
 
 def stamp_of_call(name: str, args: Any, kwargs: Any, options: Mapping[str, Any]) -> str | None:
     """Return the stamp of the run that a call is a step of; None or "" if there is none."""
-    if RUN_STAMP in options or not (name == CHORD_UNLOCK or name in _MAP_TASKS):
+    wraps_signature = name == CHORD_UNLOCK or name in _MAP_TASKS
+    if RUN_STAMP in options or not wraps_signature:
         return options.get(RUN_STAMP)
-    inner = args[1] if name == CHORD_UNLOCK and len(args or ()) > 1 else (kwargs or {}).get("task")
-    return next((stamp for task in tasks_of(inner) if (stamp := task["options"].get(RUN_STAMP))), None)
+
+    args = args or ()
+    kwargs = kwargs or {}
+    if name == CHORD_UNLOCK and len(args) > 1:
+        wrapped = args[1]
+    else:
+        wrapped = kwargs.get("task")
+
+    for task in tasks_of(wrapped):
+        stamp: str | None = task["options"].get(RUN_STAMP)
+        if stamp:
+            return stamp
+    return None
 
 
 def with_stamps(options: Mapping[str, Any], stamps: Mapping[str, str]) -> dict[str, Any]:
     """Return the options of a signature or of a call with these stamps added."""
-    names = dict.fromkeys([*(options.get("stamped_headers") or ()), *stamps])
-    return {**options, **stamps, "stamped_headers": list(names)}
+    old_names = options.get("stamped_headers") or ()
+    unique_names = list(dict.fromkeys([*old_names, *stamps]))
+    return {**options, **stamps, "stamped_headers": unique_names}
 
 
 def mark(signatures: Any, stamp: str, call: str | None = None) -> list[dict[str, Any]]:
     """Give the stamps of a run and its call to all tasks in and after these signatures that have none.  Return their options."""
-    stamps = {RUN_STAMP: stamp, CALL_STAMP: call} if call else {RUN_STAMP: stamp}
+    stamps = {RUN_STAMP: stamp}
+    if call:
+        stamps[CALL_STAMP] = call
+
     marked = [task["options"] for task in tasks_of(signatures) if RUN_STAMP not in task["options"]]
     for options in marked:
-        options.update(with_stamps(options, stamps) if stamp else {RUN_STAMP: ""})
+        if stamp:
+            options.update(with_stamps(options, stamps))
+        else:
+            options[RUN_STAMP] = ""
     return marked
 
 
@@ -115,75 +141,113 @@ def unmark(marked: list[dict[str, Any]]) -> None:
     for options in marked:
         options.pop(RUN_STAMP, None)
         options.pop(CALL_STAMP, None)
-        if names := [name for name in options.pop("stamped_headers", ()) if name not in (RUN_STAMP, CALL_STAMP)]:
-            options["stamped_headers"] = names
+        names = options.pop("stamped_headers", ())
+        other_names = [name for name in names if name not in (RUN_STAMP, CALL_STAMP)]
+        if other_names:
+            options["stamped_headers"] = other_names
 
 
 def tasks_of(signatures: Any) -> Iterator[dict[str, Any]]:
     """Yield the signatures of all tasks in and after a signature, or a list of them."""
-    todo, seen = [signatures], {}
-    while todo:
-        found = todo.pop()
-        if found is None or isinstance(found, str) or id(found) in seen:
+    stack = [signatures]
+    visited = {}  # by `id`; it keeps the objects alive, so that no id is reused
+    while stack:
+        item = stack.pop()
+        if item is None or isinstance(item, str):
             continue
-        seen[id(found)] = found  # the members of a frozen chord share its body
-        if not isinstance(found, dict):
-            todo.extend(found)
+        if id(item) in visited:  # the members of a frozen chord share its body
             continue
-        options, kwargs = found.setdefault("options", {}), found.get("kwargs") or {}
-        todo.extend(options.get(name) for name in _FOLLOWER_OPTIONS)
-        if found.get("subtask_type") in _MEMBER_FIELDS:
-            todo.extend(kwargs.get(name) for name in _MEMBER_FIELDS[found["subtask_type"]])
+        visited[id(item)] = item
+        if not isinstance(item, dict):
+            stack.extend(item)
             continue
-        if found.get("task") in _MAP_TASKS:
-            todo.append(kwargs.get("task"))
-        yield found
+
+        options = item.setdefault("options", {})
+        kwargs = item.get("kwargs") or {}
+        stack.extend(options.get(name) for name in _FOLLOWER_OPTIONS)
+        if item.get("subtask_type") in _MEMBER_FIELDS:
+            stack.extend(kwargs.get(name) for name in _MEMBER_FIELDS[item["subtask_type"]])
+            continue
+        if item.get("task") in _MAP_TASKS:
+            stack.append(kwargs.get("task"))
+        yield item
 
 
-def plain_copy(found: Any) -> Any:
+def plain_copy(canvas: Any) -> Any:
     """Return a signature, or a list of them, as plain dicts and lists.  Generators are read, and arguments are not copied."""
-    if found is None or isinstance(found, str):
-        return found
-    if not isinstance(found, dict):
-        return [plain_copy(each) for each in found]
-    if found.get("task") == "celery.chunks" and hasattr(found, "group"):
-        return plain_copy(found.group())  # as a single task, `chunks` would end before its chunks have run, and have no result
-    options, kwargs = dict(found.get("options") or {}), dict(found.get("kwargs") or {})
-    options |= {name: plain_copy(options[name]) for name in _FOLLOWER_OPTIONS if name in options}
-    kwargs |= {name: plain_copy(kwargs.get(name)) for name in _MEMBER_FIELDS.get(found.get("subtask_type", ""), ())}
-    # Flatten inner groups.  Celery would flatten them, too, but in a chord it reverses their members.
-    if found.get("subtask_type") == "group":
-        kwargs["tasks"] = [task for member in kwargs["tasks"] for task in _members_of_group(member)]
-    if found.get("task") in _MAP_TASKS:
-        kwargs |= {"task": plain_copy(kwargs["task"]), "it": list(kwargs["it"])}
+    if canvas is None or isinstance(canvas, str):
+        return canvas
+    if not isinstance(canvas, dict):
+        return [plain_copy(member) for member in canvas]
+    if canvas.get("task") == "celery.chunks" and hasattr(canvas, "group"):
+        return plain_copy(canvas.group())  # as a single task, `chunks` would end before its chunks have run, and have no result
+    return _copy_signature(canvas)
+
+
+def _copy_signature(signature: dict[str, Any]) -> dict[str, Any]:
+    kind = signature.get("subtask_type", "")
+    options = dict(signature.get("options") or {})
+    kwargs = dict(signature.get("kwargs") or {})
+    for name in _FOLLOWER_OPTIONS:
+        if name in options:
+            options[name] = plain_copy(options[name])
+    for name in _MEMBER_FIELDS.get(kind, ()):
+        kwargs[name] = plain_copy(kwargs.get(name))
+
+    if kind == "group":
+        kwargs["tasks"] = _flatten_groups(kwargs["tasks"])
+    if signature.get("task") in _MAP_TASKS:
+        kwargs["task"] = plain_copy(kwargs["task"])
+        kwargs["it"] = list(kwargs["it"])
         # The signature's class would set `route_name`, but the class is lost when the signature is sent in a message.
         options.setdefault("route_name", kwargs["task"]["task"])
-    return {**found, "args": list(found.get("args") or ()), "kwargs": kwargs, "options": options}
+
+    args = list(signature.get("args") or ())
+    return {**signature, "args": args, "kwargs": kwargs, "options": options}
 
 
-def _members_of_group(plain: dict[str, Any]) -> Any:
-    return plain["kwargs"]["tasks"] if plain.get("subtask_type") == "group" else [plain]
+def _flatten_groups(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Replace inner groups by their members.  Celery would flatten them, too, but in a chord it reverses their members."""
+    flattened = []
+    for member in members:
+        if member.get("subtask_type") == "group":
+            flattened.extend(member["kwargs"]["tasks"])
+        else:
+            flattened.append(member)
+    return flattened
 
 
 def last_of(canvas: dict[str, Any]) -> dict[str, Any] | None:
     """Return the task or the group that gives a plain canvas its result; None for an empty chain or a chord without a body."""
-    kind, kwargs = canvas.get("subtask_type"), canvas["kwargs"]
-    if kind not in ("chain", "chord"):
+    kind = canvas.get("subtask_type")
+    kwargs = canvas["kwargs"]
+    if kind == "chord":
+        last = kwargs["body"]
+    elif kind == "chain":
+        last = next(reversed(kwargs["tasks"]), None)
+    else:
         return canvas
-    last = kwargs["body"] if kind == "chord" else next(reversed(kwargs["tasks"]), None)
-    return last and last_of(last)
+
+    if not last:
+        return None
+    return last_of(last)
 
 
 def give_arguments(canvas: dict[str, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     """Add arguments to those of the first tasks of a plain canvas, as `canvas.delay(*args, **kwargs)` does."""
-    kind = canvas.get("subtask_type")
     if canvas.get("immutable"):
         return
+
+    kind = canvas.get("subtask_type")
     args = (*args, *canvas["args"])
     if kind not in _MEMBER_FIELDS:
         canvas.update(args=list(args), kwargs=canvas["kwargs"] | kwargs)
         return
+
     canvas["args"] = []
-    first = maybe_list(canvas["kwargs"][_MEMBER_FIELDS[kind][0]]) or []
-    for member in first[:1] if kind == "chain" else first:
+    first_field = _MEMBER_FIELDS[kind][0]  # for a chord, its header
+    members = maybe_list(canvas["kwargs"][first_field]) or []
+    if kind == "chain":
+        members = members[:1]
+    for member in members:
         give_arguments(member, args, kwargs)

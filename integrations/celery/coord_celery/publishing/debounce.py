@@ -44,10 +44,15 @@ def is_debounced(task: Singleton, options: dict[str, Any]) -> bool:
     """Return whether this call joins a window.  A retry belongs to the window that it has come from."""
     if options.get("retries"):
         return False
-    own = [name for name in _NOT_DEBOUNCED_OPTIONS if options.get(name) is not None]
-    if own and ENTRY_HEADER not in (options.get("headers") or {}):
-        _warn_not_debounced(task.name, own[0])
-    return not own
+    own_options = [name for name in _NOT_DEBOUNCED_OPTIONS if options.get(name) is not None]
+    if not own_options:
+        return True
+
+    headers = options.get("headers") or {}
+    is_from_beat = ENTRY_HEADER in headers
+    if not is_from_beat:
+        _warn_not_debounced(task.name, own_options[0])
+    return False
 
 
 @functools.lru_cache(maxsize=1024)
@@ -60,95 +65,140 @@ def publish(task: Singleton, key: str, headers: dict[str, Any], send: Callable[.
     result = None
     for attempt in range(_ATTEMPTS):
         try:
-            path, ticket, found = _join_window(task, key)
-            is_subscribed = (
-                task.ignore_result or not replies.are_forwarded(task) or replies.subscribe(task, found.windows[-1].task_id)
-            )
+            path, ticket, stored = _join_window(task, key)
+            window = stored.windows[-1]
+            can_share_run = _subscribe_if_needed(task, window)
         except _UNAVAILABLE_ERRORS as error:
-            if isinstance(error, errors.SessionExpired) and not attempt:
+            if isinstance(error, errors.SessionExpired) and attempt == 0:
                 continue  # the session expired while the process was suspended; retry with a new one
-            if result is not None:
-                break
+            if result is not None:  # an earlier attempt has sent a message
+                return result
             if task.singleton.on_unavailable[0] == "send":
                 return send(task_id=uuid(), headers=headers)
             raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
-        window, number, now = found.windows[-1], new_number(), time.time()
-        if not is_subscribed:
+        if not can_share_run:
             return send(task_id=uuid(), headers=headers, countdown=delay_s(task.app, task.singleton.debounce))
-        left_s = _max_wait_deadline(task, window) - now
-        # After `max_wait`, a debounce window is still open only because its task has to wait for an older run.  Use the full
-        # countdown in that case.  Otherwise each message would reach a worker at once, and would then have to wait in the cluster.
-        countdown = min(task.singleton.debounce, left_s) if left_s > 0 else task.singleton.debounce
-        own = {NUMBER_HEADER: number, GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
-        # Ignore the call's own `ignore_result`: earlier callers share this run, and may want its result.
-        when = {"countdown": delay_s(task.app, countdown), "ignore_result": task.ignore_result}
-        result = send(task_id=window.task_id, headers=headers | own, **when)
+
+        message_id = new_number()
+        now = time.time()
+        countdown = _countdown(task, window, now)
+        window_headers = {NUMBER_HEADER: message_id, GIVEN_ID_HEADER: True, WINDOW_HEADER: WindowHeader(path, ticket).header()}
+        result = send(
+            task_id=window.task_id,
+            headers=headers | window_headers,
+            countdown=delay_s(task.app, countdown),
+            # Override the call's own `ignore_result`: earlier callers share this run, and may want its result.
+            ignore_result=task.ignore_result,
+        )
+
+        sent = replace(window, ticket=ticket, number=message_id, due=now + countdown)
         try:
-            if _confirm_sent(task, path, found, replace(window, ticket=ticket, number=number, due=now + countdown)):
-                break
+            if _confirm_sent(task, path, stored, sent):
+                return result
         except errors.SessionExpired:
             continue
         except _UNAVAILABLE_ERRORS as error:  # the message is sent and runs, but the previous one may run, too
             logger.warning("%s[%s] is sent, but may not replace the call before it: %s", task.name, window.task_id, error)
-            break
+            return result
     return result
 
 
+def _subscribe_if_needed(task: Singleton, window: Window) -> bool:
+    """With `rpc://`, subscribe to the result of the window's run.  Return False if that result has too many subscribers."""
+    if task.ignore_result or not replies.are_forwarded(task):
+        return True
+    return replies.subscribe(task, window.task_id)
+
+
+def _countdown(task: Singleton, window: Window, now: float) -> float:
+    """Return in how many seconds the window's run is due if no further call comes."""
+    left_s = _max_wait_deadline(task, window) - now
+    if left_s > 0:
+        return min(task.singleton.debounce, left_s)
+    # After `max_wait`, a window is still open only because its task has to wait for an older run.  Without the full countdown, each
+    # message would reach a worker at once, and would then have to wait in the cluster.
+    return task.singleton.debounce
+
+
 def find_windows(task: Singleton, key: str) -> tuple[str, int, Windows]:
-    """Return the path, the version and the windows of a key.  If another project uses that path, this one has another."""
-    link, path = task._coord_link, windows_path(task.name, key)
-    version, found = windows.read(link, path)
-    if link.settings.project.is_other(Project.parse(found.project)):
+    """Return the path, the version and the windows of a key.  If another project uses the path, this project gets its own."""
+    link = task._coord_link
+    path = windows_path(task.name, key)
+    version, stored = windows.read(link, path)
+    if link.settings.project.is_other(Project.parse(stored.project)):
         path = project_path(path, link.settings.project.name)
-        version, found = windows.read(link, path)
-    return path, version, found
+        version, stored = windows.read(link, path)
+    return path, version, stored
 
 
 def _join_window(task: Singleton, key: str) -> tuple[str, int, Windows]:
     """Return the path, the call's ticket and the windows.  The call belongs to the last one."""
     link = task._coord_link
     while True:
-        path, version, found = find_windows(task, key)
-        ticket: int | None = version
-        if not _accepts_calls(task, found):
-            now = time.time()
-            older = [each for each in found.windows if each.ticket][1 - WINDOWS_MAX :]
-            found = replace(found, project=link.settings.project.text, windows=(*older, Window(uuid(), now)))
-            ticket = windows.write(link, path, version, found)
+        path, version, stored = find_windows(task, key)
+        if _accepts_calls(task, stored):
+            return path, version, stored
+
+        # Open a window.  Of the older ones, keep the latest that have a message.
+        new_window = Window(task_id=uuid(), since=time.time())
+        older = [window for window in stored.windows if window.ticket]
+        kept = older[-(WINDOWS_MAX - 1) :]
+        updated = replace(stored, project=link.settings.project.text, windows=(*kept, new_window))
+        ticket = windows.write(link, path, version, updated)
         if ticket is not None:
-            return path, ticket, found
+            return path, ticket, updated
 
 
-def _accepts_calls(task: Singleton, found: Windows) -> bool:
+def _accepts_calls(task: Singleton, stored: Windows) -> bool:
     """Whether a new call joins the last window."""
-    if not found.windows or 0 < found.windows[-1].ticket <= found.started:
+    if not stored.windows:
         return False
-    window, now = found.windows[-1], time.time()
+    window = stored.windows[-1]
+    if 0 < window.ticket <= stored.started:  # its last message, or a later one, has started
+        return False
+
+    now = time.time()
     if not window.ticket:  # the first call of this debounce window is still being sent, or has failed
         return now < window.since + task.singleton.debounce
-    is_sealed = window.is_sealed or (now >= _max_wait_deadline(task, window) and len(found.pending) == 1)
-    if is_sealed and len(found.pending) < WINDOWS_MAX:
+    if _is_sealed(task, stored, window, now) and len(stored.pending) < WINDOWS_MAX:
         return False
+
     # Check the result too: a worker without the `debounce` option, as during a deploy, runs the task without closing its debounce
     # window.
-    has_run = window.due <= now and has_ended(task, window.task_id)
-    return not (has_run or is_revoked(task._coord_link.client(), window.task_id))
+    if window.due <= now and has_ended(task, window.task_id):
+        return False
+    return not is_revoked(task._coord_link.client(), window.task_id)
+
+
+def _is_sealed(task: Singleton, stored: Windows, window: Window, now: float) -> bool:
+    """Whether a worker has sealed the window, or its `max_wait` is over and no older window is pending."""
+    if window.is_sealed:
+        return True
+    return now >= _max_wait_deadline(task, window) and len(stored.pending) == 1
 
 
 def _max_wait_deadline(task: Singleton, window: Window) -> float:
-    return float(window.since + (task.singleton.max_wait or math.inf))
+    if not task.singleton.max_wait:
+        return math.inf
+    return float(window.since + task.singleton.max_wait)
 
 
-def _confirm_sent(task: Singleton, path: str, found: Windows, sent: Window) -> bool:
+def _confirm_sent(task: Singleton, path: str, stored: Windows, sent: Window) -> bool:
     """Record that a message is sent.  Return False if its window has closed, and an older message has started in its place."""
 
-    def change(present: Windows) -> Windows:
-        own = present.find(sent.task_id)
-        if own is None or own.ticket >= sent.ticket:
-            return present
-        until = max(present.until, sent.due + task.singleton.queued_ttl)
-        return replace(present.changed(replace(own, ticket=sent.ticket, number=sent.number, due=sent.due)), until=until)
+    def record_ticket(current: Windows) -> Windows:
+        window = current.find(sent.task_id)
+        if window is None or window.ticket >= sent.ticket:
+            return current
+        window = replace(window, ticket=sent.ticket, number=sent.number, due=sent.due)
+        until = max(current.until, sent.due + task.singleton.queued_ttl)
+        return replace(current.changed(window), until=until)
 
-    present = windows.update(task._coord_link, path, change, known=(sent.ticket, found))
-    has_started = present.started_id == sent.task_id and (present.started > sent.ticket or present.started_number == sent.number)
-    return has_started or present.find(sent.task_id) is not None
+    updated = windows.update(task._coord_link, path, record_ticket, known=(sent.ticket, stored))
+    if updated.find(sent.task_id) is not None:
+        return True
+
+    # The window has closed.  Its run serves the call only if this message, or a later one, has started it.
+    if updated.started_id != sent.task_id:
+        return False
+    return updated.started > sent.ticket or updated.started_number == sent.number

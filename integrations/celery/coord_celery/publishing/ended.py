@@ -27,30 +27,36 @@ def has_ended(task: Task, task_id: str) -> bool:
         return False
     if time.monotonic() < _next_query_s.get(task.app, 0.0):
         return False
+
     try:
         result = task.AsyncResult(task_id)
-        if any(kind.__module__.startswith(_THREAD_LOCAL_BACKENDS) for kind in type(result.backend).__mro__):
+        if _is_thread_local(result.backend):
             return bool(result.ready())
-        answer = _query_ready(result)
+        is_ready = _query_ready(result)
     except Exception:  # noqa: BLE001 - there is no result backend, or no thread can start
         return False
-    if answer is None:
+
+    if is_ready is None:
         _next_query_s[task.app] = time.monotonic() + _BACKOFF_S
-    return bool(answer)
+    return bool(is_ready)
+
+
+def _is_thread_local(backend: Any) -> bool:
+    return any(cls.__module__.startswith(_THREAD_LOCAL_BACKENDS) for cls in type(backend).__mro__)
 
 
 def _query_ready(result: Any) -> bool | None:
     """Return whether there is a result; None if the backend fails or does not answer in time."""
-    answers: list[bool] = []
+    responses: list[bool] = []
 
     def query() -> None:
         try:
-            answers.append(result.ready())
-        except Exception:  # noqa: BLE001 - each backend has its own
+            responses.append(result.ready())
+        except Exception:  # noqa: BLE001 - each backend has its own exception classes
             return
 
     # Use `threading`, so that the thread is a greenlet in a process that gevent or eventlet has patched.
     thread = threading.Thread(target=query, name="coord-result", daemon=True)
     thread.start()
     thread.join(RESPONSE_TIMEOUT_S)
-    return answers[0] if answers else None
+    return responses[0] if responses else None

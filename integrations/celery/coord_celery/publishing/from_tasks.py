@@ -1,4 +1,4 @@
-"""What is special about a task with `limits` that another one publishes."""
+"""Handles calls between tasks that have `limits`: names the finished caller in a header, or warns of a possible deadlock."""
 
 import functools
 import logging
@@ -14,17 +14,21 @@ logger = logging.getLogger("coord.celery")
 def headers_from_caller(caller: Task | None, task: Task) -> dict[str, str]:
     """Return the headers for the task.  Logs a warning once if the caller's body publishes it while it holds one of its limits."""
     run: Run | None = getattr(caller, "_own_run", None)
-    if run is None or not (run.held and run.options.limits):
+    if run is None:
+        return {}
+    if not run.held or not run.options.limits:
         return {}
     if run.has_returned:
         return {FOLLOWS_HEADER: run.task_id}
-    held = {limit._root for limit in run.options.limits if limit.limit is not None and run.task.name != task.name}
-    for root in held.intersection(limit._root for limit in task.coord_options.limits):
-        _warn_of_possible_deadlock(run.task.name, task.name, root)
+
+    if run.task.name != task.name:
+        held = {limit._root for limit in run.options.limits if limit.limit is not None}
+        for root in held.intersection(limit._root for limit in task.coord_options.limits):
+            _warn_of_possible_deadlock(run.task.name, task.name, root)
     return {}
 
 
 @functools.lru_cache(maxsize=1024)
 def _warn_of_possible_deadlock(caller: str, task: str, root: str) -> None:
-    what = "if it waits for the result, it may wait for ever; a chain does not have this problem"
-    logger.warning("Task %s calls %s, and both have the limit %s: %s", caller, task, root, what)
+    advice = "if it waits for the result, it may wait for ever; a chain does not have this problem"
+    logger.warning("Task %s calls %s, and both have the limit %s: %s", caller, task, root, advice)

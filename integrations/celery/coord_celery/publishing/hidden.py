@@ -25,20 +25,42 @@ def register_hidden_arguments(task: Any, args: Any, kwargs: Any, options: Mappin
 
     `may_wait`: whether the call asks the cluster anyway.  Then the names are stored before its key is.
     """
-    args, kwargs = args or (), kwargs or {}
-    reprs = ((options.get("argsrepr"), args), (options.get("kwargsrepr"), kwargs))
-    shown = " ".join(repr(plain) if given is None else str(given) for given, plain in reprs)
     known: set[str] = vars(task).setdefault("_coord_hidden", set())
-    sources = task._coord_parameters(is_passed_on=False).places(args, kwargs).whole
-    given = (name for name, source in sources.items() if name not in known and not isinstance(source, Default))
-    names = [name for name in given if repr(value_of(sources[name], args, kwargs)) not in shown][: _NAMES_MAX - len(known)]
+    names = _new_hidden_names(task, args, kwargs, options, known)
+    names = names[: _NAMES_MAX - len(known)]
+    if not names:
+        return
     known.update(names)
-    if names and may_wait:
-        with suppress(errors.CoordError):
-            return _store(task._coord_link, names)
-    if names:
-        cleanup.put("the names of hidden arguments", partial(_store, task._coord_link, names))
-    return None
+
+    if may_wait:
+        with suppress(errors.CoordError):  # after an error, the background thread tries again
+            _store(task._coord_link, names)
+            return
+    cleanup.put("the names of hidden arguments", partial(_store, task._coord_link, names))
+
+
+def _new_hidden_names(task: Any, args: Any, kwargs: Any, options: Mapping[str, Any], known: set[str]) -> list[str]:
+    """Return the names of the arguments whose values the call does not show, without those that are `known`."""
+    args = args or ()
+    kwargs = kwargs or {}
+    shown_args = _shown_text(args, override=options.get("argsrepr"))
+    shown_kwargs = _shown_text(kwargs, override=options.get("kwargsrepr"))
+    shown = f"{shown_args} {shown_kwargs}"
+
+    names = []
+    sources = task._coord_parameters(is_passed_on=False).places(args, kwargs).whole
+    for name, source in sources.items():
+        if name in known or isinstance(source, Default):
+            continue
+        if repr(value_of(source, args, kwargs)) not in shown:
+            names.append(name)
+    return names
+
+
+def _shown_text(arguments: Any, *, override: Any) -> str:
+    if override is None:
+        return repr(arguments)
+    return str(override)
 
 
 def _store(link: AppLink, names: list[str]) -> None:

@@ -4,7 +4,7 @@ The calls of a batch take the steps of a single call (`publish.py`), but each st
 
     prepare     Celery checks the arguments, and the key is calculated
     reserve     the first call of each key tries to reserve it, all in one round trip
-    complete    one after the other is sent.  A call without a reservation goes on as a single call does
+    send        the calls are sent in their order.  A call without a reservation goes on as a single call does
 
 If a call fails, the reservations of the later ones are deleted.  If the process is killed, up to `BATCH_CALLS` keys are reserved
 without a message, until a later call sends their tasks (`sent_again.py`).
@@ -23,13 +23,12 @@ from coord_celery.cleanup import cleanup
 from coord_celery.errors import CoordUnavailable, DuplicateTask
 from coord_celery.link import AppLink
 from coord_celery.messages import Reservation
-from coord_celery.paths import reservation_path, singleton_paths
-from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, complete, is_in_apply_async, should_reserve
-from coord_celery.publishing.unsent import report_unsent
+from coord_celery.paths import singleton_paths
+from coord_celery.publishing.publish import PREPARE_OPTION, PreparedCall, is_in_apply_async, reserve_and_send, should_reserve
 from coord_celery.reservations import read_first
 from coord_celery.reservations.reservation import KeyReserved, QueuedTask, give_up, now_or_later, wait_for_writes, write
 from coord_celery.running.run_state import Guarded
-from coord_core import errors
+from coord_core import AsyncClient, errors
 from coord_core.client.for_plugins import gather
 
 #: How many keys are reserved before their messages are sent.
@@ -44,7 +43,7 @@ def publish_many(task: Guarded, calls: Iterable[Any], base: type) -> list[Any]:
     results: list[Any] = []
     try:
         checked = [_validate_call(task, call) for call in calls]
-        shares_commits = hasattr(task, "singleton") and not (task.app.conf.task_always_eager or _is_wrapped(task, base))
+        shares_commits = _can_share_commits(task, base)
         for start in range(0, len(checked), BATCH_CALLS):
             _publish_batch(task, checked[start : start + BATCH_CALLS], results, shares_commits=shares_commits)
     except BaseException as error:
@@ -57,26 +56,46 @@ def publish_many(task: Guarded, calls: Iterable[Any], base: type) -> list[Any]:
 def _validate_call(task: Guarded, call: Any) -> _Call:
     if isinstance(call, tuple | list):
         return call, {}, {}
-    if isinstance(call, Signature) and call.task == task.name:
-        return call.args, call.kwargs, call.options
-    what = f"a signature of {call.task}" if isinstance(call, Signature) else type(call).__name__
-    raise TypeError(f"each call must be a tuple of arguments, such as (7,), or a signature of {task.name}, not {what}")
+    if isinstance(call, Signature):
+        if call.task == task.name:
+            return call.args, call.kwargs, call.options
+        actual = f"a signature of {call.task}"
+    else:
+        actual = type(call).__name__
+    raise TypeError(f"each call must be a tuple of arguments, such as (7,), or a signature of {task.name}, not {actual}")
+
+
+def _can_share_commits(task: Guarded, base: type) -> bool:
+    if not hasattr(task, "singleton") or task.app.conf.task_always_eager:
+        return False
+    return not _is_wrapped(task, base)
 
 
 def _is_wrapped(task: Guarded, base: type) -> bool:
     """Whether other code than ours and Celery's sees what `send_call` returns: a subclass, a mock or a tracing tool."""
-    methods = [vars(owner)["apply_async"] for owner in (task, *type(task).__mro__) if "apply_async" in vars(owner)]
-    modules = [None if hasattr(method, "__wrapped__") else getattr(method, "__module__", None) for method in methods]
-    return modules != [base.__module__, Task.__module__] or not is_outermost(task.app)
+    modules = []
+    for owner in (task, *type(task).__mro__):
+        if "apply_async" not in vars(owner):
+            continue
+        method = vars(owner)["apply_async"]
+        if hasattr(method, "__wrapped__"):
+            return True
+        modules.append(getattr(method, "__module__", None))
+
+    if modules != [base.__module__, Task.__module__]:
+        return True
+    return not is_outermost(task.app)
 
 
 def _publish_batch(task: Any, calls: list[_Call], results: list[Any], *, shares_commits: bool) -> None:
+    """Publish the calls, and add to `results`.  To keep the order, prepared calls go before a call that is published alone."""
     prepared: list[PreparedCall] = []
     for args, kwargs, options in calls:
         if shares_commits and should_reserve(task, task._coord_link, options):
             options = {**options, PREPARE_OPTION: True}
         else:
             _reserve_and_send_all(prepared, results)
+
         try:
             outcome = task.apply_async(args, kwargs, **options)
         except DuplicateTask as duplicate:
@@ -84,6 +103,7 @@ def _publish_batch(task: Any, calls: list[_Call], results: list[Any], *, shares_
         except Exception:
             _reserve_and_send_all(prepared, results)  # send the earlier calls first, as a loop of `delay` would
             raise
+
         if isinstance(outcome, PreparedCall):
             prepared.append(outcome)
         else:
@@ -96,16 +116,19 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
     """Reserve the keys of the calls and send them.  Empties `prepared`, and adds to `results`."""
     if not prepared:
         return
-    token, first = is_in_apply_async.set(True), len(results)
+
+    results_before = len(results)
+    token = is_in_apply_async.set(True)
     try:
         _reserve_keys(prepared)
         for call in prepared:
             try:
-                results.append(complete(call))
+                results.append(reserve_and_send(call))
             except DuplicateTask as duplicate:
                 results.append(duplicate)
     except BaseException as error:
-        _cancel_reservations(prepared[len(results) - first :], error)
+        completed = len(results) - results_before
+        _cancel_reservations(prepared[completed:], error)
         raise
     finally:
         is_in_apply_async.reset(token)
@@ -113,57 +136,83 @@ def _reserve_and_send_all(prepared: list[PreparedCall], results: list[Any]) -> N
 
 
 def _reserve_keys(prepared: list[PreparedCall]) -> None:
-    """Try to reserve each key for its first call, and set `shared`."""
+    """Try to reserve each key for its first call, and set that call's `batch_outcome`."""
     task = prepared[0].task
-    firsts: dict[str, tuple[PreparedCall, str | None]] = {}
+    first_calls: dict[str, PreparedCall] = {}
+    blocking_locks: dict[str, str] = {}
     for call in prepared:
         lock, path = singleton_paths(task.name, call.key)
-        if call.can_serve:
-            firsts.setdefault(path, (call, None if task.singleton._is_free_while_running else lock))
+        if not call.can_serve or path in first_calls:
+            continue
+        first_calls[path] = call
+        if not task.singleton._is_free_while_running:
+            blocking_locks[path] = lock
+
     try:
         client = task._coord_link.client()
     except errors.CoordError:
         return  # each call then tries to reserve its key separately, and applies `on_unavailable`
-    for call, _ in firsts.values():
-        call.shared = errors.OutcomeUnknown("the publisher was interrupted")
-    answers = gather(
-        client, lambda each: [write(each.value(path), 0, call.wanted.instead(None), lock) for path, (call, lock) in firsts.items()]
-    )
-    for (path, (call, _)), answer in zip(firsts.items(), answers, strict=True):
-        call.shared = KeyReserved(Reservation(path, answer)) if isinstance(answer, int) else answer
-        if answer is None:
+
+    def write_all(async_client: AsyncClient) -> list[Any]:
+        return [
+            write(async_client.value(path), expected=0, queued=call.wanted.before_send(older=None), lock=blocking_locks.get(path))
+            for path, call in first_calls.items()
+        ]
+
+    # If `gather` is interrupted, this outcome makes `_cancel_reservations` delete what may have been written.
+    for call in first_calls.values():
+        call.batch_outcome = errors.OutcomeUnknown("the publisher was interrupted")
+    responses = gather(client, write_all)
+
+    for (path, call), response in zip(first_calls.items(), responses, strict=True):
+        if isinstance(response, int):
+            call.batch_outcome = KeyReserved(Reservation(path, version=response))
+        elif response is None:  # another task has the key
+            call.batch_outcome = None
             read_first.remember(path)
+        else:  # an error
+            call.batch_outcome = response
+
+
+def _may_be_reserved(call: PreparedCall) -> bool:
+    return call.batch_outcome is not None and not isinstance(call.batch_outcome, errors.RetryableError)
 
 
 def _cancel_reservations(unsent: list[PreparedCall], error: BaseException) -> None:
     """Delete the reservations that were, or may have been, written for calls that are not sent."""
-    calls = [call for call in unsent if call.shared is not None and not isinstance(call.shared, errors.RetryableError)]
+    calls = [call for call in unsent if _may_be_reserved(call)]
     if not calls:
         return
+
     task = calls[0].task
-    numbers = {reservation_path(task.name, call.key): call.wanted.number for call in calls}
+    message_ids = {call.reservation_path: call.wanted.number for call in calls}
     for call in calls:
-        # Store no failure for a task id that the caller chose, because the caller may send that id again.
-        if not call.options.get("task_id"):
-            report_unsent(task, call.wanted.task_id, error)
-    name = f"of {len(numbers)} calls of {task.name}"
+        call.report_unsent(error)
+
+    name = f"of {len(message_ids)} calls of {task.name}"
     if isinstance(error, CoordUnavailable):  # Clean up in the background, so that the caller does not wait for a second timeout.
-        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task._coord_link, numbers))
+        cleanup.put(f"reservations {name}", lambda: _delete_reservations(task._coord_link, message_ids))
     else:
-        now_or_later(name, lambda: _delete_reservations(task._coord_link, numbers))
+        now_or_later(name, lambda: _delete_reservations(task._coord_link, message_ids))
 
 
-def _delete_reservations(link: AppLink, numbers: dict[str, str]) -> None:
-    """Give up the reservations at these paths that belong to the messages with these numbers."""
+def _delete_reservations(link: AppLink, message_ids: dict[str, str]) -> None:
+    """Give up the reservations that still belong to these messages.  `message_ids` maps each path to the id of its message."""
     client = link.client()
-    wait_for_writes(client, next(iter(numbers)))
-    values = gather(client, lambda each: [each.value(path).get() for path in numbers])
-    own = {}
-    for (path, number), present in zip(numbers.items(), values, strict=True):
-        if isinstance(present, errors.RequestError) or present is None:
+    wait_for_writes(client, next(iter(message_ids)))
+    responses = gather(client, lambda async_client: [async_client.value(path).get() for path in message_ids])
+
+    reservations = []
+    for (path, message_id), response in zip(message_ids.items(), responses, strict=True):
+        if response is None or isinstance(response, errors.RequestError):
             continue
-        if isinstance(present, BaseException):
-            raise present
-        if (queued := QueuedTask.decode(present.value)) is not None and queued.number == number:
-            own[path] = present.version, queued
-    read_first.without_errors(gather(client, lambda each: [give_up(each.value(path), *found) for path, found in own.items()]))
+        if isinstance(response, BaseException):
+            raise response
+        queued = QueuedTask.decode(response.value)
+        if queued is not None and queued.number == message_id:
+            reservations.append((path, response.version, queued))
+
+    def give_up_all(async_client: AsyncClient) -> list[Any]:
+        return [give_up(async_client.value(path), version, queued) for path, version, queued in reservations]
+
+    read_first.without_errors(gather(client, give_up_all))

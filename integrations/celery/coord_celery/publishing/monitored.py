@@ -1,4 +1,4 @@
-"""Gives the call of a beat an end, even if it is a duplicate.
+"""Sends a beat's call even if it is a duplicate, so that a cron monitor sees the call end.
 
 A cron monitor opens a check-in before the beat makes its call, and adds its id to the headers.  A worker closes the check-in in a
 handler of `task_success`.  If a duplicate were not sent, the monitor would report a timeout.  So it is sent, and a worker skips it.
@@ -26,8 +26,8 @@ def is_monitored(task: Task, headers: Mapping[str, Any]) -> bool:
     """Whether a monitor waits for the end of a call.  `headers`: as the caller gives them, before tracing tools add theirs."""
     if not is_in_beat.get():
         return False
-    has_others = any(name not in BEAT_HEADERS and not name.startswith("coord_") for name in headers)
-    return has_others and is_success_handled(task)
+    has_foreign_headers = any(name not in BEAT_HEADERS and not name.startswith("coord_") for name in headers)
+    return has_foreign_headers and is_success_handled(task)
 
 
 def send_to_be_skipped(holder_task_id: str, headers: dict[str, Any], send: Callable[..., Any]) -> None:
@@ -36,5 +36,5 @@ def send_to_be_skipped(holder_task_id: str, headers: dict[str, Any], send: Calla
     It gets its own id and number: the next beat may send the call again, when it is no duplicate any more.
     """
     # Copy deeply, because tracing tools write all headers into a nested one, which a resent task would share.
-    own = copy.deepcopy(headers) | {NUMBER_HEADER: new_number(), DUPLICATE_HEADER: holder_task_id}
-    send(task_id=uuid(), headers=own, ignore_result=True, link=None, link_error=None, countdown=None, eta=None)
+    duplicate_headers = copy.deepcopy(headers) | {NUMBER_HEADER: new_number(), DUPLICATE_HEADER: holder_task_id}
+    send(task_id=uuid(), headers=duplicate_headers, ignore_result=True, link=None, link_error=None, countdown=None, eta=None)

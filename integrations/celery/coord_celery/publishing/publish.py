@@ -1,26 +1,25 @@
 """Publishes singleton tasks: reserves the key first, and handles duplicates.
 
-    first publish            reserves the key; `on_duplicate` decides about a duplicate
-    duplicate of a task      the same, but if no worker has seen that task for long, it is sent again under its own id
-    duplicate of a beat      if a cron monitor waits for its end, it is sent, and a worker skips it (`monitored.py`)
+    first publish            reserves the key, and is sent
+    duplicate of a task      `on_duplicate` decides.  If no worker has seen the queued task for long, that task is sent again
+    duplicate from a beat    if a cron monitor waits for its end, it is sent, and a worker skips it (`monitored.py`)
     the holder may be dead   reserves the key, and is sent: it runs only if that task is dead (`reservations/stand_in.py`)
     retry, autoretry         reserves the key again, and is always sent: a retry is never a duplicate of itself
-    member of a canvas       sent without a check, because other tasks already know its id; the run decides
-    with `link`              the same with on_duplicate="return": the callback of a dropped duplicate would never be called
-    worker's event loop      the same: it must not wait for the cluster
-    expires before its ETA   the same: it can serve no other call
+    member of a canvas       sent without a check, because other tasks already know its id; the worker decides
+    with `link`              sent without a check if on_duplicate="return": a dropped duplicate would never call its callback
+    worker's event loop      sent without a check, because the loop must not wait for the cluster
+    expires before its ETA   sent without a check, because it can serve no other call
     debounced task           joins a window instead of reserving the key (`debounce.py`)
 
-A task that is revoked, has expired or has its result is no reason to drop a call.  Nor is one that may be lost, and cannot be sent
-again.
+A task *serves* a call if it does the call's work.  A call is never dropped for a task that will not serve it: one that is revoked,
+has expired, already has its result, or may be lost and cannot be sent again.
 
-Eager calls, `send_task` and other producers reserve nothing: the run decides.  Nor do tasks that a worker sends back to the broker
-(`running/decide.py`): they keep their reservation.
+Eager calls, `send_task` and other producers reserve nothing, so their conflicts show only when they run.  A task that a worker
+sends back to the broker (`running/decide.py`) keeps the reservation that it has.
 """
 
 import functools
 import logging
-import math
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -85,7 +84,7 @@ _warned_self_callers: set[str] = set()
 #: An option that `GuardedTask` adds to its calls, for `send_call`: whether to check for duplicates.
 RESERVES_OPTION = "coord_reserves"
 
-#: An option that `many.py` adds to a call: `publish` returns the `PreparedCall`, and does not send it.
+#: An option that `many.py` adds to a call: `send_call` returns the `PreparedCall`, and does not send it.
 PREPARE_OPTION = "coord_prepares"
 
 #: True while `GuardedTask.apply_async` runs.
@@ -108,17 +107,39 @@ class PreparedCall:
 
     task: Singleton
     key: str
+    #: What the call wants to store in the reservation of its key.
     wanted: QueuedTask
     headers: dict[str, Any]
     options: dict[str, Any]
     send: Callable[..., Any]
     #: The outcome of reserving this call's key in a batch (`many.py`); None if there was no batch, or if another task had the key.
-    shared: KeyReserved | Exception | None = None
+    batch_outcome: KeyReserved | Exception | None = None
+
+    @property
+    def task_id(self) -> Any:
+        """The id with which the call is sent.
+
+        Duplicates get the id from the cluster as text, and Celery's `get` waits for a result whose id has the same type.  So a new
+        call is sent with text, even if its caller gave a UUID.  A retry keeps the id that it has.
+        """
+        if self.wanted.is_retry and self.options.get("task_id"):
+            return self.options["task_id"]
+        return self.wanted.task_id
+
+    @property
+    def reservation_path(self) -> str:
+        return reservation_path(self.task.name, self.key)
 
     @property
     def can_serve(self) -> bool:
         """Whether the call can run at all: it does not expire before its ETA."""
         return not 0 < self.wanted.expires <= self.wanted.due
+
+    def report_unsent(self, error: BaseException) -> None:
+        """Notify the duplicates of this call that it was not sent (`unsent.py`)."""
+        # Store no failure for a task id that the caller chose, because the caller may send that id again.
+        if not self.options.get("task_id"):
+            report_unsent(self.task, self.wanted.task_id, error)
 
 
 def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /, *more: Any, **options: Any) -> Any:
@@ -128,70 +149,96 @@ def send_call(app: Celery, send_task: Send, name: str, args: Any, kwargs: Any, /
     only here, when the message is really sent.
     """
     send = functools.partial(send_task, name, args, kwargs, *more)
-    reserves, prepares = options.pop(RESERVES_OPTION, None), options.pop(PREPARE_OPTION, False)
-    task = options.get("task_type") or (None if reserves is None else app.tasks.get(name))
+    reserves = options.pop(RESERVES_OPTION, None)  # None: the call has not come through `GuardedTask`
+    only_prepares = options.pop(PREPARE_OPTION, False)
+
+    task = options.get("task_type")
+    if not task and reserves is not None:
+        task = app.tasks.get(name)
     if task is None or not hasattr(task, "coord_options"):
         return send(**options)
+
+    checks_duplicates = reserves is not False and hasattr(task, "singleton")
     if hides_key(task, options):
         warn_of_hidden_arguments(task)
-        may_wait = reserves is not False and hasattr(task, "singleton") and should_reserve(task, task._coord_link, options)
+        may_wait = checks_duplicates and should_reserve(task, task._coord_link, options)
         register_hidden_arguments(task, args, kwargs, options, may_wait=may_wait)
     if task.coord_options.limits:
-        options["headers"] = {**(options.get("headers") or {}), **headers_from_caller(app.current_worker_task, task)}
-    if reserves is False or not hasattr(task, "singleton"):
-        return send(**{**options, "headers": fresh_headers(options.get("task_id"), options)})
-    call = publish(task, args, kwargs, options, functools.partial(send, **options))
-    return complete(call) if isinstance(call, PreparedCall) and not prepares else call
+        headers = options.get("headers") or {}
+        options["headers"] = {**headers, **headers_from_caller(app.current_worker_task, task)}
+
+    if not checks_duplicates:
+        options["headers"] = fresh_headers(options.get("task_id"), options)
+        return send(**options)
+
+    outcome = prepare_or_send(task, args, kwargs, options, functools.partial(send, **options))
+    if isinstance(outcome, PreparedCall) and not only_prepares:
+        return reserve_and_send(outcome)
+    return outcome
 
 
-def publish(task: Singleton, args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
-    """Publish a call with `send`.  If it has to reserve its key first, return a `PreparedCall` for `complete` instead."""
+def prepare_or_send(task: Singleton, args: Any, kwargs: Any, options: dict[str, Any], send: Callable[..., Any]) -> Any:
+    """Return a `PreparedCall` if the call has to reserve its key.  Otherwise publish it with `send`, and return its result."""
     headers = fresh_headers(options.get("task_id"), options)
-    task_id, link = options.get("task_id") or uuid(), task._coord_link
+    task_id = options.get("task_id") or uuid()
+    link = task._coord_link
     if not options.get("retries"):  # a retry keeps the tenant of the previous attempt
         set_tenant_header(task, headers)
-    if not should_reserve(task, link, options) or (task.singleton.debounce and not debounce.is_debounced(task, options)):
-        return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)
-    key = key_of_message(task, args, kwargs, headers, options.get("serializer") or task.serializer)
+
+    if not should_reserve(task, link, options):
+        return _send_unreserved(task, task_id, headers, send)
+    if task.singleton.debounce and not debounce.is_debounced(task, options):
+        return _send_unreserved(task, task_id, headers, send)
+
+    serializer = options.get("serializer") or task.serializer
+    key = key_of_message(task, args, kwargs, headers, serializer)
     if task.singleton.debounce:
-        return replies.shared_result(task, debounce.publish(task, key, headers, send))
+        result = debounce.publish(task, key, headers, send)
+        return replies.shared_result(task, result)
+
     wanted = _queued_task(task, link.settings.project, str(task_id), headers[NUMBER_HEADER], options)
     return PreparedCall(task, key, wanted, headers, options, send)
 
 
-def complete(call: PreparedCall) -> Any:
+def reserve_and_send(call: PreparedCall) -> Any:
     """Reserve the key, and send the call.  For a duplicate, return or raise as `on_duplicate` specifies."""
-    task, key, wanted, headers, options, send = call.task, call.key, call.wanted, call.headers, call.options, call.send
-    # Duplicates get the id from the cluster as text, and Celery's `get` waits for a result whose id has the same type.  So a new
-    # call is sent with text, even if its caller gave a UUID.
-    task_id, link = (wanted.is_retry and options.get("task_id")) or wanted.task_id, task._coord_link
-    found = _reserve_key(task, link.connection(), key, wanted, options, call.shared) if call.can_serve else None
-    if isinstance(found, KeyTaken):
-        if MONITORED_HEADER in headers:
-            send_to_be_skipped(found.task_id, headers, send)
-        send_again(task, found, headers, options, send)
-        if _has_caller_with_own_id(task, options):
-            send(task_id=task_id, headers={**headers, JOINED_HEADER: found.task_id})
-        calls.add_duplicate(link, task.name, key, found.task_id, str(headers.get(ENTRY_HEADER) or ""))
-        return _handle_duplicate(task, key, task_id, found.task_id)
-    if found is None:
-        return replies.shared_result(task, send(task_id=task_id, headers=headers), is_new=True)
-    headers[RESERVATION_HEADER] = found.reservation.header()
-    if found.stands_in_for is not None:
-        headers |= found.stands_in_for.headers()
-    if wanted.is_replaceable:
-        headers[CONDITION_HEADER] = wanted.condition().header()
-    try:
-        result = send(task_id=task_id, headers=headers)
-    except BaseException as error:
-        restore(link, found)
-        # Store no failure for a task id that the caller chose, because the caller may send that id again.
-        if not options.get("task_id"):
-            report_unsent(task, task_id, error)
-        raise
-    if wanted.is_replaceable and found.reservation.version:
-        confirm(link, found, wanted)
+    outcome = None
+    if call.can_serve:
+        outcome = _reserve_key(call, call.task._coord_link.connection())
+
+    if outcome is None:
+        return _send_unreserved(call.task, call.task_id, call.headers, call.send)
+    if isinstance(outcome, KeyTaken):
+        return _handle_duplicate(call, outcome)
+    return _send_reserved(call, outcome)
+
+
+def _send_unreserved(task: Singleton, task_id: Any, headers: dict[str, Any], send: Callable[..., Any]) -> Any:
+    result = send(task_id=task_id, headers=headers)
     return replies.shared_result(task, result, is_new=True)
+
+
+def _send_reserved(call: PreparedCall, reserved: KeyReserved) -> Any:
+    """Send a call that has reserved its key.  Undo the reservation if that fails."""
+    link = call.task._coord_link
+    wanted = call.wanted
+
+    call.headers[RESERVATION_HEADER] = reserved.reservation.header()
+    if reserved.stands_in_for is not None:
+        call.headers.update(reserved.stands_in_for.headers())
+    if wanted.is_replaceable:
+        call.headers[CONDITION_HEADER] = wanted.condition().header()
+
+    try:
+        result = call.send(task_id=call.task_id, headers=call.headers)
+    except BaseException as error:
+        restore(link, reserved)
+        call.report_unsent(error)
+        raise
+
+    if wanted.is_replaceable and reserved.reservation.version:
+        confirm(link, reserved, wanted)
+    return replies.shared_result(call.task, result, is_new=True)
 
 
 def _has_caller_with_own_id(task: Singleton, options: dict[str, Any]) -> bool:
@@ -199,11 +246,17 @@ def _has_caller_with_own_id(task: Singleton, options: dict[str, Any]) -> bool:
 
     The caller cannot get the other task's `AsyncResult` any more.  So a message is sent that only takes over that task's result.
     """
-    wants_result = task.singleton.on_duplicate == "return" and options.get("task_id") and not options.get("ignore_result")
-    return bool(wants_result and not is_in_apply_async.get() and is_readable(task.backend))
+    if task.singleton.on_duplicate != "return":
+        return False
+    if not options.get("task_id") or options.get("ignore_result"):
+        return False
+    if is_in_apply_async.get():  # the caller is still waiting for what this call returns
+        return False
+    return is_readable(task.backend)
 
 
 def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> bool:
+    """Whether a call with these options is checked for duplicates.  The table at the top of this module gives the reasons."""
     if not task.singleton._reserves:
         return False
     if link.must_not_block:
@@ -219,15 +272,40 @@ def should_reserve(task: Singleton, link: AppLink, options: dict[str, Any]) -> b
 
 def _queued_task(task: Singleton, project: Project, task_id: str, number: str, options: dict[str, Any]) -> QueuedTask:
     """Return what to store.  The reservation ends `queued_ttl` after the ETA, but not later than the task expires."""
-    singleton, now = task.singleton, time.time()
-    eta, expires = options.get("eta"), options.get("expires", task.expires)
-    due_s = max(0.0, options.get("countdown") or (0 if eta is None else _seconds_until(task, eta)))
-    expiry = 0 if expires is None else now + _seconds_until(task, expires)
-    until = min(now + due_s + singleton.queued_ttl, expiry or math.inf)
-    kind: dict[str, Any] = {"is_replaceable": singleton._is_replaceable, "is_retry": bool(options.get("retries"))}
+    now = time.time()
+    due = now + _seconds_until_due(task, options)
+
+    expires = options.get("expires", task.expires)
+    expiry: float = 0
+    if expires is not None:
+        expiry = now + _seconds_until(task, expires)
+
+    until = due + task.singleton.queued_ttl
+    if expiry:
+        until = min(until, expiry)
+
     return QueuedTask(
-        task_id, project, now, now + due_s, until, (), number, expires=expiry, options=options_to_store(task, options), **kind
+        task_id=task_id,
+        project=project,
+        since=now,
+        due=due,
+        until=until,
+        number=number,
+        is_replaceable=task.singleton._is_replaceable,
+        is_retry=bool(options.get("retries")),
+        expires=expiry,
+        options=options_to_store(task, options),
     )
+
+
+def _seconds_until_due(task: Singleton, options: dict[str, Any]) -> float:
+    countdown: float | None = options.get("countdown")
+    if countdown:
+        return max(0.0, countdown)
+    eta = options.get("eta")
+    if eta is None:
+        return 0.0
+    return max(0.0, _seconds_until(task, eta))
 
 
 def _seconds_until(task: Singleton, when: Any) -> float:
@@ -238,114 +316,175 @@ def _seconds_until(task: Singleton, when: Any) -> float:
     return (moment - datetime.now(UTC)).total_seconds()
 
 
-def _reserve_key(
-    task: Singleton,
-    connection: ProcessConnection,
-    key: str,
-    wanted: QueuedTask,
-    options: dict[str, Any],
-    shared: KeyReserved | Exception | None = None,
-    *,
-    is_repeated: bool = False,
-) -> KeyReserved | KeyTaken | None:
+def _reserve_key(call: PreparedCall, connection: ProcessConnection, *, is_repeated: bool = False) -> KeyReserved | KeyTaken | None:
     """Reserve the key, unless a task is queued or running.  Return None to publish without a reservation."""
+    task = call.task
+    wanted = call.wanted
     try:
-        if isinstance(shared, Exception):
-            raise shared
-        found = _reserve_or_find(task, connection.client(), key, wanted, options, shared)
+        if isinstance(call.batch_outcome, Exception):
+            raise call.batch_outcome
+        outcome = _reserve_or_find(call, connection.client())
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
         if isinstance(error, errors.SessionExpired) and not is_repeated:
             # The session expired while the process was suspended, so the write was not applied.  Retry with a new session.
-            return _reserve_key(task, task._coord_link.connection(), key, wanted, options, is_repeated=True)
-        if not isinstance(error, errors.RetryableError):
-            withdraw_task_later(task._coord_link, reservation_path(task.name, key), wanted)
-        if task.singleton.on_unavailable[0] == "send" or wanted.is_retry:
-            return None
-        if not isinstance(error, errors.RetryableError) and not options.get("task_id"):
-            report_unsent(task, wanted.task_id, error)
-        raise CoordUnavailable(key, None, f"{task.name} was not sent: {error}") from error
+            single_call = replace(call, batch_outcome=None)
+            return _reserve_key(single_call, task._coord_link.connection(), is_repeated=True)
+        _apply_on_unavailable(call, error)
+        return None
     except errors.CoordError:
         raise
-    # A soft time limit or Ctrl-C has interrupted the request, but the cluster may still store the reservation.
     except BaseException as error:
-        if not options.get("task_id"):
-            report_unsent(task, wanted.task_id, error)
-        path = reservation_path(task.name, key)
-        # Withdraw the reservation now, because the background thread would end with the process.
-        if isinstance(error, KeyboardInterrupt | SystemExit):
-            now_or_later(path, lambda: withdraw_task(task._coord_link, path, wanted))
-        else:
-            withdraw_task_later(task._coord_link, path, wanted)
+        _withdraw_interrupted(call, error)
         raise
-    if isinstance(found, KeyTaken) and wanted.is_retry:
+
+    if isinstance(outcome, KeyTaken) and wanted.is_retry:
         # A retry is sent even if another task has reserved the key.  A replaceable retry gets the reservation version 0, from which
         # the worker can see that the other task has replaced the retry.
-        return KeyReserved(Reservation(reservation_path(task.name, key), 0)) if wanted.is_replaceable else None
-    return found
+        if wanted.is_replaceable:
+            return KeyReserved(Reservation(call.reservation_path, version=0))
+        return None
+    return outcome
 
 
-def _reserve_or_find(
-    task: Singleton, client: Client, key: str, wanted: QueuedTask, options: dict[str, Any], shared: KeyReserved | None
-) -> KeyReserved | KeyTaken:
+def _apply_on_unavailable(call: PreparedCall, error: errors.CoordError) -> None:
+    """The cluster has not answered.  Raise `CoordUnavailable`, unless the call is to be sent without a reservation."""
+    task = call.task
+    may_be_reserved = not isinstance(error, errors.RetryableError)
+    if may_be_reserved:
+        withdraw_task_later(task._coord_link, call.reservation_path, call.wanted)
+
+    if task.singleton.on_unavailable[0] == "send" or call.wanted.is_retry:
+        return
+
+    if may_be_reserved:
+        call.report_unsent(error)
+    raise CoordUnavailable(call.key, None, f"{task.name} was not sent: {error}") from error
+
+
+def _withdraw_interrupted(call: PreparedCall, error: BaseException) -> None:
+    """Clean up after a soft time limit or Ctrl-C has interrupted the request: the cluster may still store the reservation."""
+    call.report_unsent(error)
+    link = call.task._coord_link
+    path = call.reservation_path
+    wanted = call.wanted
+    if isinstance(error, KeyboardInterrupt | SystemExit):
+        # Withdraw the reservation now, because the background thread would end with the process.
+        now_or_later(path, lambda: withdraw_task(link, path, wanted))
+    else:
+        withdraw_task_later(link, path, wanted)
+
+
+def _reserve_or_find(call: PreparedCall, client: Client) -> KeyReserved | KeyTaken:
     """Reserve the key, or return a task that will serve the call.
 
     A worker stores the result of a task, and then releases its lock.  A caller that has waited for the result may make the next
-    call in between.  That call is no duplicate.  It waits a moment for the release, and otherwise its task does.
+    call in between.  That call is no duplicate.  It waits up to `RELEASE_S` for the release.  After that it is sent, and its task
+    waits for the lock.
     """
-    lock, path = singleton_paths(task.name, key)
-    running = None if task.singleton._is_free_while_running else lock
-    needs_reply = replies.are_forwarded(task) and not (options.get("ignore_result") or wanted.is_retry)
-    deadline_s, pause_s = time.monotonic() + RELEASE_S, _PAUSE_S
-    ignored_ids: set[str] = set()
-    ended = subscribed = None
-    # This call comes from a hook, such as `on_success`, of a run that has the same lock.
-    if (run := task._own_run) is not None and run.has_returned and run.lock_path == lock:
+    task = call.task
+    wanted = call.wanted
+    lock, path = singleton_paths(task.name, call.key)
+    blocking_lock = None if task.singleton._is_free_while_running else lock
+    needs_reply = _needs_forwarded_result(call)
+    deadline_s = time.monotonic() + RELEASE_S
+
+    ignored_ids: set[str] = set()  # tasks that have the key, but will not serve this call
+    run = task._own_run
+    if run is not None and run.has_returned and run.lock_path == lock:
+        # This call comes from a hook, such as `on_success`, of a run that has the same lock.
         ending.mark(run)
         ignored_ids.add(run.task_id)
-    if shared is not None:
+
+    if isinstance(call.batch_outcome, KeyReserved):
         read_first.forget(path)
-        return shared
-    reads = read_first.reads_for(client, path, running)
-    while isinstance(found := reserve(client, path, wanted, lock=running, ignored_ids=ignored_ids, reads=reads), KeyTaken):
-        if found.queued is None and (found.task_id == ended or has_ended(task, found.task_id)):
-            ended = found.task_id
+        return call.batch_outcome
+
+    pause_s = _PAUSE_S
+    ended_id = None
+    subscribed_id = None
+    reads = read_first.reads_for(client, path, blocking_lock)
+    while True:
+        outcome = reserve(client, path, wanted, lock=blocking_lock, ignored_ids=ignored_ids, reads=reads)
+        if not isinstance(outcome, KeyTaken):
+            return outcome
+
+        other_id = outcome.task_id
+        is_running = outcome.queued is None
+        if is_running and (other_id == ended_id or has_ended(task, other_id)):
+            # The other task has its result, and is about to release the lock.
+            ended_id = other_id
             if time.monotonic() >= deadline_s:
-                ignored_ids.add(ended)
+                ignored_ids.add(other_id)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-        elif _will_not_serve(task, found, reads) or cannot_send_again(found, options):
-            ignored_ids.add(found.task_id)
-        elif found.silent is not None and not wanted.is_retry:
-            wanted, running = replace(wanted, stands_in_for=found.silent), None
-        elif not needs_reply or found.task_id == subscribed:
-            read_first.remember(path, found.task_id, is_queued=found.queued is not None)
-            break
-        elif replies.subscribe(task, found.task_id):
-            subscribed = found.task_id  # the next iteration checks that the task has not ended meanwhile
+        elif _will_not_serve(call, outcome, reads):
+            ignored_ids.add(other_id)
+        elif outcome.silent is not None and not wanted.is_retry:
+            # The other task's worker may be dead.  Reserve the key as its stand-in, although the lock is held.
+            wanted = replace(wanted, stands_in_for=outcome.silent)
+            blocking_lock = None
+        elif needs_reply and other_id != subscribed_id:
+            if replies.subscribe(task, other_id):
+                subscribed_id = other_id  # the next iteration checks that the task has not ended meanwhile
+            else:
+                ignored_ids.add(other_id)
         else:
-            ignored_ids.add(found.task_id)
+            # The call is a duplicate.
+            read_first.remember(path, other_id, is_queued=not is_running)
+            return outcome
+
         reads = read_first.Reads(client)  # the next iteration needs fresh reads
-    return found
 
 
-def _is_own_reservation(task: Singleton, found: KeyTaken) -> bool:
+def _needs_forwarded_result(call: PreparedCall) -> bool:
+    """Whether this call, if it is a duplicate, must subscribe to the other task's result (`reservations/replies.py`)."""
+    if not replies.are_forwarded(call.task):
+        return False
+    return not call.options.get("ignore_result") and not call.wanted.is_retry
+
+
+def _is_own_reservation(task: Singleton, taken: KeyTaken) -> bool:
     """Whether the reservation is that of the running message: it was written, but its publisher got no response."""
-    return found.queued is not None and (run := task._own_run) is not None and found.queued.number == number_of(run.request)
+    if taken.queued is None:
+        return False
+    run = task._own_run
+    return run is not None and taken.queued.number == number_of(run.request)
 
 
-def _will_not_serve(task: Singleton, found: KeyTaken, reads: read_first.Reads) -> bool:
-    if is_unsent(found.task_id) or _is_own_reservation(task, found):
+def _will_not_serve(call: PreparedCall, taken: KeyTaken, reads: read_first.Reads) -> bool:
+    """Whether the call cannot rely on the task that has its key, for example because that task is revoked or was never sent."""
+    if is_unsent(taken.task_id) or _is_own_reservation(call.task, taken):
         return True
-    return will_not_serve(reads.value(record_path(found.task_id)), found.task_id, has_started=found.queued is None)
+    record = reads.value(record_path(taken.task_id))
+    if will_not_serve(record, taken.task_id, has_started=taken.queued is None):
+        return True
+    return cannot_send_again(taken, call.options)
 
 
-def _handle_duplicate(task: Singleton, key: str, task_id: str, holder_task_id: str) -> Any:
+def _handle_duplicate(call: PreparedCall, taken: KeyTaken) -> Any:
+    """Record a duplicate, and apply `on_duplicate`.  Usually no message is sent."""
+    task = call.task
+    if MONITORED_HEADER in call.headers:
+        send_to_be_skipped(taken.task_id, call.headers, call.send)
+    send_again(task, taken, call.headers, call.options, call.send)  # only if the queued task is overdue
+    if _has_caller_with_own_id(task, call.options):
+        call.send(task_id=call.task_id, headers={**call.headers, JOINED_HEADER: taken.task_id})
+
+    entry_name = call.headers.get(ENTRY_HEADER) or ""
+    calls.add_duplicate(task._coord_link, task.name, call.key, taken.task_id, str(entry_name))
+
     if task.singleton.on_duplicate == "raise":
-        raise DuplicateTask(key, holder_task_id or None, f"{task.name} was not sent")
-    if holder_task_id == str(task.request.id) and task.name not in _warned_self_callers:
-        _warned_self_callers.add(task.name)
-        what = "calls itself, and nothing was sent, because it is still running: to let it run afterwards, use rerun_if_dirty=True"
-        logger.warning("Task %s[%s] %s", task.name, holder_task_id, what)
-    if task.singleton.on_duplicate == "return" and holder_task_id:
-        return replies.shared_result(task, task.AsyncResult(holder_task_id))
-    return EagerResult(task_id, None, states.IGNORED, name=task.name)
+        raise DuplicateTask(call.key, taken.task_id or None, f"{task.name} was not sent")
+    if taken.task_id == str(task.request.id):
+        _warn_of_self_call(task.name, taken.task_id)
+    if task.singleton.on_duplicate == "return" and taken.task_id:
+        return replies.shared_result(task, task.AsyncResult(taken.task_id))
+    return EagerResult(call.task_id, None, states.IGNORED, name=task.name)
+
+
+def _warn_of_self_call(task_name: str, task_id: str) -> None:
+    if task_name in _warned_self_callers:
+        return
+    _warned_self_callers.add(task_name)
+    problem = "calls itself, and nothing was sent, because it is still running: to let it run afterwards, use rerun_if_dirty=True"
+    logger.warning("Task %s[%s] %s", task_name, task_id, problem)

@@ -19,7 +19,8 @@ class _Router:
     """Keeps the options that Celery's router returns.  Asking it again could give another answer."""
 
     def __init__(self, router: Any) -> None:
-        self._router, self.routed = router, dict[str, Any]()
+        self._router = router
+        self.routed: dict[str, Any] = {}
 
     def route(self, *call: Any, **more: Any) -> Any:
         self.routed = self._router.route(*call, **more)
@@ -29,27 +30,43 @@ class _Router:
     def queue(self) -> str:
         """The name of the queue; "" if an exchange decides, or the queue belongs to one worker."""
         queue = self.routed.get("queue")
-        is_direct = getattr(getattr(queue, "exchange", None), "type", "") == "direct" and not self.routed.get("exchange")
-        return str(queue.name) if queue is not None and is_direct and not queue.auto_delete else ""
+        if queue is None or self.routed.get("exchange"):
+            return ""
+        exchange = getattr(queue, "exchange", None)
+        is_direct = getattr(exchange, "type", "") == "direct"
+        if not is_direct or queue.auto_delete:
+            return ""
+        return str(queue.name)
 
 
 def send_recorded(app: Celery, send: Send, name: str, args: Any, kwargs: Any, /, *more: Any, **options: Any) -> Any:
-    """Record only a call that a worker should report at once.  Some brokers keep one until its ETA, or drop it if it expires."""
-    options["headers"] = {**(options.get("headers") or {}), SENT_HEADER: f"{time.time():.3f}"}
+    """Send a call.  Record it if the publish fails, or if a worker should report the call at once."""
+    headers = options.get("headers") or {}
+    options["headers"] = {**headers, SENT_HEADER: f"{time.time():.3f}"}
     if more or type(app).send_task is not Celery.send_task:  # `more` may have the router, and a subclass may store the options
         return send(name, args, kwargs, *more, **options)
-    router = options["router"] = _Router(options.get("router") or app.amqp.router)
+
+    router = _Router(options.get("router") or app.amqp.router)
+    options["router"] = router
     try:
         result = send(name, args, kwargs, **options)
     except (SoftTimeLimitExceeded, errors.CoordError):  # a signal's handler has raised it
         raise
     except Exception as error:
-        _record(app, name, "", error=type(error).__name__)
+        _record(app, name, task_id="", error=type(error).__name__)
         raise
+
     task_id = getattr(result, "id", None)  # a spy may return nothing
-    if task_id and router.queue and sends_events(app, name) and not any(map(options.get, ("eta", "countdown", "expires"))):
-        _record(app, name, str(task_id), router.queue)
+    if task_id and _is_reported_at_once(app, name, router.queue, options):
+        _record(app, name, task_id=str(task_id), queue=router.queue)
     return result
+
+
+def _is_reported_at_once(app: Celery, name: str, queue: str, options: dict[str, Any]) -> bool:
+    if not queue or not sends_events(app, name):
+        return False
+    # Some brokers keep a message until its ETA, or drop it if it expires.
+    return not any(options.get(option) for option in ("eta", "countdown", "expires"))
 
 
 def _record(app: Celery, name: str, task_id: str, queue: str = "", *, error: str = "") -> None:
@@ -57,8 +74,11 @@ def _record(app: Celery, name: str, task_id: str, queue: str = "", *, error: str
     with suppress(ImproperlyConfigured):  # a publisher of plain tasks needs no `coord_url`
         if link.open_connection is None:
             connection = link.connection()
-            if link.role is Role.PRODUCER:  # a new client sends nothing yet; under gevent, it belongs to the hub of its creator
+            if link.role is Role.PRODUCER:
+                # Create the client in this thread, because under gevent it belongs to its creator's hub.  It sends nothing yet.
                 with suppress(errors.CoordError, OSError, RuntimeError):
                     connection.client()
+
         caller = getattr(app.current_worker_task, "name", "")
-        calls.add_sent(link, Route(str(name), queue, caller, has_task(app, name), error), task_id)
+        route = Route(name=str(name), queue=queue, caller=caller, is_declared=has_task(app, name), error=error)
+        calls.add_sent(link, route, task_id)

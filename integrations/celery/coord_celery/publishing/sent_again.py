@@ -12,7 +12,8 @@ runs:
 So a task whose first message has started is not sent again, and otherwise the messages are copies (`copies.py`).  The record alone
 stops no message.  If the publisher dies between two steps, the first message still runs, and a later call sends the task again.
 
-Each further message of the task has the second number, too.
+A *number* is the id of a message.  The *second number* is the first one with a suffix (`messages.second_number`).  Each further
+message of the task has the second number, too.
 
 The second message has the arguments and headers of the new call, and the options of the first one, which the reservation stores.
 It cannot store a chain, a callback or other options that are no plain values.  Such a task is not sent again: the new call takes
@@ -48,6 +49,8 @@ _OF_NEW_CALL = frozenset(
 )
 #: Options that `send_again` sets itself.
 _SET_ANEW = frozenset({"task_id", "countdown", "eta", "expires", "headers"})
+#: Options that a reservation does not need.
+_NOT_NEEDED = _OF_NEW_CALL | _SET_ANEW
 #: Options that name other tasks, or other options.
 _NEVER_STORED = frozenset({"link", "link_error", "chain", "chord", "stamped_headers"})
 #: The options whose default is not None.
@@ -57,30 +60,47 @@ _OPTIONS_SIZE_MAX = 2_000
 
 
 def options_to_store(task: Singleton, options: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the options of a call for its reservation; None if that cannot keep them.  Of headers, it keeps only the names."""
+    """Return the options of a call for its reservation; None if they cannot be stored.  Of headers, only the names are stored."""
     stored: dict[str, Any] = {}
     if isinstance(task.backend, RPCBackend):
         stored["reply_to"] = task.backend.oid
     if parent := task.app.current_worker_task:
-        stored |= {"parent_id": str(parent.request.id), "root_id": str(parent.request.root_id or parent.request.id)}
+        stored["parent_id"] = str(parent.request.id)
+        stored["root_id"] = str(parent.request.root_id or parent.request.id)
+
     for name, value in options.items():
-        if value is None or name in _OF_NEW_CALL or name in _SET_ANEW:
+        if name in _NOT_NEEDED or _is_unset(value):
             continue
-        if _can_store(name, value):
-            stored[name] = value
-        elif not isinstance(value, list | tuple | dict) or len(value):
+        if not _can_store(name, value):
             return None
+        stored[name] = value
     stored["headers"] = _header_names(options)
-    return stored if len(repr(stored)) <= _OPTIONS_SIZE_MAX else None
+
+    if len(repr(stored)) > _OPTIONS_SIZE_MAX:
+        return None
+    return stored
+
+
+def _is_unset(value: Any) -> bool:
+    if value is None:
+        return True
+    return isinstance(value, list | tuple | dict) and len(value) == 0
 
 
 def _can_store(name: str, value: Any) -> bool:
-    return isinstance(value, str | int | float) and not (name in _NEVER_STORED or name in _OF_NEW_CALL or name in _SET_ANEW)
+    if name in _NEVER_STORED or name in _NOT_NEEDED:
+        return False
+    return isinstance(value, str | int | float)
 
 
 def _header_names(options: dict[str, Any]) -> list[str]:
     """Return the names of the headers that are meant for the task."""
-    return [name for name in map(str, options.get("headers") or ()) if name == DUE_HEADER or not name.startswith("coord_")]
+    headers = options.get("headers") or ()
+    names = []
+    for name in map(str, headers):
+        if name == DUE_HEADER or not name.startswith("coord_"):
+            names.append(name)
+    return names
 
 
 def _is_overdue(queued: QueuedTask) -> bool:
@@ -88,17 +108,23 @@ def _is_overdue(queued: QueuedTask) -> bool:
 
 
 def cannot_send_again(taken: KeyTaken, options: dict[str, Any]) -> bool:
-    """Whether a queued task may be lost, but a message from a call with these options would lack something that its own has."""
+    """Whether a queued task may be lost, but a call with these options cannot rebuild that task's message."""
     queued = taken.queued
     if queued is None or not _is_overdue(queued):
         return False
     if queued.options is None:
         return True
+
+    stored = dict(queued.options)
+    available_headers = _header_names(options)
+    needed_headers = stored.pop("headers", [])
+    if not isinstance(needed_headers, list):
+        return True
+    if any(name not in available_headers for name in needed_headers):
+        return True
+
     # Check the options again: a reservation is not signed, and with a `link` it could make workers run any task.
-    stored, present = dict(queued.options), _header_names(options)
-    needed = stored.pop("headers", [])
-    has_headers = isinstance(needed, list) and all(name in present for name in needed)
-    return not (has_headers and all(_can_store(name, value) for name, value in stored.items()))
+    return not all(_can_store(name, value) for name, value in stored.items())
 
 
 def send_again(
@@ -109,35 +135,54 @@ def send_again(
     `send` publishes the current call, which has these `headers` and `options`; its keyword arguments replace them.  If the cluster
     does not answer, the next call tries again.
     """
-    queued, reservation, now = taken.queued, taken.reservation, time.time()
-    if queued is None or reservation is None or not _is_overdue(queued) or cannot_send_again(taken, options):
+    now = time.time()
+    queued = taken.queued
+    reservation = taken.reservation
+    if queued is None or reservation is None:
         return
-    first = queued.number or headers[NUMBER_HEADER]
-    again = replace(queued, due=now, number=second_number(first))
+    if not _is_overdue(queued) or cannot_send_again(taken, options):
+        return
+
+    message_id = queued.number or headers[NUMBER_HEADER]
+    resent = replace(queued, due=now, number=second_number(message_id))
+    is_first_resend = resent.number != message_id
     try:
         client = task._coord_link.client()
-        if again.number != first:
-            client.value(run_record_path(task, first)).compare_and_set(0, SENT_AGAIN, ttl=SENT_AGAIN_S)
+        if is_first_resend:
+            client.value(run_record_path(task, message_id)).compare_and_set(0, SENT_AGAIN, ttl=SENT_AGAIN_S)
         value = client.value(reservation.path)
-        version = value.compare_and_set(reservation.version, again.encode(), ttl=again.ttl())
+        version = value.compare_and_set(reservation.version, resent.encode(), ttl=resent.ttl())
     except errors.CoordError:
         return
     if version is None:
         return  # the task has started, or another call resends it
+
     logger.info("%s[%s] is sent again: no worker has seen it for %d s", task.name, taken.task_id, now - queued.due)
-    written = Reservation(reservation.path, version)
+    new_reservation = Reservation(reservation.path, version)
     try:
-        headers = headers | {NUMBER_HEADER: again.number, RESERVATION_HEADER: written.header()}
-        headers |= {} if queued.stands_in_for is None else queued.stands_in_for.headers()
-        send(**_original_options(queued, options) | {"task_id": taken.task_id, "headers": headers})
+        headers = headers | {NUMBER_HEADER: resent.number, RESERVATION_HEADER: new_reservation.header()}
+        if queued.stands_in_for is not None:
+            headers.update(queued.stands_in_for.headers())
+        overrides = _original_options(queued, options)
+        overrides.update(task_id=taken.task_id, headers=headers)
+        send(**overrides)
     except BaseException:
-        restore(task._coord_link, KeyReserved(written, replace(again, due=queued.due)))
+        still_overdue = replace(resent, due=queued.due)
+        restore(task._coord_link, KeyReserved(new_reservation, replaced=still_overdue))
         raise
 
 
 def _original_options(queued: QueuedTask, options: dict[str, Any]) -> dict[str, Any]:
-    """Return what turns the options of the current call into those of the queued task."""
-    cleared = options.keys() - _OF_NEW_CALL if queued.options else {"link", "link_error"}
-    expires = datetime.fromtimestamp(queued.expires, UTC) if queued.expires else None
-    unset = {name: _DEFAULTS.get(name) for name in cleared}
-    return {**unset, "countdown": None, "eta": None, "expires": expires, **(queued.options or {})}
+    """Return the overrides that turn the options of the current call into those of the queued task."""
+    if queued.options:
+        cleared = options.keys() - _OF_NEW_CALL
+    else:  # an earlier release has written the reservation, without options
+        cleared = {"link", "link_error"}
+
+    overrides: dict[str, Any] = {name: _DEFAULTS.get(name) for name in cleared}
+    overrides.update(countdown=None, eta=None, expires=None)
+    if queued.expires:
+        overrides["expires"] = datetime.fromtimestamp(queued.expires, UTC)
+    if queued.options:
+        overrides.update(queued.options)
+    return overrides

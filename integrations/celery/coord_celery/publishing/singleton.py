@@ -1,4 +1,4 @@
-"""The type of `SingletonTask` for this package, which that class imports."""
+"""What this package uses of a `SingletonTask`.  It cannot import the class, because `tasks/task.py` imports this package."""
 
 from typing import Protocol
 

@@ -45,14 +45,19 @@ class StatusQuery:
     def __init__(self, task: Singleton, args: Any, kwargs: Any) -> None:
         if task.typing and not _has_key_arguments(task, args, kwargs):
             task.__header__(*args, **kwargs)  # This raises `TypeError` for wrong arguments, as `delay` would.
+
         headers: dict[str, Any] = {}
         set_tenant_header(task, headers)
-        self._task, self._key = task, key_of_message(task, args, kwargs, headers, task.serializer)
+        self._task = task
+        self._key = key_of_message(task, args, kwargs, headers, task.serializer)
         self._lock, self._reservation = singleton_paths(task.name, self._key)
-        received = as_received(task, args, kwargs) if task.singleton.limits else (args, kwargs)
-        uses = [Use(each, task._coord_limit_key(each, *received)) for each in task.singleton.limits]
-        #: The path with which the keys of the queues start in which the task can wait.
-        self._first_need = demand_of(task.singleton, task.name, self._key, None, uses, "", rate=0).key.rpartition(" ")[0]
+
+        if task.singleton.limits:
+            args, kwargs = as_received(task, args, kwargs)
+        uses = [Use(limit, task._coord_limit_key(limit, args, kwargs)) for limit in task.singleton.limits]
+        demand = demand_of(task.singleton, task.name, self._key, limit=None, uses=uses, route="", rate=0)
+        #: The task can wait in the queues whose keys start with this path.
+        self._first_need = demand.key.rpartition(" ")[0]
 
     def ask(self) -> TaskStatus | None:
         """Return the task that runs, or else the next one.  Raises `CoordUnavailable`."""
@@ -62,9 +67,13 @@ class StatusQuery:
             # missed.
             queued = self._find_queued(client)
             running = self._find_running(client)
-            if running is not None and (queued is None or queued.task_id != running.task_id):
-                return running
-            queued = queued or self._find_queued(client)
+            if running is not None:
+                is_also_queued = queued is not None and queued.task_id == running.task_id
+                if not is_also_queued:
+                    return running
+
+            if queued is None:
+                queued = self._find_queued(client)
             return self._find_waiting(client, queued) or queued
         except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
             raise CoordUnavailable(self._key, None, str(error)) from error
@@ -77,26 +86,51 @@ class StatusQuery:
 
     def _find_queued(self, client: Client) -> TaskStatus | None:
         if self._task.singleton.debounce:
-            found = [(window.task_id, window.since) for window in find_windows(self._task, self._key)[2].pending]
-        else:
-            queued = _read_reservation(client, self._reservation)
-            if queued is not None and self._project.is_other(queued.project):
-                queued = _read_reservation(client, project_path(self._reservation, self._project.name))
-            lock = Reads(client).lock(self._lock) if queued is not None and queued.stands_in_for else None
-            found = [] if queued is None or not queued.will_run(lock) else [(queued.task_id, queued.since or time.time())]
-        return next((TaskStatus("queued", id, _to_datetime(since)) for id, since in found if not is_revoked(client, id)), None)
+            return self._find_debounced(client)
+        return self._find_reserved(client)
+
+    def _find_debounced(self, client: Client) -> TaskStatus | None:
+        _, _, windows = find_windows(self._task, self._key)
+        for window in windows.pending:
+            if not is_revoked(client, window.task_id):
+                return TaskStatus("queued", window.task_id, _to_datetime(window.since))
+        return None
+
+    def _find_reserved(self, client: Client) -> TaskStatus | None:
+        queued = _read_reservation(client, self._reservation)
+        if queued is not None and self._project.is_other(queued.project):
+            queued = _read_reservation(client, project_path(self._reservation, self._project.name))
+        if queued is None:
+            return None
+
+        lock_state = None
+        if queued.stands_in_for:
+            lock_state = Reads(client).lock(self._lock)
+        if not queued.will_run(lock_state):
+            return None
+
+        since = queued.since or time.time()
+        if is_revoked(client, queued.task_id):
+            return None
+        return TaskStatus("queued", queued.task_id, _to_datetime(since))
 
     def _find_waiting(self, client: Client, queued: TaskStatus | None) -> TaskStatus | None:
         """Return the parked task.  Other tasks wait at a shared limit, too, so only the one that reserved the key counts there."""
         lot = client.parking(parking_path(self._task.app))
         keys = [self._lock, queue_key(self._lock)]
-        if queued and self._first_need != self._lock and (status := lot.info(after=self._first_need)):
-            keys += [each.key for each in status.keys if each.key.startswith(queue_key(self._first_need, ""))]
+        if queued is not None and self._first_need != self._lock:
+            lot_status = lot.info(after=self._first_need)
+            if lot_status:
+                prefix = queue_key(self._first_need, "")
+                keys += [queue.key for queue in lot_status.keys if queue.key.startswith(prefix)]
+
         for key in keys:
             for piece in lot.waiting(key, PIECES_NAMED_MAX):
-                ids = task_ids_of(piece.id)
-                task_id = min(ids, key=len) if queued is None else queued.task_id
-                if task_id in ids and not is_spare(piece.id) and not is_revoked(client, task_id):
+                possible_ids = task_ids_of(piece.id)
+                task_id = min(possible_ids, key=len) if queued is None else queued.task_id
+                if task_id not in possible_ids or is_spare(piece.id):
+                    continue
+                if not is_revoked(client, task_id):
                     return TaskStatus("waiting", task_id, _to_datetime(time.time() - piece.since))
         return None
 
@@ -108,8 +142,11 @@ class StatusQuery:
 def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
     """Whether these arguments are enough to calculate the key, even if the task has more."""
     options = task.singleton
-    if callable(options.key) or (options.key is None and options._key_names is None):
+    if callable(options.key):
         return False
+    if options.key is None and options._key_names is None:  # all arguments are in the key
+        return False
+
     places = task._coord_parameters(is_passed_on=False).places(args, kwargs)
     try:
         return all(isinstance(places.find(name), Given) for name in names_in_key(options))
@@ -118,8 +155,10 @@ def _has_key_arguments(task: Singleton, args: Any, kwargs: Any) -> bool:
 
 
 def _read_reservation(client: Client, path: str) -> QueuedTask | None:
-    present = client.value(path).get()
-    return None if present is None else QueuedTask.decode(present.value)
+    stored = client.value(path).get()
+    if stored is None:
+        return None
+    return QueuedTask.decode(stored.value)
 
 
 def _to_datetime(seconds: float) -> datetime:

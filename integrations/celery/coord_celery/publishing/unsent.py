@@ -37,7 +37,7 @@ def report_unsent(task: Any, task_id: str, error: BaseException) -> None:
     def store() -> None:
         try:
             if isinstance(task.backend, RPCBackend):
-                replies.forward(task, task_id, states.FAILURE, reason, None)
+                replies.forward(task, task_id, states.FAILURE, reason, reply_to=None)
             elif not isinstance(task.backend, DisabledBackend) and task.backend.get_state(task_id) == states.PENDING:
                 task.backend.store_result(task_id, reason, states.FAILURE)
         except Exception as failure:

@@ -1,7 +1,18 @@
 """The values in the cluster that publishers and workers share for a queued task.
 
-- `reservation`: the id of the task that is queued for a key.  `read_first`: how a duplicate finds it without a write.
-- `stand_in`: a call that is sent because the task that has its key may be dead.
-- `windows`: the calls of a debounced task that share a run.
-- `replies`: the callers that wait for a result with `rpc://`.
+A singleton task holds its lock only while it runs.  While it is queued, a *reservation* marks its key as taken: a value with the
+task's id (`reservation.QueuedTask`).  `publishing/` and `running/` take a reservation through these steps:
+
+    reserve    the publisher writes it, unless another task has the key.  The outcome is `KeyReserved` or `KeyTaken`
+    send       the message names it by path and version (`messages.Reservation`).  If the publish fails, `restore` undoes the write
+    confirm    only with on_duplicate="replace": the publisher records that the message is sent, so older messages need not run
+    start      the worker deletes it in the request that takes the lock, or separately with `withdraw`
+    abandon    instead of the start, if the task will not run, for example because it is revoked or has expired
+
+Start with `reservation.py`, which has these functions.  The other modules have one special case each:
+
+    read_first   a call that is probably a duplicate reads the reservation first, which saves a commit
+    stand_in     a call is sent although a task has its lock, because that task's worker may be dead
+    windows      a debounced task has windows instead of a reservation: they record which calls share a run
+    replies      with `rpc://`, the callers of duplicates subscribe to the result
 """

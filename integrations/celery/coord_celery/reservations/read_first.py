@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from coord_celery.revoked import record_path
-from coord_core import Client, Versioned
+from coord_core import AsyncClient, Client, Versioned
 from coord_core.client.for_plugins import core_of, gather
 from coord_core.protocol.locks import LockInfo, LockState
 from coord_core.protocol.unions import Query
@@ -27,9 +27,9 @@ class Reads:
 
     __slots__ = ("_client", "_prefetched")
 
-    def __init__(self, client: Client, answers: dict[str, Any] | None = None) -> None:
+    def __init__(self, client: Client, responses: dict[str, Any] | None = None) -> None:
         self._client = client
-        self._prefetched = answers or {}
+        self._prefetched = responses or {}
 
     def has(self, path: str) -> bool:
         return path in self._prefetched
@@ -38,11 +38,17 @@ class Reads:
         state: ValueState | None = self._prefetched.pop(path, None)
         if state is None:
             return self._client.value(path).get()
-        return Versioned(state.version, state.value) if state.version else None
+        if not state.version:
+            return None
+        return Versioned(state.version, state.value)
 
     def lock(self, path: str) -> LockState:
         state: LockState | None = self._prefetched.pop(path, None)
-        return state or without_errors(gather(self._client, lambda each: [core_of(each).lock_state(path, 0)]))[0]
+        if state is not None:
+            return state
+        responses = gather(self._client, lambda async_client: [core_of(async_client).lock_state(path, 0)])
+        states: list[LockState] = without_errors(responses)
+        return states[0]
 
 
 #: Cache by reservation path: the id of the task that last had the key ("" if unknown), and whether that task was queued.
@@ -62,26 +68,30 @@ def forget(reservation: str) -> None:
 
 
 def reads_for(client: Client, reservation: str, lock: str | None) -> Reads:
-    """Return the reads of a call.  If its key was taken, forget that, and read all that shows whether it still is."""
-    last = _taken_keys.pop(reservation, None)
-    if last is None:
+    """Return the reads of a call.  If its key is cached as taken, remove the entry, and prefetch the key's current state."""
+    cached = _taken_keys.pop(reservation, None)
+    if cached is None:
         return Reads(client)
-    task_id, was_queued = last
+
+    task_id, was_queued = cached
     queries: dict[str, Callable[[str], Query]] = {reservation: ValueGet}
     if task_id:
         queries[record_path(task_id)] = ValueGet
     if lock is not None and not was_queued:
         queries[lock] = partial(LockInfo, waiters_max=0)
-    # Use the driver directly: each call of a handle would be a task of the event loop, which makes a duplicate 10% slower.
-    answers = gather(
-        client, lambda each: [core_of(each).driver().ask(query(core_of(each).full_path(path))) for path, query in queries.items()]
-    )
-    return Reads(client, dict(zip(queries, without_errors(answers), strict=True)))
+
+    def ask_all(async_client: AsyncClient) -> list[Any]:
+        # Use the driver directly: each call of a handle would be a task of the event loop, which makes a duplicate 10% slower.
+        core = core_of(async_client)
+        return [core.driver().ask(query(core.full_path(path))) for path, query in queries.items()]
+
+    responses = without_errors(gather(client, ask_all))
+    return Reads(client, dict(zip(queries, responses, strict=True)))
 
 
-def without_errors(answers: list[Any]) -> list[Any]:
+def without_errors(responses: list[Any]) -> list[Any]:
     """Return what `Client.gather` has returned, or raise the first error in it."""
-    for answer in answers:
-        if isinstance(answer, BaseException):
-            raise answer
-    return answers
+    for response in responses:
+        if isinstance(response, BaseException):
+            raise response
+    return responses

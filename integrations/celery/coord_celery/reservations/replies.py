@@ -34,29 +34,40 @@ _results: "WeakValueDictionary[tuple[str, str], Any]" = WeakValueDictionary()
 def are_forwarded(task: Task) -> bool:
     """Return whether the duplicates of this task need a result of their own."""
     options = getattr(task, "singleton", None)
-    return options is not None and options._reserves and options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
+    if options is None or not options._reserves:
+        return False
+    return options.on_duplicate == "return" and isinstance(task.backend, RPCBackend)
 
 
 def subscribe(task: Task, task_id: str) -> bool:
-    """Subscribe the queue of this thread to the result of a task.  Return False if too many threads have done so."""
+    """Subscribe the queue of this thread to the result of a task.  Return False if the result has too many subscribers."""
     with task.app.producer_or_acquire() as producer:
         task.backend.on_task_call(producer, task_id)  # this declares the thread's reply queue
-    value, own = task._coord_link.client().value(replies_path(task_id)), task.backend.oid.encode()
+
+    value = task._coord_link.client().value(replies_path(task_id))
+    own_queue = task.backend.oid.encode()
     while True:
-        present = value.get()
-        queues = [] if present is None else present.value.split()
-        if own in queues:
+        version = 0
+        queues = []
+        stored = value.get()
+        if stored is not None:
+            version = stored.version
+            queues = stored.value.split()
+
+        if own_queue in queues:
             return True
         if len(queues) >= QUEUES_MAX:
             return False
-        if value.compare_and_set(0 if present is None else present.version, b" ".join([*queues, own]), ttl=_QUEUES_TTL_S):
+        if value.compare_and_set(version, b" ".join([*queues, own_queue]), ttl=_QUEUES_TTL_S):
             return True
 
 
 def shared_result(task: Task, result: Any, *, is_new: bool = False) -> Any:
-    """Return one `AsyncResult` for all calls of this thread that a task serves.  `is_new`: its id may have been used before.
+    """Return one `AsyncResult` for all calls of this thread that a task serves.
 
-    The thread gets one message.  If one object has read it, another one would wait for ever.
+    The thread gets the result in one message.  After one `AsyncResult` has read that message, a second one would wait for ever.
+
+    `is_new`: the task has just been sent.  Its `AsyncResult` replaces that of an earlier task with the same id.
     """
     if not are_forwarded(task) or getattr(result, "ignored", True):
         return result
@@ -72,12 +83,12 @@ def forward(task: Task, task_id: str, state: str, result: Any, reply_to: str | N
         return
     try:
         value = task._coord_link.client().value(replies_path(task_id))
-        present = value.get()
-        if present is None:
+        stored = value.get()
+        if stored is None:
             return
-        for queue in present.value.decode().split()[:QUEUES_MAX]:
+        for queue in stored.value.decode().split()[:QUEUES_MAX]:
             if queue != reply_to:
                 task.backend.store_result(task_id, result, state, request=Context(id=task_id, reply_to=queue))
-        value.delete(expected=present.version)
+        value.delete(expected=stored.version)
     except Exception as error:  # noqa: BLE001 - of the cluster, the broker or the serializer
         logger.error("the result of %s[%s] may not reach the callers of its duplicates: %s", task.name, task_id, error)

@@ -22,7 +22,7 @@ from coord_celery.paths import project_path
 from coord_celery.project import Project
 from coord_celery.reservations.read_first import Reads
 from coord_celery.reservations.stand_in import SilentHolder
-from coord_core import Client, Owner, errors
+from coord_core import Client, Owner, Versioned, errors
 from coord_core.protocol.locks import LockState
 
 _QUEUED = "QUEUED"
@@ -79,44 +79,85 @@ class QueuedTask:
 
     def ttl(self) -> float:
         """Return for how many seconds to store it from now on; 0 or less if that time is over."""
-        return self.until - time.time() + (CLOCKS_S if self.is_replaceable else 0)
+        ttl = self.until - time.time()
+        if self.is_replaceable:
+            ttl += CLOCKS_S
+        return ttl
 
     def encode(self) -> bytes:
-        facts = {"state": _QUEUED, "task_id": self.task_id, "project": self.project.text, "number": self.number}
-        times = {"since": self.since, "due": self.due, "until": self.until}
-        replacing = {"replaceable": True, "instead_of": self.instead_of} if self.is_replaceable else {}
-        rare: dict[str, Any] = {"retry": self.is_retry, "expires": self.expires, "oldest": self.oldest, "turn": self.turn}
-        rare |= {"abandoned": self.is_abandoned, "stands_in_for": self.stands_in_for and self.stands_in_for.text()}
-        rare = {name: value for name, value in rare.items() if value}
-        return json.dumps({**facts, **times, **replacing, **rare, "options": self.options}).encode()
+        fields: dict[str, Any] = {
+            "state": _QUEUED,
+            "task_id": self.task_id,
+            "project": self.project.text,
+            "number": self.number,
+            "since": self.since,
+            "due": self.due,
+            "until": self.until,
+        }
+        if self.is_replaceable:
+            fields["replaceable"] = True
+            fields["instead_of"] = self.instead_of
+
+        optional_fields = {
+            "retry": self.is_retry,
+            "expires": self.expires,
+            "oldest": self.oldest,
+            "turn": self.turn,
+            "abandoned": self.is_abandoned,
+        }
+        fields |= {name: value for name, value in optional_fields.items() if value}
+        if self.stands_in_for is not None:
+            fields["stands_in_for"] = self.stands_in_for.text()
+
+        fields["options"] = self.options
+        return json.dumps(fields).encode()
 
     def is_of(self, task_id: str, number: str | None) -> bool:
         """Return whether it belongs to this task.  Calls that replace each other may have one id, and differ by their numbers."""
-        return self.task_id == task_id and (not self.is_replaceable or self.number in ("", number))
+        if self.task_id != task_id:
+            return False
+        if not self.is_replaceable:
+            return True
+        return self.number in ("", number)
 
     def has_ended(self) -> bool:
         """Return whether the reservation no longer blocks its key, although its value still exists."""
+        if self.is_abandoned:
+            return True
         now = time.time()
-        return self.is_abandoned or 0 < self.expires <= now or (self.is_replaceable and self.until <= now)
+        if 0 < self.expires <= now:
+            return True
+        return self.is_replaceable and self.until <= now
 
     def will_run(self, lock: LockState | None) -> bool:
         """Return whether the task is expected to run.  `lock`: the state of its lock, which only a stand-in needs."""
-        silent = self.stands_in_for
-        return not self.has_ended() and (silent is None or (lock is not None and silent.is_lost(lock, self.task_id)))
+        if self.has_ended():
+            return False
+        if self.stands_in_for is None:
+            return True
+        return lock is not None and self.stands_in_for.is_lost(lock, self.task_id)
 
-    def after(self, older: "QueuedTask") -> "QueuedTask":
+    def after_send(self, older: "QueuedTask") -> "QueuedTask":
         """Return what to store when the message is sent, and has replaced the older task."""
         return replace(self, oldest=older.oldest, turn=older.turn)
 
-    def instead(self, older: "QueuedTask | None") -> "QueuedTask":
+    def before_send(self, older: "QueuedTask | None") -> "QueuedTask":
         """Return what to store until the message is sent.  It lasts as long as the older task may need it."""
         if not self.is_replaceable:
             return self  # this task does not replace the older one: both run
         if older is None:
             return replace(self, instead_of=(ANY_TASK,))  # a task that runs now may publish its retry meanwhile
-        pending = replace(self.after(older), until=max(self.until, older.until), instead_of=(older.task_id, *older.instead_of))
-        is_doubtful = older.is_abandoned or older.is_retry or older.expires or len(pending.instead_of) > _REPLACED_MAX
-        return pending.instead_of_any() if is_doubtful else pending
+
+        pending = replace(
+            self.after_send(older),
+            until=max(self.until, older.until),
+            instead_of=(older.task_id, *older.instead_of),
+        )
+        if older.is_abandoned or older.is_retry or older.expires:  # the older task is not a call that is sure to run
+            return pending.instead_of_any()
+        if len(pending.instead_of) > _REPLACED_MAX:
+            return pending.instead_of_any()
+        return pending
 
     def instead_of_any(self) -> "QueuedTask":
         """Return a reservation for which no message is dropped until its own is sent."""
@@ -124,13 +165,13 @@ class QueuedTask:
         return replace(self, instead_of=(*named[: _REPLACED_MAX - 1], ANY_TASK))
 
     def takes_place_of(self, queued: "QueuedTask") -> bool:
-        """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate.
-
-        Newer calls of a replaceable task do, but not its retries.  Any call does if the queued task is due much later, unless that
-        is a retry: an earlier run would most likely fail again.
-        """
-        is_newer_call = self.is_replaceable and not self.is_retry
-        return is_newer_call or (not queued.is_retry and queued.due > self.due + LATER_S)
+        """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate."""
+        if self.is_replaceable and not self.is_retry:
+            return True
+        # Any call replaces a task that is due much later, except a retry: an earlier run would most likely fail again.
+        if queued.is_retry:
+            return False
+        return queued.due > self.due + LATER_S
 
     def condition(self) -> Condition:
         """Return the condition of its message, if a newer call can take its place."""
@@ -141,21 +182,35 @@ class QueuedTask:
     def decode(cls, value: bytes) -> "QueuedTask | None":
         """Return the content of the value; None if it is damaged, or was cleared: then it reserves nothing."""
         try:
-            facts = json.loads(value)
-            task_id = facts["task_id"]
-            others = facts.get("instead_of", [])
-            since, due, until = (float(facts.get(name, 0)) for name in ("since", "due", "until"))
-            project = Project.parse(facts.get("project"))
-            number = str(facts.get("number", ""))
-            is_replaceable = bool(facts.get("replaceable"))
-            is_retry = bool(facts.get("retry"))
-            found = cls(task_id, project, since, due, until, tuple(others), number, is_replaceable, is_retry)
-            found = replace(found, expires=float(facts.get("expires", 0)), is_abandoned=bool(facts.get("abandoned")))
-            found = replace(found, oldest=int(facts.get("oldest", 0)), turn=int(facts.get("turn", 0)))
-            options = facts.get("options", None if is_retry else {})
-            found = replace(found, stands_in_for=SilentHolder.parse(facts.get("stands_in_for")))
-            found = replace(found, options=options if isinstance(options, dict) else None)
-            return found if isinstance(task_id, str) else None
+            fields = json.loads(value)
+            task_id = fields["task_id"]
+            if not isinstance(task_id, str):
+                return None
+
+            is_retry = bool(fields.get("retry"))
+            # Earlier releases store no options.  A retry cannot be sent again without them.
+            default_options: dict[str, Any] | None = None if is_retry else {}
+            options = fields.get("options", default_options)
+            if not isinstance(options, dict):
+                options = None
+
+            return cls(
+                task_id=task_id,
+                project=Project.parse(fields.get("project")),
+                since=float(fields.get("since", 0)),
+                due=float(fields.get("due", 0)),
+                until=float(fields.get("until", 0)),
+                instead_of=tuple(fields.get("instead_of", [])),
+                number=str(fields.get("number", "")),
+                is_replaceable=bool(fields.get("replaceable")),
+                is_retry=is_retry,
+                expires=float(fields.get("expires", 0)),
+                oldest=int(fields.get("oldest", 0)),
+                turn=int(fields.get("turn", 0)),
+                is_abandoned=bool(fields.get("abandoned")),
+                stands_in_for=SilentHolder.parse(fields.get("stands_in_for")),
+                options=options,
+            )
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
             return None
 
@@ -197,8 +252,8 @@ def reserve(
     Takes one round trip if the key is free.  A task that starts takes the lock and deletes its reservation in one step
     (`runner.py`), so there is no moment at which the key looks free.
 
-    Tasks of other projects do not count: if one of them has reserved the key, this one gets a reservation beside it.  Nor do
-    the tasks whose ids are in `ignored_ids`.
+    The tasks in `ignored_ids` and the tasks of other projects do not count.  If another project has reserved the key, this task
+    gets a reservation under a path of its own project.
 
     If `reads` has prefetched the reservation, that is checked before anything is written.
     """
@@ -208,12 +263,12 @@ def reserve(
     while True:
         is_prefetched = reads.has(path)
         if not is_prefetched:
-            version = write(client.value(path), expected, wanted.instead(replaced), lock)
+            version = write(client.value(path), expected, wanted.before_send(replaced), lock)
             if version is not None:
                 return KeyReserved(Reservation(path, version), replaced, wanted.stands_in_for)
 
         # A queued task may have the key.
-        expected, queued = _read_reservation(reads, path)
+        expected, queued = _decode_reservation(reads.value(path))
         replaced = None
         state = None
         if queued is not None:
@@ -237,12 +292,11 @@ def reserve(
         lock = None  # ignore this holder from now on
 
 
-def _read_reservation(reads: Reads, path: str) -> tuple[int, QueuedTask | None]:
+def _decode_reservation(stored: Versioned | None) -> tuple[int, QueuedTask | None]:
     """Return the version of the value, which is 0 if there is none, and the task in it."""
-    present = reads.value(path)
-    if present is None:
+    if stored is None:
         return 0, None
-    return present.version, QueuedTask.decode(present.value)
+    return stored.version, QueuedTask.decode(stored.value)
 
 
 def _read_lock(reads: Reads, lock: str | None, *, only_prefetched: bool = False) -> LockState | None:
@@ -295,30 +349,40 @@ def write(value: Any, expected: int, queued: QueuedTask, lock: str | None) -> An
 
 def confirm(link: AppLink, reserved: KeyReserved, wanted: QueuedTask) -> None:
     """Record that a replaceable task has been sent, so that older messages do not run any more."""
-    sent = replace(wanted, oldest=reserved.reservation.version) if reserved.replaced is None else wanted.after(reserved.replaced)
-    _rewrite_reservation(link, reserved.reservation, sent, max(1.0, sent.ttl()))
+    if reserved.replaced is None:
+        sent = replace(wanted, oldest=reserved.reservation.version)
+    else:
+        sent = wanted.after_send(reserved.replaced)
+    _rewrite_reservation(link, reserved.reservation, sent, ttl=max(1.0, sent.ttl()))
 
 
 def restore(link: AppLink, reserved: KeyReserved) -> None:
     """Undo a reservation: abandon it, or give it back to the task that it has replaced."""
     replaced = reserved.replaced
-    left = 0.0
-    if replaced is not None:
-        # A restored reservation has a new version.  Only replaceable and resent tasks still recognize it as their own.  Any other
-        # task would not delete the reservation, so let it expire at that task's ETA.
-        is_found = replaced.is_replaceable or is_second_number(replaced.number)
-        left = replaced.ttl() if is_found else replaced.due - time.time()
-    if replaced is None or left <= 0:
-        abandon(link, reserved.reservation, None)
+    if replaced is None:
+        abandon(link, reserved.reservation, number=None)
+        return
+
+    # A restored reservation has a new version.  Only replaceable and resent tasks still recognize it as their own.  Any other task
+    # would not delete the reservation, so let it expire at that task's ETA.
+    if replaced.is_replaceable or is_second_number(replaced.number):
+        ttl = replaced.ttl()
     else:
-        _rewrite_reservation(link, reserved.reservation, replaced, left)
+        ttl = replaced.due - time.time()
+
+    if ttl <= 0:
+        abandon(link, reserved.reservation, number=None)
+    else:
+        _rewrite_reservation(link, reserved.reservation, replaced, ttl)
 
 
 def _rewrite_reservation(link: AppLink, reservation: Reservation, queued: QueuedTask, ttl: float) -> None:
-    value = queued.encode()
-    now_or_later(
-        reservation.path, lambda: link.client().value(reservation.path).compare_and_set(reservation.version, value, ttl=ttl)
-    )
+    content = queued.encode()
+
+    def rewrite() -> None:
+        link.client().value(reservation.path).compare_and_set(reservation.version, content, ttl=ttl)
+
+    now_or_later(reservation.path, rewrite)
 
 
 def withdraw(link: AppLink, reservation: Reservation, number: str | None = None) -> bool:
@@ -330,26 +394,27 @@ def withdraw(link: AppLink, reservation: Reservation, number: str | None = None)
     `number`: the number of a replaceable message.  Its publisher and other workers can rewrite its reservation at any time.
     """
 
-    def act() -> None:
-        if not _delete_reservation(link, reservation) and number:
+    def delete() -> None:
+        is_deleted = _delete_reservation(link, reservation)
+        if not is_deleted and number:
             _delete_reservation_of_message(link, reservation.path, number)
 
-    return now_or_later(reservation.path, act)
+    return now_or_later(reservation.path, delete)
 
 
 def withdraw_number(link: AppLink, path: str, number: str) -> None:
-    """Like `withdraw`, for a task that was sent again: each publisher that does so writes its reservation anew."""
+    """Like `withdraw`, for a task that was sent again: each resend gives its reservation a new version."""
     now_or_later(path, lambda: _delete_reservation_of_message(link, path, number))
 
 
-def now_or_later(path: str, act: Callable[[], object]) -> bool:
-    """Call `act`.  Return False if it has failed, and is repeated in the background."""
+def now_or_later(path: str, action: Callable[[], object]) -> bool:
+    """Call `action`.  Return False if it has failed, and is repeated in the background."""
     try:
-        act()
+        action()
     except errors.RequestError:
         return True
     except BaseException as error:
-        cleanup.put(f"reservation {path}", act)
+        cleanup.put(f"reservation {path}", action)
         if not isinstance(error, errors.CoordError):
             raise
         return False
@@ -364,10 +429,14 @@ def abandon(link: AppLink, reservation: Reservation, number: str | None) -> None
 def abandon_reservation(client: Client, reservation: Reservation, number: str | None) -> None:
     """Free the key of a message that will not run, also if its reservation was written again.  Tasks that it replaced run."""
     value = client.value(reservation.path)
-    while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) is not None:
-        if present.version != reservation.version and queued.number != number:
+    while True:
+        version, queued = _decode_reservation(value.get())
+        if queued is None:
             return
-        if give_up(value, present.version, queued):
+        is_own = version == reservation.version or queued.number == number
+        if not is_own:
+            return
+        if give_up(value, version, queued):
             return
 
 
@@ -387,16 +456,19 @@ def withdraw_task(link: AppLink, path: str, wanted: QueuedTask) -> None:
     The call may have been sent all the same.  Then its retry has the same task id, and needs its own reservation to run.
     """
     wait_for_writes(link.client(), path)
-    for each in (path, project_path(path, link.settings.project.name)):
-        present = link.client().value(each).get()
-        queued = None if present is None else QueuedTask.decode(present.value)
-        if present is None or queued is None or not queued.is_of(wanted.task_id, wanted.number):
+    for candidate in (path, project_path(path, link.settings.project.name)):
+        version, queued = _decode_reservation(link.client().value(candidate).get())
+        if queued is None or not queued.is_of(wanted.task_id, wanted.number):
             continue
-        if queued.instead_of and queued.instead_of[0] != ANY_TASK and (left := queued.ttl()) > 0:
+
+        has_older_task = bool(queued.instead_of) and queued.instead_of[0] != ANY_TASK
+        ttl = queued.ttl()
+        value = link.client().value(candidate)
+        if has_older_task and ttl > 0:
             older = replace(queued, task_id=queued.instead_of[0], instead_of=queued.instead_of[1:], number="")
-            link.client().value(each).compare_and_set(present.version, older.encode(), ttl=left)
+            value.compare_and_set(version, older.encode(), ttl=ttl)
         else:
-            give_up(link.client().value(each), present.version, queued)
+            give_up(value, version, queued)
 
 
 def withdraw_task_later(link: AppLink, path: str, wanted: QueuedTask) -> None:
@@ -416,6 +488,9 @@ def _delete_reservation(link: AppLink, reservation: Reservation) -> bool:
 
 def _delete_reservation_of_message(link: AppLink, path: str, number: str) -> None:
     value = link.client().value(path)
-    while (present := value.get()) is not None and (queued := QueuedTask.decode(present.value)) and queued.number == number:
-        if value.delete(expected=present.version):
+    while True:
+        version, queued = _decode_reservation(value.get())
+        if queued is None or queued.number != number:
+            return
+        if value.delete(expected=version):
             return

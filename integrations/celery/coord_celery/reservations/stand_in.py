@@ -26,8 +26,12 @@ class SilentHolder:
 
     @classmethod
     def parse(cls, text: Any) -> "SilentHolder | None":
-        token, _, task_id = text.partition(" ") if isinstance(text, str) else ("", "", "")
-        return cls(int(token), task_id) if token.isdecimal() else None
+        if not isinstance(text, str):
+            return None
+        token, _, task_id = text.partition(" ")
+        if not token.isdecimal():
+            return None
+        return cls(int(token), task_id)
 
     def headers(self) -> dict[str, str]:
         """Return the headers of the stand-in.  To workers of earlier releases, it is a task that has joined the holder."""
@@ -35,10 +39,16 @@ class SilentHolder:
 
     def last_hold(self, state: LockState) -> LastHolder | None:
         """Return how this run, or a later one, has ended; None if the leader does not know."""
-        return state.last if state.last is not None and state.last.token >= self.token else None
+        if state.last is None or state.last.token < self.token:
+            return None
+        return state.last
 
     def is_lost(self, state: LockState, stand_in_id: str) -> bool:
         """Whether the stand-in has to run: the lock is free, and no task is known to have finished with it."""
         last = self.last_hold(state)
+        if state.holder is not None or last is None:
+            return False
+        if last.how != "released":
+            return True
         # The stand-in itself releases the lock if it has to wait for a shared limit.
-        return state.holder is None and last is not None and (last.how != "released" or last.owner.label == stand_in_id)
+        return last.owner.label == stand_in_id

@@ -1,4 +1,4 @@
-"""The windows of a debounced key: a value in the cluster that records which calls share a run, and which message does it.
+"""The windows of a debounced key: a value in the cluster that records which calls share a run, and which message starts it.
 
 Each call sends a message with the task id of its window, and a *ticket*: the version of this value when the call has read it.
 After it has sent the message, the call writes its ticket into the window.  So tickets follow the cluster's order of the calls,
@@ -43,7 +43,9 @@ class Window(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def replaces(self, ticket: int, number: str | None) -> bool:
         """Whether the last call of this window is a later one than that of a message."""
-        return ticket < self.ticket or (ticket == self.ticket and number != self.number)
+        if ticket == self.ticket:
+            return number != self.number
+        return ticket < self.ticket
 
 
 class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,13 +68,22 @@ class Windows(msgspec.Struct, frozen=True, omit_defaults=True):
         return [window for window in self.windows if window.ticket > self.started]
 
     def find(self, task_id: str) -> Window | None:
-        return next((window for window in self.windows if window.task_id == task_id), None)
+        for window in self.windows:
+            if window.task_id == task_id:
+                return window
+        return None
 
     def changed(self, window: Window) -> "Windows":
-        return replace(self, windows=tuple(window if each.task_id == window.task_id else each for each in self.windows))
+        """Return a copy in which `window` replaces the one with the same task id."""
+        windows = list(self.windows)
+        for index, old in enumerate(self.windows):
+            if old.task_id == window.task_id:
+                windows[index] = window
+        return replace(self, windows=tuple(windows))
 
     def without(self, task_id: str) -> "Windows":
-        return replace(self, windows=tuple(each for each in self.windows if each.task_id != task_id))
+        others = tuple(window for window in self.windows if window.task_id != task_id)
+        return replace(self, windows=others)
 
 
 _decode = msgspec.json.Decoder(Windows).decode
@@ -88,8 +99,10 @@ def decode(value: bytes) -> Windows:
 
 def read(link: AppLink, path: str) -> tuple[int, Windows]:
     """Return the version and the content.  A value that is missing has no windows."""
-    present = link.client().value(path).get()
-    return (0, Windows()) if present is None else (present.version, decode(present.value))
+    stored = link.client().value(path).get()
+    if stored is None:
+        return 0, Windows()
+    return stored.version, decode(stored.value)
 
 
 def write(link: AppLink, path: str, version: int, windows: Windows) -> int | None:
@@ -97,25 +110,32 @@ def write(link: AppLink, path: str, version: int, windows: Windows) -> int | Non
 
     Without a window, the value stays for as long as a broker may deliver a replaced message again.
     """
-    ttl = max(windows.until - time.time() if windows.windows else 0, 2 * link.settings.visibility_timeout_s, 600)
+    ttl = max(2 * link.settings.visibility_timeout_s, 600)
+    if windows.windows:
+        ttl = max(windows.until - time.time(), ttl)
     return link.client().value(path).compare_and_set(version, msgspec.json.encode(windows), ttl=ttl)
 
 
 def update(link: AppLink, path: str, change: Callable[[Windows], Windows], known: tuple[int, Windows] | None = None) -> Windows:
     """Apply `change` to the current content, and return the result.  `known`: what was read before, which saves a round trip."""
     while True:
-        version, present = known or read(link, path)
-        wanted = change(present)
-        if (wanted == present and known is None) or (wanted != present and write(link, path, version, wanted)):
-            return wanted
+        version, current = known or read(link, path)
+        updated = change(current)
+        if updated != current:
+            if write(link, path, version, updated):
+                return updated
+        elif known is None:  # only a fresh read proves that there is nothing to change
+            return updated
         known = None
 
 
 def close(link: AppLink, header: WindowHeader, task_id: str, number: str | None) -> None:
     """Remove the window of a message that will not run, unless a later call has replaced that message."""
 
-    def change(windows: Windows) -> Windows:
-        own = windows.find(task_id)
-        return windows.without(task_id) if own is not None and not own.replaces(header.ticket, number) else windows
+    def remove_window(windows: Windows) -> Windows:
+        window = windows.find(task_id)
+        if window is None or window.replaces(header.ticket, number):
+            return windows
+        return windows.without(task_id)
 
-    update(link, header.path, change)
+    update(link, header.path, remove_window)

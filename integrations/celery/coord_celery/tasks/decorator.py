@@ -126,7 +126,8 @@ def _newer_options(celery_task_options: dict[str, Any], **given: Any) -> dict[st
     """Return the newer options that are meant for the plugin.  Those for which `base` has an attribute go to `app.task`."""
     base = celery_task_options.get("base") or Task
     for name, value in list(given.items()):
-        if value != getattr(SingletonOptions, name) and taken_by_base(base, name, value):
+        is_set = value != getattr(SingletonOptions, name)
+        if is_set and taken_by_base(base, name, value):
             celery_task_options[name] = given.pop(name)
     return given
 
@@ -137,36 +138,43 @@ def _check_app(app: Any, name: str) -> None:
 
 
 def _make_decorator(
-    app: Celery | None, kind: type, declared: dict[str, GuardOptions], celery_task_options: dict[str, Any]
+    app: Celery | None, guard: type, declared: dict[str, GuardOptions], celery_task_options: dict[str, Any]
 ) -> "Decorator[Any]":
     """Return the decorator: `app.task` with a base class that combines ours and the user's."""
-    base = _with_guard(kind, celery_task_options.pop("base", None))
+    base = _with_guard(guard, celery_task_options.pop("base", None))
     (options,) = declared.values()
     reject_unknown(celery_task_options, base, type(options))
 
     def declare(function: Callable[..., Any]) -> Any:
         if isinstance(function, Task):
             raise TypeError(f"{function.name} is a task already: use one decorator, or it runs without the lock of the other")
-        body = MethodType(function, object()) if celery_task_options.get("bind") else function
+
+        body = function
+        if celery_task_options.get("bind"):
+            body = MethodType(function, object())  # `self` is no parameter of a call
         try:
             check_names(options, functools.partial(Parameters, body, base.__mro__))
         except ValueError:
-            if base is not kind:
+            if base is not guard:
                 raise
             # The argument may be a parameter of the app's task class.  Check that class only now, because accessing it imports it.
-            check_names(options, functools.partial(Parameters, body, (app or current_app).Task.__mro__))
+            app_task_class = (app or current_app).Task
+            check_names(options, functools.partial(Parameters, body, app_task_class.__mro__))
+
         if app is not None and options.limits:  # Register the limits now, because Celery may bind the task to the app much later.
             name = celery_task_options.get("name") or app.gen_task_name(function.__name__, function.__module__)
             register_limits(app, name, options.limits)
-        make = shared_task if app is None else app.task
-        return make(base=base, **declared, **celery_task_options)(function)
+
+        celery_decorator = shared_task if app is None else app.task
+        return celery_decorator(base=base, **declared, **celery_task_options)(function)
 
     return cast("Decorator[Any]", declare)
 
 
-def _with_guard(kind: type, base: type | None) -> type:
+def _with_guard(guard: type, base: type | None) -> type:
+    """Return a class that inherits from `guard`, which is `SingletonTask` or `LimitedTask`, and from the user's `base`."""
     if base is None:
-        return kind
-    if issubclass(base, kind):
+        return guard
+    if issubclass(base, guard):
         return base
-    return type(f"{kind.__name__}Of{base.__name__}", (kind, base), {"abstract": True})
+    return type(f"{guard.__name__}Of{base.__name__}", (guard, base), {"abstract": True})

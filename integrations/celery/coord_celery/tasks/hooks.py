@@ -22,17 +22,20 @@ _INHERITED: Any = object()
 class Wrapped:
     """Descriptor: an attribute of a bound task class.  The class itself, and `super()` in a subclass, get it unchanged."""
 
-    def __init__(self, kind: type, name: str) -> None:
-        self._kind, self._name = kind, name
-        self._own = vars(kind).get(name, _INHERITED)
+    def __init__(self, task_class: type, name: str) -> None:
+        self._task_class = task_class
+        self._name = name
+        self._original = vars(task_class).get(name, _INHERITED)
 
     @classmethod
-    def install(cls, kind: type, name: str) -> None:
-        if not isinstance(vars(kind).get(name), cls):
-            setattr(kind, name, cls(kind, name))
+    def install(cls, task_class: type, name: str) -> None:
+        if not isinstance(vars(task_class).get(name), cls):
+            setattr(task_class, name, cls(task_class, name))
 
-    def __get__(self, task: Guarded | None, kind: type) -> Any:
-        return self.for_celery(task) if task is not None and kind is self._kind else self._resolve_on_class(task, kind)
+    def __get__(self, task: Guarded | None, task_class: type) -> Any:
+        if task is not None and task_class is self._task_class:
+            return self.for_celery(task)
+        return self._resolve_on_class(task, task_class)
 
     def __set__(self, task: Guarded, value: Any) -> None:
         task.__dict__[self._name] = value
@@ -47,13 +50,19 @@ class Wrapped:
     def declared(self, task: Guarded) -> Any:
         """Return what the task would have without this descriptor."""
         attributes = vars(task)
-        return attributes[self._name] if self._name in attributes else self._resolve_on_class(task, type(task))
+        if self._name in attributes:
+            return attributes[self._name]
+        return self._resolve_on_class(task, type(task))
 
-    def _resolve_on_class(self, task: Guarded | None, kind: type) -> Any:
-        if self._own is _INHERITED:
-            return getattr(super(self._kind, kind if task is None else task), self._name)
-        bind = getattr(type(self._own), "__get__", None)
-        return self._own if bind is None else bind(self._own, task, kind)
+    def _resolve_on_class(self, task: Guarded | None, task_class: type) -> Any:
+        if self._original is _INHERITED:
+            target = task_class if task is None else task
+            return getattr(super(self._task_class, target), self._name)
+
+        bind = getattr(type(self._original), "__get__", None)
+        if bind is None:
+            return self._original
+        return bind(self._original, task, task_class)
 
 
 class Hook(Wrapped):
@@ -72,28 +81,41 @@ class TrackStarted(Wrapped):
 
 class _GuardedHook:
     def __init__(self, task: Guarded, name: str, hook: Callable[..., Any]) -> None:
-        self._task, self._name, self.__wrapped__ = task, name, hook
+        self._task = task
+        self._name = name
+        self.__wrapped__ = hook
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self._name == "before_start":
-            return runner.before_start(self._task, args[0] if args else None, partial(self.__wrapped__, *args, **kwargs))
-        return self.__wrapped__(*args, **kwargs) if runner.calls_hooks(self._task) else None
+            task_id = args[0] if args else None
+            return runner.before_start(self._task, task_id, partial(self.__wrapped__, *args, **kwargs))
+        if not runner.calls_hooks(self._task):
+            return None
+        return self.__wrapped__(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)  # forward other attributes to the hook, which may be a mock
 
 
-def install(kind: type) -> None:
+def install(task_class: type) -> None:
     """Wrap the hooks and `track_started` of a class that Celery has bound."""
     for name in HOOKS:
-        Hook.install(kind, name)
-    TrackStarted.install(kind, "track_started")
+        Hook.install(task_class, name)
+    TrackStarted.install(task_class, "track_started")
 
 
 def declared(task: Guarded, name: str) -> Any:
     """Return a hook or `track_started` as the program has declared it."""
-    found = vars(type(task)).get(name)
-    return found.declared(task) if isinstance(found, Wrapped) else getattr(task, name)
+    attribute = vars(type(task)).get(name)
+    if isinstance(attribute, Wrapped):
+        return attribute.declared(task)
+    return getattr(task, name)
+
+
+def _is_overridden(task: Guarded, hook_name: str) -> bool:
+    hook = declared(task, hook_name)
+    function = getattr(hook, "__func__", hook)
+    return function is not getattr(Task, hook_name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,19 +130,21 @@ class TaskClass:
     def has_functions(self) -> bool:
         """Whether `key`, `limit`, `rate_limit` or the key or cost of one of the `limits` is a function."""
         options = self.task.coord_options
-        of_limits = (each for limit in options.limits for each in (limit.key, limit.cost))
-        own = (getattr(options, name, None) for name in ("key", "limit", "rate_limit"))
-        return any(map(callable, (*own, *of_limits)))
+        values = [getattr(options, name, None) for name in ("key", "limit", "rate_limit")]
+        for limit in options.limits:
+            values += [limit.key, limit.cost]
+        return any(map(callable, values))
 
     @property
     def starts_before_call(self) -> bool:
-        """Whether the lock is taken before `__call__`.  That of a subclass comes first, unless hooks need the lock before it."""
+        """Whether the lock is taken before `__call__`.  A subclass's `__call__` runs first, unless hooks need the lock earlier."""
         if type(self.task).__call__ is self.guard.__call__:
             return True
         if self.has_functions:
             return False
-        hooks = ((declared(self.task, name), getattr(Task, name)) for name in HOOKS)
-        return self.task.tracks_started or any(getattr(hook, "__func__", hook) is not plain for hook, plain in hooks)
+        if self.task.tracks_started:
+            return True
+        return any(_is_overridden(self.task, name) for name in HOOKS)
 
     @property
     def has_inner_call(self) -> bool:
@@ -129,8 +153,9 @@ class TaskClass:
 
     @property
     def inner_call_is_of_app(self) -> bool:
-        return all(issubclass(self.task.app.Task, kind) for kind in self._inner_calls())
+        return all(issubclass(self.task.app.Task, task_class) for task_class in self._inner_calls())
 
     def _inner_calls(self) -> list[type]:
-        order = type(self.task).__mro__
-        return [kind for kind in order[order.index(self.guard) + 1 : order.index(Task)] if "__call__" in vars(kind)]
+        mro = type(self.task).__mro__
+        inner_classes = mro[mro.index(self.guard) + 1 : mro.index(Task)]
+        return [task_class for task_class in inner_classes if "__call__" in vars(task_class)]

@@ -8,7 +8,7 @@ subclass, a mixin or a monkey patch may have a `__call__` that calls `self.run` 
 documentation shows.  So the method `run` is wrapped, too (`Body`): it takes the lock unless this run already has it.  The
 hooks are wrapped in the same way (`hooks.py`).
 
-The body gets a `self` of its own for each run, so that `self.coord` is that run's in all threads that use this `self`.
+The body gets a `self` of its own for each run, so that `self.coord` refers to that run in all threads that use this `self`.
 """
 
 import asyncio
@@ -82,7 +82,9 @@ class Coord:
     @property
     def key(self) -> str | None:
         """The key of this run; None outside of a run."""
-        return None if self._run is None else self._run.key
+        if self._run is None:
+            return None
+        return self._run.key
 
     @property
     def token(self) -> int | None:
@@ -91,7 +93,9 @@ class Coord:
         That also holds for all tasks and programs that share a lock of its `limits`.  None if the run has no lock: in eager and
         direct calls, with `scope="queued"` and with `until="start"`.
         """
-        return None if self._run is None else self._run.token
+        if self._run is None:
+            return None
+        return self._run.token
 
     def check(self) -> None:
         """Ask the cluster whether this run still has its lock.
@@ -107,8 +111,12 @@ class Coord:
 
         `.owner.label` is the task id, `.token` the fencing token, `.since_ms` how many milliseconds ago it was granted.
         """
-        lock = None if self._run is None else self._run.lock
-        if lock is None or not (lock.is_lock and self._task.coord_options._locks):
+        if self._run is None:
+            return None
+        lock = self._run.lock
+        if lock is None or not lock.is_lock:
+            return None
+        if not self._task.coord_options._locks:
             return None
         return self._task._coord_link.client().lock(lock.grant.path).holder()
 
@@ -125,26 +133,26 @@ class Body:
         self._is_async: bool | None = None
 
     @classmethod
-    def wrap(cls, kind: type) -> None:
+    def wrap(cls, task_class: type) -> None:
         """Wrap the method `run` of a task class, unless it is wrapped already."""
-        function = inspect.getattr_static(kind, "run")
+        function = inspect.getattr_static(task_class, "run")
         if not isinstance(function, cls) and function is not vars(Task)["run"]:
-            kind.run = cls(function)  # type: ignore[attr-defined]
+            task_class.run = cls(function)  # type: ignore[attr-defined]
 
-    def parameters(self, kind: type) -> Parameters:
+    def parameters(self, task_class: type) -> Parameters:
         """Return the parameters of a call of this task class."""
-        return Parameters(self._function.__get__(object(), object), kind.__mro__)
+        return Parameters(self._function.__get__(object(), object), task_class.__mro__)
 
     def converter(self) -> Callable[[Any, Any], Arguments] | None:
         return converter_of(self._function)
 
-    def __get__(self, task: "GuardedTask | None", kind: type | None = None) -> Callable[..., Any]:
-        body: Callable[..., Any] = self._function.__get__(task, kind)
+    def __get__(self, task: "GuardedTask | None", task_class: type | None = None) -> Callable[..., Any]:
+        body: Callable[..., Any] = self._function.__get__(task, task_class)
         if task is None:
             return body
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            return task._call_body(args, kwargs, lambda task: self._function.__get__(task, kind)(*args, **kwargs))
+            return task._call_body(args, kwargs, lambda task: self._function.__get__(task, task_class)(*args, **kwargs))
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
             return await run(*args, **kwargs)
@@ -152,7 +160,8 @@ class Body:
         if self._is_async is None:
             self._is_async = inspect.iscoroutinefunction(body)
         # Some task classes check whether the body is a coroutine function, and run an event loop for it.
-        return functools.wraps(body)(run_async if self._is_async else run)
+        wrapper = run_async if self._is_async else run
+        return functools.wraps(body)(wrapper)
 
 
 @released_names(
@@ -184,7 +193,8 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
         """Raises `TypeError` if a task class has its body in `__call__`, where it would run without the lock."""
-        if cls.__call__ is not GuardedTask.__call__ and not isinstance(inspect.getattr_static(cls, "run"), Body):
+        overrides_call = cls.__call__ is not GuardedTask.__call__
+        if overrides_call and not isinstance(inspect.getattr_static(cls, "run"), Body):
             raise TypeError(f"{cls.__name__} has no method run: rename its __call__ to run, so that it runs under its lock")
         return super().__new__(cls)
 
@@ -195,9 +205,14 @@ class GuardedTask(Task):  # type: ignore[misc]
         super().bind(app)
         hooks.install(cls)
         Body.wrap(cls)
+
         body = inspect.getattr_static(cls, "run")
-        complete(cls, functools.partial(body.parameters, cls) if isinstance(body, Body) else None)
-        converter = body.converter() if isinstance(body, Body) else None
+        if isinstance(body, Body):
+            complete(cls, functools.partial(body.parameters, cls))
+            converter = body.converter()
+        else:  # the class has no `run` of its own
+            complete(cls, None)
+            converter = None
         cls._coord_models = None if converter is None else staticmethod(converter)
         return app
 
@@ -219,7 +234,9 @@ class GuardedTask(Task):  # type: ignore[misc]
         `InvalidRequest` in a thread of which it is not known whether it works for a run.
         """
         run = getattr(self, "_coord_run", _UNKNOWN)
-        return Coord(self, runner.current_or_fail(self) if run is _UNKNOWN else run)
+        if run is _UNKNOWN:
+            run = runner.current_or_fail(self)
+        return Coord(self, run)
 
     @property
     def _coord_link(self) -> AppLink:
@@ -249,14 +266,18 @@ class GuardedTask(Task):  # type: ignore[misc]
         """Return the key of one of the task's `limits` for a call whose message has these arguments; None if it has none."""
         if limit.key is None:
             return None
-        return hashed(self.app, self._calculate_key(functools.partial(limit_key, key=limit.key), limit.key, args, kwargs))
+        key_of = functools.partial(limit_key, key=limit.key)
+        key = self._calculate_key(key_of, limit.key, args, kwargs)
+        return hashed(self.app, key)
 
     def _coord_limit_cost(self, limit: Limit, args: Any, kwargs: Any) -> int:
-        """Return how much of one of the task's `limits` such a call uses.  Raises `ValueError` if that is invalid or never fits."""
+        """Return how much of one of the task's `limits` a call uses.  Raises `ValueError` if the cost is invalid or never fits."""
         if not callable(limit.cost):
             return limit._amount(limit.cost)
         parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
-        return limit._amount(self._coord_apply(functools.partial(limit_cost, parameters, cost=limit.cost), args, kwargs))
+        cost_of = functools.partial(limit_cost, parameters, cost=limit.cost)
+        cost = self._coord_apply(cost_of, args, kwargs)
+        return limit._amount(cost)
 
     def _calculate_key(self, calculate: Callable[..., str], option: str | KeyFunction | None, args: Any, kwargs: Any) -> str:
         parameters = functools.partial(self._coord_parameters, is_passed_on=isinstance(args, PassedOn))
@@ -287,13 +308,20 @@ class GuardedTask(Task):  # type: ignore[misc]
 
         `is_passed_on`: the call has already passed the `__call__` of all subclasses.
         """
-        kept, kinds = self.__dict__.setdefault("_coord_known_parameters", {}), type(self).__mro__
+        cache: dict[bool, tuple[Any, Parameters]] = self.__dict__.setdefault("_coord_known_parameters", {})
         function = self.__dict__.get("run", type(self).run)
-        known: tuple[Any, Parameters] | None = kept.get(is_passed_on)
-        if known is None or known[0] is not function:
-            kinds = kinds[kinds.index(GuardedTask) :] if is_passed_on else kinds
-            known = kept[is_passed_on] = function, Parameters(self.run, kinds)
-        return known[1]
+        cached = cache.get(is_passed_on)
+        if cached is not None:
+            cached_function, parameters = cached
+            if cached_function is function:
+                return parameters
+
+        classes = type(self).__mro__
+        if is_passed_on:
+            classes = classes[classes.index(GuardedTask) :]
+        parameters = Parameters(self.run, classes)
+        cache[is_passed_on] = function, parameters
+        return parameters
 
     def apply_async(self, args: Any = None, kwargs: Any = None, task_id: str | None = None, *more: Any, **options: Any) -> Any:
         """Publish the task.  If a singleton task with its key is already queued or running, `on_duplicate` decides.
@@ -303,9 +331,13 @@ class GuardedTask(Task):  # type: ignore[misc]
         Takes the arguments of Celery's `apply_async`, and raises its exceptions.  A singleton task also raises `DuplicateTask` with
         `on_duplicate="raise"`, and `CoordUnavailable` if the cluster does not answer.  In both cases nothing was sent.
         """
-        options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
-        if is_monitored(self, options.get("headers") or {}):
-            options["headers"] = {**options["headers"], MONITORED_HEADER: True}
+        positional_names = ("producer", "link", "link_error", "shadow")
+        options.update(zip(positional_names, more, strict=False))
+        headers = options.get("headers") or {}
+        if is_monitored(self, headers):
+            options["headers"] = {**headers, MONITORED_HEADER: True}
+
+        # Celery passes the call to `app.send_task`, where `publishing.publish.send_call` checks for duplicates.
         token = is_in_apply_async.set(True)
         try:
             return super().apply_async(args, kwargs, task_id=task_id, **{RESERVES_OPTION: True, **options})
@@ -334,11 +366,17 @@ class GuardedTask(Task):  # type: ignore[misc]
         self, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **options: Any
     ) -> Any:
         """Return the call of a retry, for the queue of its task: with quorum queues, Celery would send it to the default queue."""
-        request = self.request if request is None else request
-        kept = {name: value for name, value in (request.headers or {}).items() if name in (TENANT_HEADER, WINDOW_HEADER)}
-        if "headers" in options and kept:  # the caller's headers replace those of the run, so add ours again
-            options["headers"] = {**(options["headers"] or {}), **kept}
-        return super().signature_from_request(request, args, kwargs, queue or queue_of(self.app, request.delivery_info), **options)
+        if request is None:
+            request = self.request
+
+        run_headers = request.headers or {}
+        inherited = {name: value for name, value in run_headers.items() if name in (TENANT_HEADER, WINDOW_HEADER)}
+        if "headers" in options and inherited:  # the caller's headers replace those of the run, so add ours again
+            caller_headers = options["headers"] or {}
+            options["headers"] = {**caller_headers, **inherited}
+
+        queue = queue or queue_of(self.app, request.delivery_info)
+        return super().signature_from_request(request, args, kwargs, queue, **options)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Take the lock or the permit and run the body.  If it is not available, apply the task's options."""
@@ -350,17 +388,19 @@ class GuardedTask(Task):  # type: ignore[misc]
 
     def replace(self, sig: Any) -> Any:
         """Replace the task as Celery does.  Its successors do not conflict with it."""
-        if (run := self._own_run) is not None:
+        run = self._own_run
+        if run is not None:
             ending.mark(run)
         return super().replace(sig)
 
     @property
     def _own_run(self) -> RunState | None:
         """The run of this task in this thread, or the run that this `self` belongs to."""
-        return cast(RunState | None, runner.current(self) or getattr(self, "_coord_run", None))
+        run = runner.current(self) or getattr(self, "_coord_run", None)
+        return cast(RunState | None, run)
 
     def _of_run(self, run: Run | None) -> Self:
-        """Return this task for the body of one run: it has the same attributes, also those that the body sets."""
+        """Return the `self` for the body of one run.  It shares all attributes with this task, also those that the body sets."""
         task = object.__new__(type(self))
         object.__setattr__(task, "__dict__", self.__dict__)
         task._coord_run = run
