@@ -168,7 +168,7 @@ class QueuedTask:
         """Whether this call replaces a queued task with its key.  Otherwise the call is a duplicate."""
         if self.is_replaceable and not self.is_retry:
             return True
-        # Any call replaces a task that is due much later, except a retry: an earlier run would most likely fail again.
+        # Any call replaces a task that is due much later, unless that task is a retry: an earlier run would likely fail again.
         if queued.is_retry:
             return False
         return queued.due > self.due + LATER_S
