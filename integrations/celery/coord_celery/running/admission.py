@@ -81,59 +81,89 @@ _BACKLOGS_MAX = 1_000
 def admit(run: Run, callers: Sequence[Run]) -> Outcome:
     """Return the outcome of a message.  If it is `WAIT`, the message is parked.  `callers`: the runs in this thread."""
     try:
-        outcome = debouncing.check(run) or _check_message(run)
-        if outcome is None and run.is_call:
-            outcome = direct_calls.acquire(run, callers)
-        elif outcome is None:
-            if run.demand.ordered:  # let the messages go first that have reached this worker earlier
-                arrival_order.wait_for_earlier(run.request, _ordered_locks(run))
-            outcome = replacing.check(run) or standing_in.check(run) or _check_turn(run) or _acquire(run)
-        return _check_under_lock(run) if outcome is RUN else outcome
+        return _find_outcome(run, callers)
     except errors.UnsupportedVersion as error:
         logger.error("Task %s[%s] cannot run yet; upgrade the nodes first: %s", run.task.name, run.task_id, error)
-        return requeue(run.options, SingletonConflict(run.key, None, "the plugin needs newer nodes: upgrade the nodes first"))
+        return requeue(run.options, SingletonConflict(run.key, reason="the plugin needs newer nodes: upgrade the nodes first"))
     except (errors.WrongType, errors.LimitExceeded) as error:
         if not run.demand.key:
             raise  # the task's own function has raised it
-        return requeue(run.options, SingletonConflict(run.key, None, f"the task cannot wait in the cluster: {error}"))
+        return requeue(run.options, SingletonConflict(run.key, reason=f"the task cannot wait in the cluster: {error}"))
     except (errors.RetryableError, errors.OutcomeUnknown, errors.LostError) as error:
-        return requeue(run.options, CoordUnavailable(run.key, None, str(error)))
+        return requeue(run.options, CoordUnavailable(run.key, reason=str(error)))
     finally:
         arrival_order.finish(run.request)
 
 
-def _ordered_locks(run: Run) -> list[str]:
-    """Return the locks for which the message keeps its order: shared ones, and its own if the task's options say so."""
-    locks = [need for need in run.demand.needs if need.kind != RATE and need.limit == 1]
-    return [need.path for need in locks if run.options._keeps_order or not run.is_own(need)]
+def _find_outcome(run: Run, callers: Sequence[Run]) -> Outcome:
+    if (outcome := debouncing.check(run)) is not None:
+        return outcome
 
-
-def _check_message(run: Run) -> Outcome | None:
     run.identify()
     run.connection = run.task._coord_link.connection()
+    if (outcome := _check_duplicate(run)) is not None:
+        return outcome
+
+    outcome = direct_calls.acquire(run, callers) if run.is_call else _admit_from_broker(run)
+    if outcome is not RUN:
+        return outcome
+    return _check_under_lock(run)
+
+
+def _admit_from_broker(run: Run) -> Outcome:
+    if run.demand.ordered:  # messages that have reached this worker earlier go first
+        arrival_order.wait_for_earlier(run.request, _ordered_locks(run))
+
+    if (outcome := replacing.check(run)) is not None:
+        return outcome
+    if (outcome := standing_in.check(run)) is not None:
+        return outcome
+    if (outcome := _check_turn(run)) is not None:
+        return outcome
+    return _acquire(run)
+
+
+def _ordered_locks(run: Run) -> list[str]:
+    """Return the locks for which the message keeps its order: shared ones, and its own if the task's options say so."""
+    paths = []
+    for need in run.demand.needs:
+        if need.kind == RATE or need.limit != 1:
+            continue
+        if run.options._keeps_order or not run.is_own(need):
+            paths.append(need.path)
+    return paths
+
+
+def _check_duplicate(run: Run) -> Outcome | None:
+    """Return the outcome of a message that its publisher has marked as a duplicate."""
+    if DUPLICATE_HEADER not in run.headers:
+        return None
     # A worker of release 0.4 ignores the header, and may have parked or retried the task.  Then other calls rely on it.
-    if DUPLICATE_HEADER in run.headers and not (run.parked_header or run.request.retries):
-        return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
-    return None
+    if run.parked_header or run.request.retries:
+        return None
+    return skip(f"task {run.headers[DUPLICATE_HEADER]} was queued or running")
 
 
 def _check_turn(run: Run) -> Outcome | None:
     """Return the outcome of a task that has waited for `wait_timeout`, or has joined another one that has left a result."""
-    parked_header = run.parked_header
-    joined = None if STAND_IN_HEADER in run.headers else run.headers.get(JOINED_HEADER)
-    if parked_header is not None and parked_header.expired and run.options.wait_timeout is not None:
+    has_expired = run.parked_header is not None and run.parked_header.expired
+    if has_expired and run.options.wait_timeout is not None:
         return run.check_copies() or timed_out(run.options, run.key)
-    if joined is None:
+
+    joined_id = run.headers.get(JOINED_HEADER)
+    if joined_id is None or STAND_IN_HEADER in run.headers:
         return None
     if (dropped := run.check_copies()) is not None:
         return dropped
-    if parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _EARLY_REQUEUES_MAX and results.is_queued(run, str(joined)):
-        return requeue(run.options, SingletonConflict(run.key, joined, "that task has not started yet"))
-    return results.result_of(run, str(joined))
+
+    may_requeue = run.parked_header is None and run.headers.get(ATTEMPT_HEADER, 0) < _EARLY_REQUEUES_MAX
+    if may_requeue and results.is_queued(run, str(joined_id)):
+        return requeue(run.options, SingletonConflict(run.key, joined_id, "that task has not started yet"))
+    return results.result_of(run, str(joined_id))
 
 
 def _acquire(run: Run) -> Outcome:
-    """Take all needs, or park the message with them, unless the decision is another.
+    """Take all needs.  If the cluster refuses, return what `decide` says, and park the message if that is to wait.
 
     The first request only tries to take the needs.  Once the decision is to wait, each request also has the message to park.
     """
@@ -142,17 +172,18 @@ def _acquire(run: Run) -> Outcome:
     decision = _decide_from_backlog(run, message)
     blocker = None
     idle = 0  # how many of the waiting tasks will not run
+
     for _ in range(_ATTEMPTS):
         if decision is None:
             answer = _ask_and_sleep(run, turn)
         elif decision.action is Action.WAIT:
-            answer = _ask(run, turn, _prepare_wait(run, decision, idle))
+            answer = _ask(run, turn, to_park=_prepare_wait(run, decision, idle))
         else:
             return decision
 
         if answer is None:
             return RUN
-        if answer.reason == "done":
+        if answer.reason == "done":  # a copy has run, or the task was sent again
             decision = run.check_copies()
             message = _message_of(run)
         elif decision is None or answer.reason == "copy":
@@ -167,7 +198,7 @@ def _acquire(run: Run) -> Outcome:
             if _is_queue_full(decision.waiting_max, ahead=len(ahead), idle=idle, idle_before=idle_before):
                 _leave_spare(run, blocker, ahead[0])
                 return when_queue_is_full(run.options, run.key, decision)
-    return requeue(run.options, SingletonConflict(run.key, None, "no more tasks can wait for this key"))
+    return requeue(run.options, SingletonConflict(run.key, reason="no more tasks can wait for this key"))
 
 
 def _decide_from_backlog(run: Run, message: Message) -> Outcome | None:
@@ -190,7 +221,10 @@ def _remember_backlog(run: Run, answer: Blocked) -> None:
 
 
 def _is_queue_full(waiting_max: int, *, ahead: int, idle: int, idle_before: int) -> bool:
-    """`ahead`, `idle`: how many of the checked tasks will run, and will not.  `idle_before`: what the refused request assumed."""
+    """Whether `waiting_max` of the waiting tasks will run.
+
+    Of the tasks that were checked, `ahead` will run and `idle` will not.  The refused request has allowed for `idle_before`.
+    """
     if ahead == 0:
         return False
     if ahead >= waiting_max:
@@ -204,31 +238,47 @@ def _leave_spare(run: Run, blocker: Blocker | None, waiting_id: str) -> None:
     if blocker is None or blocker.is_foreign:
         return
     if run.options._merges_waiting:
-        _ask(run, "", parking.spare_wait(run.task, run.demand, waiting_id))
+        _ask(run, turn="", to_park=parking.spare_wait(run.task, run.demand, waiting_id))
 
 
 def _always_waits(run: Run, message: Message) -> bool:
     """Whether the message waits, whatever is in its way."""
-    is_plain = not (run.number or is_redelivered(run.request) or message.is_retry or message.is_stand_in or message.joins)
-    return is_plain and run.options._conflict == "wait" and run.options._waiting_max is None
+    if run.number or is_redelivered(run.request):  # a copy may be running
+        return False
+    if message.is_retry:
+        return False
+    if message.is_stand_in or message.joins:
+        return False
+    return run.options._conflict == "wait" and run.options._waiting_max is None
 
 
 def _overtakes(run: Run) -> bool:
-    """Whether the message takes free room although other tasks wait for it."""
-    options = run.options
-    headers = run.headers
-    # It has replaced those tasks, or they are no conflict for it.
-    has_no_queue = (CONDITION_HEADER in headers or options._conflict != "wait") and not (options.limits or run.demand.has_rate)
-    return STAND_IN_HEADER not in headers and (has_no_queue or headers.get(ATTEMPT_HEADER, 0) >= _REQUEUES_BEHIND_MAX)
+    """Whether the message takes a free lock or permit although other tasks wait for it."""
+    if STAND_IN_HEADER in run.headers:
+        return False
+
+    needs_only_own_key = not (run.options.limits or run.demand.has_rate)
+    # The message has replaced the waiting tasks, or they are no conflict for it.
+    ignores_queue = CONDITION_HEADER in run.headers or run.options._conflict != "wait"
+    if needs_only_own_key and ignores_queue:
+        return True
+    requeues: int = run.headers.get(ATTEMPT_HEADER, 0)
+    return requeues >= _REQUEUES_BEHIND_MAX
 
 
 def _use_turn(run: Run) -> str:
     """Return the key of the turn with which the message asks, and give up any other."""
     header = run.parked_header
-    if header is None or (run.task.name == WORKFLOW_TASK and not header.key.startswith(run.lock_path)):
-        return ""  # the turn at a workflow's lock ends when the body takes that
-    # A stand-in that has waited beside the queue of its key goes after the tasks in it.
-    turn = "" if header.expired or (STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers) else header.key
+    if header is None:
+        return ""
+    if run.task.name == WORKFLOW_TASK and not header.key.startswith(run.lock_path):
+        return ""  # the turn at a workflow's lock ends when the body takes that lock
+
+    turn = header.key
+    # A stand-in that has joined a holder has waited outside the queue of its key, so it goes after the tasks in that queue.
+    is_joined_stand_in = STAND_IN_HEADER in run.headers and JOINED_HEADER in run.headers
+    if header.expired or is_joined_stand_in:
+        turn = ""
     for key in turn_keys(run.headers) - {turn}:
         parking.unpark(run.task, key)
     return turn
@@ -240,51 +290,33 @@ def _ask_and_sleep(run: Run, turn: str) -> Blocked | None:
     if turn and run.demand.has_rate:
         limit_s = time_limits.shortest_s(run.task, run.request)
         left_ms = round(1000 * min(_SLEEP_S_MAX, _SLEEP_SHARE_MAX * limit_s))
+
     while True:
-        answer = _ask(run, turn, None, sleep_ms_max=max(0, left_ms))
+        answer = _ask(run, turn, sleep_ms_max=max(0, left_ms))
         if answer is None or not answer.sleep_ms:
             return answer
         time.sleep(answer.sleep_ms / 1000)
         left_ms -= answer.sleep_ms
 
 
-def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None, *, sleep_ms_max: int = 0) -> Blocked | None:
-    """Send `AcquireAll`, and return None if it is granted.  `parked`: the id and the message with which to park it."""
-    task = run.task
-    demand = run.demand
-    reservation = run.reservation
-    number = run.checked_number
-    own_lock = run.lock_path if run.takes_lock and not run.options._locks else ""
-    if not (demand.needs or own_lock or reservation):
+def _ask(run: Run, turn: str, *, to_park: tuple[str, Wait] | None = None, sleep_ms_max: int = 0) -> Blocked | None:
+    """Send `AcquireAll`, and return None if it is granted.  `to_park`: the id and the message to park otherwise."""
+    needs_grant = bool(run.demand.needs or _message_lock(run))
+    if not needs_grant and run.reservation is None:
         return None
-    id, wait = parked or (parking.piece_id(run.request), None)
-    job = AcquireAll(
-        parking.parking_path(task.app),
-        demand.key,
-        id,
-        NO_OWNER,
-        demand.needs,
-        turn=turn,
-        overtakes=_overtakes(run),
-        ordered=demand.ordered,
-        route=demand.route,
-        done="" if number is None or (wait is not None and wait.replace) else run_record_path(task, number),
-        queued=None if reservation is None else (reservation.path, reservation.version),
-        own_lock=own_lock,
-        checks_label=run.options._locks and (run.number is not None or is_redelivered(run.request)),
-        wait=wait,
-        sleep_ms_max=sleep_ms_max,
-    )
+
+    job = _job_of(run, turn, to_park, sleep_ms_max)
     run.add_fence()
     try:
-        answer = Jobs(task._coord_link.client()).acquire(job, run.task_id, run.held)
+        answer = Jobs(run.task._coord_link.client()).acquire(job, run.task_id, run.held)
     except errors.CoordError:
-        if demand.needs or own_lock:
+        if needs_grant:
             raise
-        return None  # it needs nothing, and its reservation is deleted later
+        return None  # the request would only have deleted the reservation, which is done later
     if isinstance(answer, Blocked):
         run.remove_fence()
         return answer
+
     if not is_second_number(run.number):  # a resent task's reservation may have been rewritten for another message
         run.reservation = None
     if answer.delay_s:
@@ -292,8 +324,52 @@ def _ask(run: Run, turn: str, parked: tuple[str, Wait] | None, *, sleep_ms_max: 
     return None
 
 
+def _job_of(run: Run, turn: str, to_park: tuple[str, Wait] | None, sleep_ms_max: int) -> AcquireAll:
+    if to_park is None:
+        piece_id = parking.piece_id(run.request)
+        wait = None
+    else:
+        piece_id, wait = to_park
+
+    record_path = ""
+    number = run.checked_number
+    is_spare_wait = wait is not None and wait.replace
+    if number is not None and not is_spare_wait:
+        record_path = run_record_path(run.task, number)
+
+    reservation = None
+    if run.reservation is not None:
+        reservation = (run.reservation.path, run.reservation.version)
+
+    may_have_copies = run.number is not None or is_redelivered(run.request)
+    return AcquireAll(
+        path=parking.parking_path(run.task.app),
+        key=run.demand.key,
+        id=piece_id,
+        owner=NO_OWNER,
+        needs=run.demand.needs,
+        turn=turn,
+        overtakes=_overtakes(run),
+        ordered=run.demand.ordered,
+        route=run.demand.route,
+        done=record_path,
+        queued=reservation,
+        own_lock=_message_lock(run),
+        checks_label=run.options._locks and may_have_copies,
+        wait=wait,
+        sleep_ms_max=sleep_ms_max,
+    )
+
+
+def _message_lock(run: Run) -> str:
+    """Return the path of the lock that keeps copies of the message apart if its task has no lock; otherwise an empty string."""
+    if run.takes_lock and not run.options._locks:
+        return run.lock_path
+    return ""
+
+
 def _prepare_wait(run: Run, waiting: Outcome, idle: int) -> tuple[str, Wait]:
-    """`idle`: how many of the tasks that wait will not run."""
+    """Store WAITING, and return the id and the message to park.  `idle`: how many of the waiting tasks will not run."""
     results.store_waiting(run, waiting)
     waiting_max = JOBS_WAITING_MAX if waiting.waiting_max is None else waiting.waiting_max + idle
     headers = {} if waiting.deadline is None else {DEADLINE_HEADER: waiting.deadline}
@@ -303,36 +379,59 @@ def _prepare_wait(run: Run, waiting: Outcome, idle: int) -> tuple[str, Wait]:
 def _count_waiting(run: Run) -> tuple[int, list[str]]:
     """Return how many of the first tasks that wait will not run, and the ids of the others."""
     client = run.task._coord_link.client()
-    ids = [piece.id for piece in client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)]
-    will_run = [each for each in ids if not is_spare(each) and not any(is_revoked(client, id) for id in task_ids_of(each))]
-    if is_redelivered(run.request):  # if it were skipped for its own retry, its result would replace that of the retry
-        will_run = [each for each in will_run if run.task_id not in task_ids_of(each)]
-    return len(ids) - len(will_run), will_run
+    pieces = client.parking(parking.parking_path(run.task.app)).waiting(run.demand.key, _REVOKED_CHECKS_MAX)
+
+    will_run = []
+    for piece in pieces:
+        if is_spare(piece.id):
+            continue
+        task_ids = task_ids_of(piece.id)
+        if any(is_revoked(client, task_id) for task_id in task_ids):
+            continue
+        if is_redelivered(run.request) and run.task_id in task_ids:
+            continue  # if the message were skipped for its own retry, its result would replace that of the retry
+        will_run.append(piece.id)
+    return len(pieces) - len(will_run), will_run
 
 
 def _message_of(run: Run) -> Message:
     request = run.request
     has_waited = run.parked_header is not None
     deadline = run.headers.get(DEADLINE_HEADER)
-    stamp = stamp_in(vars(request))
+    if not has_waited or not isinstance(deadline, int | float):
+        deadline = None
+    joined_id = None if has_waited else run.headers.get(JOINED_HEADER)
+
     is_resent = is_second_number(run.number)
-    workflow = WorkflowRun.parse(stamp).path if stamp else ""
+    is_repeated = is_redelivered(request) or is_resent
+    inherits_id = bool(request.retries or request.replaced_task_nesting)
     return Message(
-        run.task_id,
-        run.key,
-        time.time(),
-        deadline if has_waited and isinstance(deadline, int | float) else None,
+        task_id=run.task_id,
+        key=run.key,
+        now=time.time(),
+        deadline=deadline,
         has_waited=has_waited,
         is_retry=bool(request.retries),
         is_resent=is_resent,
-        may_be_copy=is_redelivered(request) or is_resent or not (request.retries or request.replaced_task_nesting),
+        may_be_copy=is_repeated or not inherits_id,
         has_parent=bool(request.parent_id),
         has_rate=run.demand.has_rate,
         is_stand_in=standing_in.silent_holder(run) is not None,
-        joins=None if has_waited else run.headers.get(JOINED_HEADER),
+        joins=joined_id,
         has_one_need=len(run.demand.needs) == 1,
-        workflow=workflow if any(need.path == workflow for need in run.demand.needs) else "",
+        workflow=_needed_workflow_lock(run),
     )
+
+
+def _needed_workflow_lock(run: Run) -> str:
+    """Return the path of a workflow's lock if the message is one of its steps and needs that lock; otherwise an empty string."""
+    stamp = stamp_in(vars(run.request))
+    if not stamp:
+        return ""
+    path = WorkflowRun.parse(stamp).path
+    if any(need.path == path for need in run.demand.needs):
+        return path
+    return ""
 
 
 def _find_blocker(run: Run, answer: Blocked) -> Blocker:
@@ -341,6 +440,7 @@ def _find_blocker(run: Run, answer: Blocked) -> Blocker:
     blocker = Blocker(reason=cast(Reason, answer.reason), path=answer.path, kind=_blocker_kind(run, need))
     if answer.holder is None:
         return blocker
+
     blocker = replace(blocker, holder=answer.holder.label)
     if need is None or blocker.holder == run.task_id:
         return blocker
@@ -378,6 +478,7 @@ def _check_own_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) ->
         other = Project.of_owner(owner)
         if project.is_other(other):
             return replace(blocker, holder=None, is_foreign=True, shares_queue=other.app == project.app)
+
     if not checks_ending:
         return blocker
     holders = [owner.label for owner in owners]
@@ -387,7 +488,7 @@ def _check_own_holders(run: Run, blocker: Blocker, need: Need, oldest: Owner) ->
 
 
 def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
-    """`oldest`: the holder that the cluster has named in its answer."""
+    """Return the holders of a lock or limit.  `oldest`: the holder that the cluster has named in its answer."""
     if need.limit <= 1:
         return [oldest]
     state = run.task._coord_link.client().semaphore(need.path, 1).state(_HOLDERS_READ_MAX, 0)
@@ -397,7 +498,11 @@ def _read_holders(run: Run, need: Need, oldest: Owner) -> list[Owner]:
 def _check_under_lock(run: Run) -> Outcome:
     if not all(grant.is_held_locally() for grant in run.grants):
         raise errors.Unavailable("the lock was not granted in time")
-    outcome = replacing.check_at_start(run) or debouncing.check_at_start(run)
-    if outcome is None and run.parked_header is not None and run.options._merges_waiting:
+    if (outcome := replacing.check_at_start(run)) is not None:
+        return outcome
+    if (outcome := debouncing.check_at_start(run)) is not None:
+        return outcome
+
+    if run.parked_header is not None and run.options._merges_waiting:
         parking.unpark_spare(run.task, run.parked_header.key)
-    return outcome or RUN
+    return RUN

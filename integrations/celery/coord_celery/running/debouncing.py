@@ -31,20 +31,16 @@ def check(run: Run) -> Outcome | None:
     link = run.task._coord_link
     if header is None:
         return None
+
     run.connection = link.connection()
-    version, found = windows.read(link, header.path)
-    if not _is_replaced(run, header, found):
+    version, stored = windows.read(link, header.path)
+    if not _is_replaced(run, header, stored):
         return None
-    own = found.find(run.task_id)
-    # Behind a backlog, each message may be replaced before a worker gets it.  The run is overdue, so close the debounce window to
-    # new calls, and its last message will run.
-    if (
-        own is not None
-        and not own.is_sealed
-        and _is_window_overdue(run, own)
-        and link.client().lock(header.lock_path).holder() is None
-    ):
-        windows.write(link, header.path, version, found.changed(replace(own, is_sealed=True)))
+
+    window = stored.find(run.task_id)
+    if window is not None and _should_seal(run, header, window):
+        sealed = replace(window, is_sealed=True)
+        windows.write(link, header.path, version, stored.changed(sealed))
     return _drop_message(run)
 
 
@@ -56,55 +52,82 @@ def check_at_start(run: Run) -> Outcome | None:
 
     is_replaced = False
 
-    def start(found: Windows) -> Windows:
+    def start(stored: Windows) -> Windows:
         nonlocal is_replaced
-        if (is_replaced := _is_replaced(run, header, found)) or found.started > header.ticket:
-            return found
+        is_replaced = _is_replaced(run, header, stored)
+        if is_replaced or stored.started > header.ticket:
+            return stored
         number = number_of(run.request) or ""
-        return replace(found.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
+        return replace(stored.without(run.task_id), started=header.ticket, started_id=run.task_id, started_number=number)
 
-    found = windows.update(run.task._coord_link, header.path, start)
+    stored = windows.update(run.task._coord_link, header.path, start)
     if is_replaced:
         return _drop_message(run)
-    if found.started > header.ticket:
-        return _take_over_result(run, found.started_id)
+    if stored.started > header.ticket:
+        return _take_over_result(run, stored.started_id)
     run.window = None
     return None
 
 
-def _is_window_overdue(run: Run, window: Window) -> bool:
-    return min(window.due, window.since + (getattr(run.options, "max_wait", None) or math.inf)) <= time.time()
+def _should_seal(run: Run, header: WindowHeader, window: Window) -> bool:
+    """Whether to close the window to new calls, because its run is overdue and nothing runs.
+
+    Behind a backlog, each message may be replaced before a worker gets it.  The last message of a sealed window will run.
+    """
+    if window.is_sealed:
+        return False
+    max_wait = getattr(run.options, "max_wait", None) or math.inf
+    due = min(window.due, window.since + max_wait)
+    if due > time.time():
+        return False
+    return run.task._coord_link.client().lock(header.lock_path).holder() is None
 
 
-def _is_replaced(run: Run, header: WindowHeader, found: Windows) -> bool:
+def _is_replaced(run: Run, header: WindowHeader, stored: Windows) -> bool:
     """Whether another message with this task id gives the result."""
-    own = found.find(run.task_id)
-    if own is not None:
-        return own.replaces(header.ticket, number_of(run.request))
-    if found.started_id == run.task_id and header.ticket == found.started:
-        return not run.request.retries and found.started_number != number_of(run.request)
-    if found.started_id == run.task_id and header.ticket < found.started:
+    window = stored.find(run.task_id)
+    if window is not None:
+        return window.replaces(header.ticket, number_of(run.request))
+
+    has_started = stored.started_id == run.task_id
+    if has_started and header.ticket < stored.started:
         return True
     if run.request.retries:
         return False
+    if has_started and header.ticket == stored.started:
+        return stored.started_number != number_of(run.request)
+    return _is_replaced_without_window(run, header, stored)
+
+
+def _is_replaced_without_window(run: Run, header: WindowHeader, stored: Windows) -> bool:
+    """Decide with the help of the result backend, because the cluster has no record of this message."""
     state = stored_state(run.task, run.task_id)
-    if is_redelivered(run.request) or not found.started:
+    if is_redelivered(run.request) or not stored.started:
         # The message may have been running when its worker was killed, or the cluster has forgotten the key.  So run the message
         # unless the result backend shows that the task has run: running twice is better than never.
         return state in (*states.READY_STATES, states.RETRY)
+
     # This message's debounce window has already run, or the publisher could not register the message.  The message must still store
     # a result, unless another message with the same task id has stored one.
-    has_successor = header.ticket < found.started or any(window.ticket > header.ticket for window in found.pending)
-    return has_successor and (found.started_id == run.task_id or run.task.ignore_result or state not in (states.PENDING, WAITING))
+    has_successor = header.ticket < stored.started or any(window.ticket > header.ticket for window in stored.pending)
+    if not has_successor:
+        return False
+    if stored.started_id == run.task_id or run.task.ignore_result:
+        return True
+    return state not in (states.PENDING, WAITING)
 
 
 def _take_over_result(run: Run, task_id: str) -> Outcome:
-    why = "another task has run with newer arguments"
+    reason = "another task has run with newer arguments"
     if run.task.ignore_result or isinstance(run.task.backend, DisabledBackend):
-        return skip(why, other=task_id)
-    outcome = result_of(run, task_id) if is_readable(run.task.backend) else None
-    outcome = outcome or fail(SingletonConflict(run.key, task_id, "that task has run with newer arguments"), other=task_id)
-    return dataclasses.replace(outcome, reason=outcome.reason or why)
+        return skip(reason, other=task_id)
+
+    outcome = None
+    if is_readable(run.task.backend):
+        outcome = result_of(run, task_id)
+    if outcome is None:
+        outcome = fail(SingletonConflict(run.key, task_id, "that task has run with newer arguments"), other=task_id)
+    return dataclasses.replace(outcome, reason=outcome.reason or reason)
 
 
 def _drop_message(run: Run) -> Outcome:

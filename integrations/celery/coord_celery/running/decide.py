@@ -6,7 +6,7 @@
     fail    it fails with `SingletonConflict`
 
 These options apply only to a *conflict*: another task really has the lock, or tasks fill the limit.  A holder that has finished its
-work is none (`ending.py`), nor is a rate, a pause or a task whose turn it is.  Then the message waits.
+work is no conflict (`ending.py`).  Neither is a rate, a pause or a task whose turn it is.  In these cases the message waits.
 
 If the broker delivers a task again while it runs, the second delivery is parked, whatever the options say.  It is deleted when the
 first one has ended, and runs if the first one's process dies.
@@ -51,14 +51,17 @@ class Outcome:
     action: Action
     value: Any = None
     error: Exception | None = None
-    #: For logs, events and the state WAITING: what is in the way, which task, and why the message does not run.
+    #: For logs, events and the state WAITING: the lock or limit that is in the way.
     path: str = ""
+    #: The id of the task that is in the way, or that does this message's work.
     other: str | None = None
+    #: Why the message does not run.
     reason: str = ""
-    #: For a message that waits: for how many seconds at most, the time at which its `wait_timeout` ends, and how many other tasks
-    #: may wait already.
+    #: For how many seconds the message waits at most.
     timeout: float | None = None
+    #: When its `wait_timeout` ends, by the wall clock.
     deadline: int | None = None
+    #: The message is not parked if this many tasks wait already.
     waiting_max: int | None = None
 
     @property
@@ -69,7 +72,9 @@ class Outcome:
         """Return or raise what Celery gets instead of the body's result.  Never `Retry`, which monitors count as a failure."""
         if self.action is Action.RETURN:
             return self.value
-        raise self.error or Ignore(self.reason or f"it waits for {self.path}")
+        if self.error:
+            raise self.error
+        raise Ignore(self.reason or f"it waits for {self.path}")
 
 
 RUN = Outcome(Action.RUN)
@@ -83,15 +88,16 @@ def fail(error: Exception, path: str = "", other: str | None = None) -> Outcome:
     return Outcome(Action.FAIL, error=error, path=path, other=other)
 
 
-def requeue(options: GuardOptions, why: SingletonError) -> Outcome:
+def requeue(options: GuardOptions, error: SingletonError) -> Outcome:
     """Return the outcome of a message that cannot wait in the cluster."""
-    if isinstance(why, CoordUnavailable) and options.on_unavailable[1] == "fail":
-        return fail(why)
-    return Outcome(Action.REQUEUE, value=why, other=why.holder_task_id, reason=why.reason or str(why))
+    _, policy_at_run = options.on_unavailable
+    if isinstance(error, CoordUnavailable) and policy_at_run == "fail":
+        return fail(error)
+    return Outcome(Action.REQUEUE, value=error, other=error.holder_task_id, reason=error.reason or str(error))
 
 
 def timed_out(options: GuardOptions, key: str) -> Outcome:
-    return fail(SingletonConflict(key, None, f"its turn did not come within {options.wait_timeout} s"))
+    return fail(SingletonConflict(key, reason=f"its turn did not come within {options.wait_timeout} s"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,8 +106,9 @@ class Message:
 
     task_id: str
     key: str
-    #: The wall clock, and when its `wait_timeout` ends if it has waited before.
+    #: The wall clock.
     now: float
+    #: When its `wait_timeout` ends, if it has waited before.
     deadline: float | None = None
     has_waited: bool = False
     is_retry: bool = False
@@ -138,8 +145,9 @@ class Blocker:
     holder: str | None = None
     #: Whether a holder has finished its work.
     is_ending: bool = False
-    #: Whether the holder belongs to another project (`project.py`), and so is no duplicate; and whether that has our app's name.
+    #: Whether the holder belongs to another project (`project.py`), and so is no duplicate.
     is_foreign: bool = False
+    #: Whether that project's app has the same name as ours, so that the tasks of both wait in one queue.
     shares_queue: bool = False
 
 
@@ -150,8 +158,8 @@ def decide(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome
     if _is_copy(message, blocker):
         return Outcome(Action.WAIT_FOR_LOCK, path=blocker.path, other=message.task_id)
     if message.workflow:
-        why = "the task is a step of the workflow that has this lock, and would wait for itself"
-        return fail(SingletonConflict(message.workflow, None, why))
+        reason = "the task is a step of the workflow that has this lock, and would wait for itself"
+        return fail(SingletonConflict(message.workflow, reason=reason))
 
     policy = _conflict_policy(options, blocker)
     if blocker.kind is BlockerKind.KEY and blocker.holder != message.task_id:
@@ -182,7 +190,7 @@ def _is_copy(message: Message, blocker: Blocker) -> bool:
 
 def _decide_stand_in(options: GuardOptions, message: Message, blocker: Blocker) -> Outcome:
     if blocker.holder is None:
-        return requeue(options, SingletonConflict(message.key, None, "a task that has waited goes first"))
+        return requeue(options, SingletonConflict(message.key, reason="a task that has waited goes first"))
     return Outcome(Action.JOIN, path=blocker.path, other=blocker.holder)
 
 
@@ -196,14 +204,14 @@ def _joins_holder(message: Message, blocker: Blocker, policy: str) -> bool:
 
 def _skip_or_fail(message: Message, blocker: Blocker, policy: str) -> Outcome:
     if blocker.kind is BlockerKind.SHARED:
-        why = f"the limit {blocker.path} is reached"
+        reason = f"the limit {blocker.path} is reached"
         error = SingletonConflict(blocker.path, blocker.holder, "the limit is reached")
     else:
-        why = f"task {blocker.holder} has the lock, or its cooldown is not over"
+        reason = f"task {blocker.holder} has the lock, or its cooldown is not over"
         error = SingletonConflict(message.key, blocker.holder)
     if policy == "skip":
-        return skip(why, blocker.path, blocker.holder)
-    return fail(error, blocker.path, blocker.holder)
+        return skip(reason, path=blocker.path, other=blocker.holder)
+    return fail(error, path=blocker.path, other=blocker.holder)
 
 
 def _is_conflict(message: Message, blocker: Blocker) -> bool:
@@ -219,10 +227,11 @@ def _is_conflict(message: Message, blocker: Blocker) -> bool:
 
 
 def _wait(options: GuardOptions, message: Message, blocker: Blocker, waiting_max: int | None) -> Outcome:
-    """`wait_timeout` counts for all waits of a message together."""
+    """Return the outcome of a message that waits.  `wait_timeout` counts for all waits of a message together."""
     timeout = options.wait_timeout
     deadline = None
-    if (blocker.is_ending or blocker.is_foreign) and message.has_one_need:
+    holder_is_no_conflict = blocker.is_ending or blocker.is_foreign
+    if holder_is_no_conflict and message.has_one_need:
         timeout = None
     elif timeout is None:
         if blocker.kind is not BlockerKind.SHARED:  # at its timeout, a task loses its place in the queue
@@ -233,6 +242,7 @@ def _wait(options: GuardOptions, message: Message, blocker: Blocker, waiting_max
         return timed_out(options, message.key)
     else:
         timeout = min(timeout, message.deadline - message.now)
+
     return Outcome(
         Action.WAIT,
         path=blocker.path,
@@ -273,8 +283,8 @@ def _is_never_skipped(message: Message, blocker: Blocker, policy: str) -> bool:
 
 
 def when_queue_is_full(options: GuardOptions, key: str, waiting: Outcome) -> Outcome:
-    """Return the outcome of a message that cannot wait, because `waiting_max` tasks do that will run."""
-    why = "a task already waits" if waiting.waiting_max == 1 else f"{waiting.waiting_max} tasks already wait"
+    """Return the outcome of a message that cannot wait, because `waiting_max` tasks wait already."""
+    reason = "a task already waits" if waiting.waiting_max == 1 else f"{waiting.waiting_max} tasks already wait"
     if options._conflict == "fail":
-        return fail(SingletonConflict(key, waiting.other, why), waiting.path, waiting.other)
-    return skip(why, waiting.path, waiting.other)
+        return fail(SingletonConflict(key, waiting.other, reason), path=waiting.path, other=waiting.other)
+    return skip(reason, path=waiting.path, other=waiting.other)

@@ -37,9 +37,14 @@ def after_body(run: Run) -> None:
 
 def mark(run: Run) -> None:
     """Record that the body has ended."""
-    former, run.phase = run.phase, Phase.ENDING
-    if former is Phase.ENDING or run.is_call or run.grant is None or not needs_marker(run):
+    if run.phase is Phase.ENDING:
         return
+    run.phase = Phase.ENDING
+    if run.is_call or run.grant is None:
+        return
+    if not needs_marker(run):
+        return
+
     try:
         run.task._coord_link.client().value(_marker_path(run)).set(run.task_id.encode(), ttl=MARK_S)
     except errors.CoordError as error:
@@ -50,22 +55,30 @@ def is_any_ending(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks with these ids is about to release the lock or permit that `run` needs."""
     if not (holders and needs_marker(run)):
         return False
-    marked = run.task._coord_link.client().value(_marker_path(run)).get()
-    return (marked is not None and marked.value.decode(errors="replace") in holders) or has_any_ended(run, holders)
+    marker = run.task._coord_link.client().value(_marker_path(run)).get()
+    if marker is not None and marker.value.decode(errors="replace") in holders:
+        return True
+    return has_any_ended(run, holders)
 
 
 def has_any_ended(run: Run, holders: Sequence[str]) -> bool:
     """Whether one of the tasks that block `run` has its result, or is being terminated."""
-    return any(
-        stored_state(run.task, task_id) in states.READY_STATES or is_terminated(run.task._coord_link.client(), task_id)
-        for task_id in (*holders[:1], *holders[1:][-_NEWEST_HOLDERS_MAX:])
-    )
+    oldest = holders[:1]
+    newest = holders[1:][-_NEWEST_HOLDERS_MAX:]
+    for task_id in (*oldest, *newest):
+        if stored_state(run.task, task_id) in states.READY_STATES:
+            return True
+        if is_terminated(run.task._coord_link.client(), task_id):
+            return True
+    return False
 
 
 def needs_marker(run: Run) -> bool:
-    """Whether other tasks need the marker.  Those that wait without a timeout do not, and a cooldown is a conflict in any case."""
+    """Whether other tasks need the marker.  Tasks that wait without a timeout do not need it."""
     options = run.options
-    return not options._cooldown_s and (options._conflict != "wait" or options.wait_timeout is not None)
+    if options._cooldown_s:  # the cooldown is a conflict, even if the holder has ended
+        return False
+    return options._conflict != "wait" or options.wait_timeout is not None
 
 
 def _marker_path(run: Run) -> str:

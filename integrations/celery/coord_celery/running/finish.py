@@ -50,29 +50,37 @@ def carry_out(run: Run, outcome: Outcome) -> None:
     """Do what precedes the body, or what happens instead of it.  Afterwards, `run.outcome` says what Celery gets."""
     run.outcome = outcome
     if outcome.action is Action.RUN:
-        run.has_started = True
-        withdraw_reservation(run)
-        acknowledge(run)
-        if run.options._is_over_at_start:
-            release_at_start(run)
-        results.store_started(run)
-        if run.before_start is not None:
-            run.before_start()
+        _start(run)
         return
+
     if outcome.comes_again:
         release_locks(run)
-        run.outcome = outcome = _pass_on(run, outcome)
+        outcome = _pass_on(run, outcome)
+        run.outcome = outcome
+
     if outcome.action is Action.RETURN and outcome.reason:
         logger.info("Task %s[%s] skipped for key %r: %s", run.task.name, run.task_id, run.key, outcome.reason)
     elif outcome.action is Action.DROP:
         logger.info("Task %s[%s] does not run: %s", run.task.name, run.task_id, outcome.reason)
+
     # Free the key before the result is stored, so that a call made after the result is not treated as a duplicate.
     abandon_reservation(run)
     run.outcome = results.without_overwriting(run, outcome)
 
 
+def _start(run: Run) -> None:
+    run.has_started = True
+    withdraw_reservation(run)
+    acknowledge(run)
+    if run.options._is_over_at_start:
+        release_at_start(run)
+    results.store_started(run)
+    if run.before_start is not None:
+        run.before_start()
+
+
 def pass_on(run: Run, outcome: Outcome) -> NoReturn:
-    """Carry out an outcome that comes again, for a task that has started or has no guard, and leave the task."""
+    """Park or requeue the message of a task that has started or has no guard, and raise the exception that ends the task."""
     run.outcome = _pass_on(run, outcome)
     run.outcome.get()
     raise AssertionError("such an outcome has no value")
@@ -80,32 +88,40 @@ def pass_on(run: Run, outcome: Outcome) -> NoReturn:
 
 def _pass_on(run: Run, outcome: Outcome) -> Outcome:
     """Give the message to the cluster or the broker, and return what has become of it."""
-    task = run.task
-    if run.is_call:
+    if run.is_call:  # there is no message, so its caller gets the error
         return fail(outcome.value)
+
     if outcome.action in (Action.JOIN, Action.WAIT_FOR_LOCK):
-        results.store_waiting(run, outcome)
-        try:
-            # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
-            for key in turn_keys(run.headers) - {outcome.path}:
-                parking.unpark(task, key)
-            parking.park(
-                task, outcome.path, timeout=outcome.timeout, joins=outcome.other if outcome.action is Action.JOIN else None
-            )
-        except errors.CoordError as error:
-            kind = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
-            outcome = requeue(run.options, kind(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
+        outcome = _park_at_lock(run, outcome)
     if outcome.action is Action.REQUEUE:
         outcome = _send_back(run, outcome)
     elif outcome.comes_again:
-        logger.info("Task %s[%s] waits for key %r", task.name, run.task_id, run.name_of(outcome.path))
+        logger.info("Task %s[%s] waits for key %r", run.task.name, run.task_id, run.name_of(outcome.path))
+
     if outcome.comes_again:  # the reservation and the place in the queue belong to the new message
-        run.reservation = run.parked_header = run.window = None
+        run.reservation = None
+        run.parked_header = None
+        run.window = None
+    return outcome
+
+
+def _park_at_lock(run: Run, outcome: Outcome) -> Outcome:
+    """Park the message until the lock at `outcome.path` is free.  Returns another outcome if that fails."""
+    results.store_waiting(run, outcome)
+    joined_id = outcome.other if outcome.action is Action.JOIN else None
+    try:
+        # Leave other queues before joining this one, or two copies of a message that swap queues could remove each other.
+        for key in turn_keys(run.headers) - {outcome.path}:
+            parking.unpark(run.task, key)
+        parking.park(run.task, outcome.path, timeout=outcome.timeout, joins=joined_id)
+    except errors.CoordError as error:
+        error_class = SingletonConflict if isinstance(error, errors.RequestError) else CoordUnavailable
+        return requeue(run.options, error_class(run.key, outcome.other, f"the task cannot wait in the cluster: {error}"))
     return outcome
 
 
 def _send_back(run: Run, outcome: Outcome) -> Outcome:
-    """If the broker does not accept the message, but still has the original one, let it deliver that again."""
+    """Publish the message again, with a backoff.  Returns another outcome if the broker does not accept it."""
     task = run.task
     attempt = int(run.headers.get(ATTEMPT_HEADER, 0)) + 1
     results.store_waiting(run, outcome)
@@ -113,12 +129,17 @@ def _send_back(run: Run, outcome: Outcome) -> Outcome:
         with suppress(errors.CoordError):
             for key in turn_keys(run.headers):
                 parking.unpark(task, key)
-    countdown = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10)) * random.uniform(1, 1.5)
-    message = TaskMessage.of_run(run.request, {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt})
+
+    backoff_s = min(REQUEUE_S_MAX, REQUEUE_S_MIN * 2 ** min(attempt - 1, 10))
+    countdown = backoff_s * random.uniform(1, 1.5)
+    headers = {**headers_of_copies(run.request, held_long_s(task)), ATTEMPT_HEADER: attempt}
+    message = TaskMessage.of_run(run.request, headers)
     try:
         publish_again(task.app, message.delayed(task.app, countdown))
     except Exception as error:  # noqa: BLE001 - each broker has its own
-        return replace(outcome, error=Reject(error, requeue=True)) if is_unacknowledged(task) else fail(error)
+        if is_unacknowledged(task):  # the broker still has the original message, and can deliver it again
+            return replace(outcome, error=Reject(error, requeue=True))
+        return fail(error)
     logger.info("Task %s[%s] goes back to the broker for %.0f s: %s", task.name, run.task_id, countdown, outcome.value)
     return outcome
 
@@ -131,11 +152,13 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     is_redelivered = _will_be_redelivered(run, state)
     is_finished = not (is_redelivered or run.outcome.comes_again)
     run.ended_with = run.token
+
     number = _number_to_record(run) if is_finished else None
     number_in_release = None
     if run.lock in run.held:  # its release records the number, which saves a request
         number_in_release = number
         number = None
+
     cooldown = _cooldown_after(run, state)
     waits_for_release = _is_end_reported(run) or number_in_release is not None
     try:
@@ -145,6 +168,7 @@ def end(run: Run, state: str | None, result: Any = None) -> None:
     finally:
         release_locks(run, number_in_release, cooldown=cooldown, wait=waits_for_release)
         arrival_order.finish(run.request)
+
     if not is_redelivered:
         acknowledge(run)
     if state is None or run.is_call:
@@ -185,12 +209,18 @@ def acknowledge(run: Run) -> None:
 
 
 def withdraw_reservation(run: Run) -> None:
-    """Delete the reservation of a run that starts, if its grant has not."""
+    """Delete the reservation of a run that starts, unless the cluster has deleted it with the grant."""
     reservation, run.reservation = run.reservation, None
-    if reservation is not None and run.number is not None and is_second_number(run.number):
-        withdraw_number(run.task._coord_link, reservation.path, run.number)
-    elif reservation is not None:
-        withdraw(run.task._coord_link, reservation, None if Condition.from_headers(run.headers) is None else number_of(run.request))
+    if reservation is None:
+        return
+
+    link = run.task._coord_link
+    if run.number is not None and is_second_number(run.number):
+        withdraw_number(link, reservation.path, run.number)
+    elif Condition.from_headers(run.headers) is not None:  # a replaceable task
+        withdraw(link, reservation, number_of(run.request))
+    else:
+        withdraw(link, reservation)
 
 
 def abandon_reservation(run: Run) -> None:
@@ -205,13 +235,15 @@ def abandon_reservation(run: Run) -> None:
 
 def release_at_start(run: Run) -> None:
     """Release the lock before the body is called (`until="start"`).  The run keeps its limits."""
-    if (lock := run.lock) is None or lock not in run.held:
+    if run.lock not in run.held:
         return
+
     # With `acks_late`, do not record the run yet: the message has to run again if this process dies.
     number = None if run.task.acks_late else run.number
     release_locks(run, number, cooldown=run.options._cooldown_s, only_own=True)
     if number is not None:
-        run.number = run.parked_header = None
+        run.number = None
+        run.parked_header = None
 
 
 def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, wait: bool = True, only_own: bool = False) -> None:
@@ -222,22 +254,34 @@ def release_locks(run: Run, number: str | None = None, *, cooldown: float = 0, w
     own = [part for part in run.held if part is run.lock]
     shared = [part for part in run.held if part not in own]
     shared.sort(key=partial(_place_in_limits, run))
-    if not (only_own and shared):
+    if only_own:
+        released, kept = own, shared
+    else:
+        released, kept = own + shared, []
+    if not own:
+        cooldown = 0  # shared limits have none
+
+    if not kept:
         run.remove_fence()
-    done = None if number is None else (run_record_path(run.task, number), remembered_s(run.task, number))
+    if released:
+        _send_release(run, released, number, cooldown=cooldown, wait=wait)
+
+    # Forget the grants only now, so that an interrupted release can be repeated.
+    run.held = kept
+    if not only_own:
+        run.borrowed = []
+
+
+def _send_release(run: Run, parts: list[Part], number: str | None, *, cooldown: float, wait: bool) -> None:
+    record = None
+    if number is not None:
+        record = (run_record_path(run.task, number), remembered_s(run.task, number))
     try:
-        if parts := own if only_own else own + shared:
-            Jobs.of(parts[0]).release(parts, quarantine=cooldown if own else 0, done=done, wait=wait)
+        Jobs.of(parts[0]).release(parts, quarantine=cooldown, done=record, wait=wait)
     except errors.OutcomeUnknown as error:
         logger.warning("the release of the lock of %s (key %r) was not confirmed: %s", run.task.name, run.key, error)
     except errors.CoordError as error:
         logger.error("the lock of %s (key %r) was lost before the task ended: %s", run.task.name, run.key, error)
-    # Only now, so that an interrupted release can be repeated.
-    if only_own:
-        run.held = shared
-    else:
-        run.held = []
-        run.borrowed = []
 
 
 def _place_in_limits(run: Run, part: Part) -> int:
@@ -251,10 +295,18 @@ def _place_in_limits(run: Run, part: Part) -> int:
 def _number_to_record(run: Run) -> str | None:
     """Return the number of the message if copies of it may come later."""
     if not run.has_started:  # the message was skipped or replaced, or is a copy itself
-        return run.number if is_second_number(run.number) or is_delivered_again(run.task) else None
+        if is_second_number(run.number) or is_delivered_again(run.task):
+            return run.number
+        return None
+
+    if run.number:
+        return run.number
+    if not run.task.acks_late:
+        return None
     # The broker may have redelivered an `acks_late` task while it ran.  With a cooldown, such a copy would wait and then run, too.
-    may_come = run.task.acks_late and (run.options._cooldown_s or is_delivered_again(run.task))
-    return run.number or (number_of(run.request) if may_come else None)
+    if run.options._cooldown_s or is_delivered_again(run.task):
+        return number_of(run.request)
+    return None
 
 
 def _prevent_copies(run: Run, number: str | None) -> None:
@@ -262,23 +314,33 @@ def _prevent_copies(run: Run, number: str | None) -> None:
 
     `number`: the message number to record; None if the release records it.
     """
-    parked_header, run.parked_header = run.parked_header, None
-    # Whether this message has a turn, or a copy of it may wait in the cluster without a record that would stop it.
-    may_wait = not run.has_started if parked_header is not None else run.task.acks_late or run.number is not None
-    # A run that has never contacted the cluster, for example because its key function failed, has nothing to undo but its turn.
-    if not (may_wait or number is not None) or (run.connection is None and parked_header is None):
+    has_waited = run.parked_header is not None
+    may_be_parked = _may_be_parked(run)
+    run.parked_header = None
+    if number is None and not may_be_parked:
         return
+    # A run that has never contacted the cluster, for example because its key function failed, has nothing to undo but its turn.
+    if run.connection is None and not has_waited:
+        return
+
     try:
         if number is not None:
             record_run(run.task, run.task._coord_link.client(), number)
-        if may_wait and not run.is_call:
-            keys = _keys_of_copies(run) if parked_header is None else turn_keys(run.headers)
+        if may_be_parked and not run.is_call:
+            keys = turn_keys(run.headers) if has_waited else _keys_of_copies(run)
             for key in keys:
                 parking.unpark(run.task, key)
         if run.number == run.task_id:  # a second beat may have published a copy, and reserved the key again
             withdraw_number(run.task._coord_link, reservation_path(run.task.name, run.key), run.task_id)
     except errors.CoordError as error:
         logger.warning("task %s[%s] may run twice: %s", run.task.name, run.task_id, error)
+
+
+def _may_be_parked(run: Run) -> bool:
+    """Whether the message still has a turn, or a copy of it may wait in the cluster without a record that would stop it."""
+    if run.parked_header is not None:
+        return not run.has_started  # a turn ends with the grant
+    return run.task.acks_late or run.number is not None
 
 
 def _keys_of_copies(run: Run) -> list[str]:

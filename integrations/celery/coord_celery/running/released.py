@@ -21,7 +21,8 @@ class AlternativeResult(NamedTuple):
     error: Exception | None
 
     def get(self) -> Any:
-        return Outcome(Action.RETURN if self.error is None else Action.FAIL, self.value, self.error).get()
+        action = Action.RETURN if self.error is None else Action.FAIL
+        return Outcome(action, value=self.value, error=self.error).get()
 
 
 class RunState(Run):
@@ -33,7 +34,6 @@ class RunState(Run):
     is_ending = property(lambda run: run.phase is Phase.ENDING)
     is_finished = property(lambda run: not run.outcome.comes_again)
     is_new = property(lambda run: run.phase is Phase.NEW)
-    limit = property(lambda run: next((n.limit for n in run.demand.needs if (n.kind, n.path) == (PERMITS, run.lock_path)), None))
     limits = property(lambda run: [(use.limit, use.key) for use in map(run._use_of, run.options.limits)])
     other_task_id = property(lambda run: run.outcome.other)
     reason = property(lambda run: run.outcome.reason)
@@ -43,7 +43,16 @@ class RunState(Run):
 
     @property
     def alternative(self) -> AlternativeResult | None:
-        return None if self.outcome.action is Action.RUN else AlternativeResult(self.outcome.value, self.outcome.error)
+        if self.outcome.action is Action.RUN:
+            return None
+        return AlternativeResult(self.outcome.value, self.outcome.error)
+
+    @property
+    def limit(self) -> int | None:
+        for need in self.demand.needs:
+            if need.kind == PERMITS and need.path == self.lock_path:
+                return need.limit
+        return None
 
     @property
     def gates(self) -> list[Gate]:
@@ -69,12 +78,15 @@ class RunState(Run):
         self.reservation = None
 
     def release(self) -> None:
-        finish.end(self, "")
+        finish.end(self, state="")
 
     def release_lock(self, done_for: float | None = None, *, wait: bool = True) -> None:
-        finish.release_locks(self, self.number if done_for else None, wait=wait)
+        number = self.number if done_for else None
+        finish.release_locks(self, number, wait=wait)
 
     release_guard = release_lock
 
     def replaceable_number(self) -> str | None:
-        return None if Condition.from_headers(self.headers) is None else number_of(self.request)
+        if Condition.from_headers(self.headers) is None:
+            return None
+        return number_of(self.request)

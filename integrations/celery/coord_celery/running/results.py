@@ -16,7 +16,7 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 
 from coord_celery.adapter.tracer import ignores_result
-from coord_celery.errors import SingletonConflict
+from coord_celery.errors import SingletonConflict, SingletonError
 from coord_celery.messages import may_share_id
 from coord_celery.paths import reservation_path
 from coord_celery.reservations.reservation import QueuedTask
@@ -64,47 +64,63 @@ def store_started(run: Run) -> None:
 def store_waiting(run: Run, outcome: Outcome) -> None:
     """Store WAITING.  Call it before the task is parked or sent back, because after that another worker may write the result."""
     task = run.task
-    # If the other task has this one's id, the state is that of a delivery or an attempt that runs.
-    if task.ignore_result or run.request.ignore_result or outcome.other == run.task_id:
+    if task.ignore_result or run.request.ignore_result:
+        return
+    if outcome.other == run.task_id:  # the stored state belongs to a delivery or an attempt that runs
         return
     if stored_state(task, run.task_id) not in _NOT_RUN_STATES:
         return
-    key = outcome.value.key or run.key if outcome.action is Action.REQUEUE else run.name_of(outcome.path)
-    meta = {"key": key, "holder_task_id": outcome.other} | ({"reason": outcome.reason} if outcome.reason else {})
+
+    meta = {"key": _awaited_key(run, outcome), "holder_task_id": outcome.other}
+    if outcome.reason:
+        meta["reason"] = outcome.reason
     try:
         task.update_state(state=WAITING, meta=meta)
     except Exception as error:  # noqa: BLE001 - an error of the result backend must not lose the task
         logger.warning("Task %s[%s] waits, but its state cannot be set to WAITING: %s", task.name, run.task_id, error)
 
 
+def _awaited_key(run: Run, outcome: Outcome) -> str:
+    if outcome.action is Action.REQUEUE:
+        error: SingletonError = outcome.value
+        return error.key or run.key
+    return run.name_of(outcome.path)
+
+
 def without_overwriting(run: Run, outcome: Outcome) -> Outcome:
     """Return the outcome of a message that does not run, or drop it if Celery would store that over a real state."""
     if run.is_call or outcome.action not in (Action.RETURN, Action.FAIL):
         return outcome
-    if may_share_id(run.headers) and (outcome.action is Action.FAIL or has_followers(run.request)):
-        return outcome  # This is a separate call with the same task id, and its caller or its chain needs the outcome.
-    return (
-        replace(outcome, action=Action.DROP, error=None) if stored_state(run.task, run.task_id) in states.READY_STATES else outcome
-    )
+
+    is_needed = outcome.action is Action.FAIL or has_followers(run.request)
+    if is_needed and may_share_id(run.headers):
+        return outcome  # this is a separate call with the same task id, and its caller or its chain needs the outcome
+    if stored_state(run.task, run.task_id) in states.READY_STATES:
+        return replace(outcome, action=Action.DROP, error=None)
+    return outcome
 
 
 def is_queued(run: Run, task_id: str) -> bool:
     """Whether the task with this id has reserved the key of the run."""
-    present = run.task._coord_link.client().value(reservation_path(run.task.name, run.key)).get()
-    return present is not None and (queued := QueuedTask.decode(present.value)) is not None and queued.task_id == task_id
+    stored = run.task._coord_link.client().value(reservation_path(run.task.name, run.key)).get()
+    if stored is None:
+        return False
+    queued = QueuedTask.decode(stored.value)
+    return queued is not None and queued.task_id == task_id
 
 
 def result_of(run: Run, task_id: str) -> Outcome | None:
     """Return the outcome of a message that takes over what another task returned or raised; None if that has left no result."""
     if isinstance(run.task.backend, DisabledBackend):
         return None
+
     result = run.task.AsyncResult(task_id)
     state = result.state
     value = result.result
     if state == states.SUCCESS:
-        return Outcome(Action.RETURN, value, other=task_id)
-    if state in states.EXCEPTION_STATES and isinstance(value, Exception) and state != states.RETRY:
-        return fail(value, other=task_id)
+        return Outcome(Action.RETURN, value=value, other=task_id)
     if state in (states.RETRY, WAITING):
         return requeue(run.options, SingletonConflict(run.key, task_id, "that task will be retried"))
+    if state in states.EXCEPTION_STATES and isinstance(value, Exception):
+        return fail(value, other=task_id)
     return None

@@ -30,7 +30,7 @@ from coord_core.protocol.locks import LockBroken
 logger = logging.getLogger("coord.celery")
 
 _FENCES = {"abort": LeaseFence.ABORT, "raise": LeaseFence.RAISE, "ignore": LeaseFence.NONE}
-_UNKNOWN = Demand((), "", False, 0)
+_UNKNOWN = Demand(needs=(), key="", ordered=False, grace_ms=0)
 
 _T = TypeVar("_T")
 
@@ -68,11 +68,11 @@ class Guarded(Keyed, Protocol):
 
 class Phase(Enum):
     NEW = auto()
-    #: The run has its outcome.  If that says so, its body runs.
+    #: The run has its outcome.  If the outcome is RUN, its body runs.
     DECIDED = auto()
     #: The body has ended without requesting a retry, or the outcome was returned in its place.
     RETURNED = auto()
-    #: The same, and other tasks follow it (`ending.py`).
+    #: Like RETURNED, for a run that other tasks follow (`ending.py`).
     ENDING = auto()
 
 
@@ -99,8 +99,9 @@ class Run:
     number: str | None = None
     #: Whether a newer call has the reservation, while this message may still run (`replacing.py`).
     is_replaced: bool = False
-    #: The locks and permits that the run holds; and those of other runs in this thread that an eager call uses.
+    #: The locks and permits that the run holds.
     held: list[Part] = field(default_factory=list)
+    #: The locks and permits of other runs in this thread that an eager call uses.
     borrowed: list[Part] = field(default_factory=list)
     #: Set once the run may have changed something in the cluster.
     connection: ProcessConnection | None = None
@@ -127,37 +128,48 @@ class Run:
     @classmethod
     def of_request(cls, task: Guarded, task_id: str) -> Self:
         """Return the run of the task's current request, with all that its message has in the cluster."""
-        run = cls(task, task_id, ((), {}))
-        if not run.is_call:
-            run.reservation = Reservation.from_headers(run.headers)
-            run.parked_header = ParkedHeader.from_headers(run.headers)
-            run.window = WindowHeader.from_headers(run.headers)
-            run.number = number_of(run.request) if can_have_copies(task) else None
+        run = cls(task, task_id, call=((), {}))
+        if run.is_call:
+            return run
+
+        run.reservation = Reservation.from_headers(run.headers)
+        run.parked_header = ParkedHeader.from_headers(run.headers)
+        run.window = WindowHeader.from_headers(run.headers)
+        if can_have_copies(task):
+            run.number = number_of(run.request)
         return run
 
     def identify(self) -> None:
         """Calculate the key and the needs, once.  Raises what the task's functions raise."""
-        if self.demand is _UNKNOWN:
-            task = self.task
-            options = self.options
-            place = self.request.delivery_info or {}
-            call = arguments_for_key(task, *self.call, self.request)
-            self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
-            uses = [self._use_of(each) for each in options.limits]
-            route = queue_of(task.app, place) or place.get("routing_key")
-            limit = options._limit_of(self.call)
-            rate = options._rate_of(self.call)
-            self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
+        if self.demand is not _UNKNOWN:
+            return
+
+        task = self.task
+        options = self.options
+        delivery_info = self.request.delivery_info or {}
+        call = arguments_for_key(task, *self.call, self.request)
+        self.key = key_of_call(task, *call) if self.is_call else task._key_of_run(*call)
+
+        uses = [self._use_of(each) for each in options.limits]
+        route = queue_of(task.app, delivery_info) or delivery_info.get("routing_key")
+        limit = options._limit_of(self.call)
+        rate = options._rate_of(self.call)
+        self.demand = demand_of(options, task.name, self.key, limit, uses, str(route), rate=rate)
 
     def _use_of(self, limit: Limit) -> Use:
-        return Use(limit, self._apply(self.task._coord_limit_key, limit), self._apply(self.task._coord_limit_cost, limit))
+        key = self._apply(self.task._coord_limit_key, limit)
+        cost = self._apply(self.task._coord_limit_cost, limit)
+        return Use(limit, key, cost)
 
     def _apply(self, function: Callable[[Limit, Any, Any], _T], limit: Limit) -> _T:
-        """Use the arguments of the message, or else those that the `__call__` of a subclass has made of them."""
-        passed_on = PassedOn(self.call[0]), self.call[1]
+        """Call `function` with the message's arguments.  If that fails, use those that a subclass's `__call__` has passed on."""
+        args, kwargs = self.call
+        passed_on = PassedOn(args), kwargs
         sent = passed_on if self.request.called_directly else (self.request.args, self.request.kwargs)
         try:
-            return function(limit, *(as_received(self.task, *sent) if self.is_call and limit.key else sent))
+            if self.is_call and limit.key:
+                return function(limit, *as_received(self.task, *sent))
+            return function(limit, *sent)
         except Exception:  # noqa: BLE001 - of the user's function: it is raised again if these arguments are no better
             return function(limit, *passed_on)
 
@@ -178,8 +190,12 @@ class Run:
     @property
     def calls_hooks(self) -> bool:
         """Whether Celery's hooks after the body are called.  Arguments that do not fit the signature fail as in a plain task."""
-        has_no_key = self.outcome.action is Action.FAIL and self.demand is _UNKNOWN and self.connection is None
-        return self.has_started or (has_no_key and not self.task._coord_class.has_functions)
+        if self.has_started:
+            return True
+        if self.outcome.action is not Action.FAIL:
+            return False
+        has_no_key = self.demand is _UNKNOWN and self.connection is None
+        return has_no_key and not self.task._coord_class.has_functions
 
     @property
     def has_returned(self) -> bool:
@@ -188,12 +204,20 @@ class Run:
     @property
     def lock(self) -> Part | None:
         """The lock or the permit of the run's own key, or the lock of its message."""
-        path = self.lock_path if self.takes_lock else None
-        return next((part for part in (*self.held, *self.borrowed) if part.grant.path == path), None)
+        if not self.takes_lock:
+            return None
+        path = self.lock_path
+        for part in (*self.held, *self.borrowed):
+            if part.grant.path == path:
+                return part
+        return None
 
     @property
     def grant(self) -> Grant | None:
-        return None if (lock := self.lock) is None else lock.grant
+        lock = self.lock
+        if lock is None:
+            return None
+        return lock.grant
 
     @property
     def grants(self) -> list[Grant]:
@@ -203,12 +227,18 @@ class Run:
     @property
     def checked_number(self) -> str | None:
         """The number of the message, if it must not run when there is a record with that number."""
-        return self.number or (None if self.reservation is None else number_of(self.request))
+        if self.number:
+            return self.number
+        if self.reservation is None:
+            return None
+        return number_of(self.request)
 
     @property
     def takes_lock(self) -> bool:
         """Whether this run takes a lock or a permit.  If its task has none, a lock of the message keeps copies apart."""
-        return self.options._locks or self.number is not None or bool(self.options.limits and not self.is_call)
+        if self.options._locks or self.number is not None:
+            return True
+        return bool(self.options.limits) and not self.is_call
 
     @property
     def lock_path(self) -> str:
@@ -216,7 +246,10 @@ class Run:
             return self.demand.needs[0].path
         if self.options._locks or not self.takes_lock:
             return self.options._gate_path(self.task.name, self.key)
-        return message_lock_path(self.task, self.number or number_of(self.request) or parked_id(self.task_id, 0, 0))
+        number = self.number or number_of(self.request)
+        if not number:
+            number = parked_id(self.task_id, retries=0, replacements=0)
+        return message_lock_path(self.task, number)
 
     @property
     def token(self) -> int | None:
@@ -229,15 +262,20 @@ class Run:
 
     def name_of(self, path: str) -> str:
         """Return what people call the lock or limit at a path: the run's key if it is the task's own."""
-        return self.key if not path or path == self.lock_path or is_lock_of(self.task.name, path) else path
+        if not path:
+            return self.key
+        if path == self.lock_path or is_lock_of(self.task.name, path):
+            return self.key
+        return path
 
     def details(self) -> Details:
         """Return the details that the last event of this message adds to Celery's fields."""
         # `has_started` is not enough: the task that starts a workflow may be skipped or have to wait in its body.
         outcome = self.outcome
+        was_held_back = bool(outcome.path or outcome.reason)
         return Details(
             key=self.key[:KEY_BYTES_MAX],
-            not_run=not self.has_started or bool(outcome.path or outcome.reason),
+            not_run=not self.has_started or was_held_back,
             comes_again=outcome.comes_again,
             waits_for=outcome.path,
             other=outcome.other or "",
@@ -246,17 +284,23 @@ class Run:
 
     def check_copies(self) -> Outcome | None:
         """Return the outcome if a copy of the message has run.  If the task was sent again, go on with the second number."""
-        former = self.checked_number
-        number = None if former is None else number_to_run(self.task, self.task._coord_link.client(), former)
-        if number != former:
-            self.number = number  # if it is None, the copy that ran has already recorded the message as done
-        return Outcome(Action.DROP, reason="a copy of its message has run") if former is not None and number is None else None
+        checked_number = self.checked_number
+        if checked_number is None:
+            return None
+
+        number = number_to_run(self.task, self.task._coord_link.client(), checked_number)
+        if number is None:
+            self.number = None  # the copy that ran has already recorded the message as done
+            return Outcome(Action.DROP, reason="a copy of its message has run")
+        if number != checked_number:
+            self.number = number
+        return None
 
     def check(self) -> None:
         """Check with the cluster.  Raises `LockLost` if the lock is not held, and `CoordUnavailable` if there is no response."""
         grants = self.grants
         if self.ended_with is not None:
-            raise LockLost(self.key, None, "this run has ended")
+            raise LockLost(self.key, reason="this run has ended")
         try:
             for grant in grants:
                 grant.check()
@@ -265,14 +309,15 @@ class Run:
         except (LockLost, CoordUnavailable):
             raise
         except errors.RetryableError as error:
-            raise CoordUnavailable(self.key, None, str(error)) from error
+            raise CoordUnavailable(self.key, reason=str(error)) from error
         except errors.CoordError as error:
-            raise LockLost(self.key, None, str(error)) from error
+            raise LockLost(self.key, reason=str(error)) from error
 
     def add_fence(self) -> None:
         """Have this run stopped when the lease ends, as `on_lost` says, unless it needs only rates.  Call it before the request."""
         if self.fence or all(need.kind == RATE for need in self.demand.needs):
             return
+
         connection = self.connection = self.task._coord_link.connection()
         session = connection.client().session  # a fence applies to the session that the process is attached to
         fence = self.fence = _FENCES[self.options.on_lost]

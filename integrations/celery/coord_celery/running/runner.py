@@ -88,9 +88,19 @@ def current_or_fail(task: Guarded) -> Run | None:
     return run
 
 
+def _current_with_id(task: Guarded, task_id: object) -> Run | None:
+    """Return the innermost run of `task` in this thread if it has this id."""
+    run = current(task)
+    if run is not None and run.task_id == str(task_id):
+        return run
+    return None
+
+
 def _may_be_helper_thread(task: Guarded) -> bool:
     """Whether a run may have started this thread.  Not if the thread runs tasks itself, or the process has never run the task."""
-    return task.request_stack.top is None and task.name in RunStack.started and task.name not in _runs.names
+    if task.request_stack.top is not None:
+        return False
+    return task.name in RunStack.started and task.name not in _runs.names
 
 
 # --- The functions that Celery calls, in their order ------------------------------------------------------------------------------
@@ -106,24 +116,25 @@ def trace(tracer: Tracer, task_id: str, args: Any, kwargs: Any, request: Any) ->
             late_ends.callback(_traced.remove, task_id)
             outcome = tracer(task_id, args, kwargs, request)
     finally:
-        found, _runs.details = _runs.details, None
+        details = _runs.details
+        _runs.details = None
         _runs.late_ends = None
+
     if _runs.is_ignored:
         drop_traceback_of_ignore(outcome)
-    return outcome if found is None else attach(outcome, found)
+    if details is None:
+        return outcome
+    return attach(outcome, details)
 
 
 def before_start(task: Guarded, task_id: str | None, hook: Callable[[], object]) -> None:
     """Call `hook` as soon as the message is admitted, and not at all otherwise."""
+    _check_pool(task, task_id)
     request = task.request
-    run = current(task)
-    if task_id in _traced and _runs.late_ends is None:  # `trace` is in another thread, which would not find the run to end it
-        raise _unknown_way(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
-    if request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
-        raise _unknown_way(task, "this worker's pool runs tasks in processes that Celery has not started")
-    if not _takes_lock(task) or (run is not None and run.task_id == str(request.id)):
+    if not _takes_lock(task) or _current_with_id(task, request.id) is not None:
         hook()
         return
+
     run = _new_run(task, request.id)
     run.before_start = hook
     run.call = request.args, request.kwargs
@@ -143,13 +154,14 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
         assert run is not None
         return _start_in_context(run, kwargs, inner)
     if run is None and _is_called_by_own_strategy(task):
-        raise _unknown_way(task, "its own Strategy calls it without Celery's tracer")
+        raise _unsupported_worker(task, "its own Strategy calls it without Celery's tracer")
     if task.request.called_directly:
         return _call_directly(task, args, kwargs, inner, is_body=is_body)
     if not _takes_lock(task):
         return inner(task)
-    run = current(task)
-    if run is None or run.task_id != str(task.request.id):
+
+    run = _current_with_id(task, task.request.id)
+    if run is None:
         run = _new_run(task, task.request.id)
     return _call_guarded(run, args, kwargs, inner, is_body=is_body)
 
@@ -157,26 +169,31 @@ def call(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guarded], Any],
 def calls_hooks(task: Guarded) -> bool:
     """Whether the hooks that follow the body are called for the message of this thread."""
     run = current(task)
-    return run is None or run.calls_hooks or (task.request.id is not None and str(task.request.id) != run.task_id)
+    if run is None or run.calls_hooks:
+        return True
+    # The run may belong to another message than the current request.
+    return task.request.id is not None and str(task.request.id) != run.task_id
 
 
 def end(task: Guarded, task_id: str, state: str | None, result: Any) -> None:
     """End the message, whatever its outcome, even if it has never reached `before_start`."""
-    run = current(task)
-    if run is None or run.task_id != str(task_id):
+    run = _current_with_id(task, task_id)
+    if run is None:
         if not _takes_lock(task):
             return
         run = _new_run(task, task_id)
     if run.depth:
         return  # an eager task has replaced itself
-    if state == states.SUCCESS and run.phase is Phase.NEW and not run.is_call:
+    if run.is_call:
+        _end_run(run, state, result)
+        return
+
+    if state == states.SUCCESS and run.phase is Phase.NEW:
         _warn_unguarded(task)
     error = sys.exception()
-    if isinstance(error, Exception) and _runs.late_ends is not None and not run.is_call:
+    if isinstance(error, Exception) and _runs.late_ends is not None:
         # A hook or the result backend has raised the error.  Celery has yet to store FAILURE, and to call `on_failure`.
-        _runs.late_ends.callback(
-            _end_run_after_tracer, run, states.REJECTED if isinstance(error, Reject) else states.FAILURE, error
-        )
+        _runs.late_ends.callback(_end_run_after_tracer, run, error)
     else:
         _end_run(run, state, result)
 
@@ -204,11 +221,12 @@ def _call_directly(task: Guarded, args: Any, kwargs: Any, inner: Callable[[Guard
         return inner(task)
     if _holds_lock_of_call(task, args, kwargs):
         return inner(task)  # the task calls itself, and would wait for its own lock
+
     run = _new_run(task, f"direct-{random.getrandbits(64):016x}")
     try:
         return _call_guarded(run, args, kwargs, inner, is_body=is_body)
     finally:
-        _end_run(run, None)  # a direct call gets no `task_postrun`
+        _end_run(run, state=None)  # a direct call gets no `task_postrun`
 
 
 def _is_awaited_in_other_thread(task: Guarded) -> bool:
@@ -239,7 +257,9 @@ def _call_guarded(run: Run, args: Any, kwargs: Any, inner: Callable[[Guarded], A
             if not is_body and _needs_context(run):
                 return _enter_context(run, inner)
             _start_run_and_update_kwargs(run, kwargs)
-        return inner(run.task) if run.outcome.action is Action.RUN else run.outcome.get()
+        if run.outcome.action is Action.RUN:
+            return inner(run.task)
+        return run.outcome.get()
     except (Retry, Reject):
         is_last_attempt = False
         raise
@@ -255,10 +275,10 @@ def _needs_context(run: Run) -> bool:
     The `__call__` of the app's class wraps all tasks, so it cannot rely on a lock.  That of another class may: it is entered
     without the lock only if key and limit cannot be calculated otherwise.
     """
-    kind = run.task._coord_class
-    if not kind.has_inner_call:
+    traits = run.task._coord_class
+    if not traits.has_inner_call:
         return False
-    if kind.has_functions and kind.inner_call_is_of_app:
+    if traits.has_functions and traits.inner_call_is_of_app:
         return True
     try:
         run.identify()
@@ -301,19 +321,23 @@ def _in_this_thread(run: Run) -> Iterator[None]:
 
 
 def _start_run_and_update_kwargs(run: Run, kwargs: dict[str, Any]) -> None:
-    """Start a run whose arguments Celery has already passed on.  `kwargs` gets what `before_start` changes in the call's."""
-    of_call = run.request.kwargs or {}
-    before = dict(of_call)
+    """Start a run whose arguments Celery has already passed on.  If `before_start` changes the request's, update `kwargs`."""
+    request_kwargs = run.request.kwargs or {}
+    before = dict(request_kwargs)
     _start_run(run)
-    for name in before.keys() - of_call.keys():
+
+    for name in before.keys() - request_kwargs.keys():
         kwargs.pop(name, None)
-    kwargs.update({name: value for name, value in of_call.items() if name not in before or before[name] is not value})
+    for name, value in request_kwargs.items():
+        if name not in before or before[name] is not value:
+            kwargs[name] = value
 
 
 def _start_run(run: Run) -> None:
     run.phase = Phase.DECIDED
     try:
-        finish.carry_out(run, admission.admit(run, _runs.stack))
+        outcome = admission.admit(run, callers=_runs.stack)
+        finish.carry_out(run, outcome)
     except Exception as error:  # noqa: BLE001 - it is raised in place of the body
         if run.has_started:
             run.outcome = fail(error)
@@ -329,7 +353,8 @@ def _end_run(run: Run, state: str | None, result: Any = None) -> None:
     finish.end(run, state, result)
 
 
-def _end_run_after_tracer(run: Run, state: str, error: Exception) -> None:
+def _end_run_after_tracer(run: Run, error: Exception) -> None:
+    state = states.REJECTED if isinstance(error, Reject) else states.FAILURE
     with _in_this_thread(run):
         _end_run(run, state, error)
 
@@ -344,7 +369,11 @@ def _release_if_interrupted(run: Run) -> None:
 def _takes_lock(task: Guarded) -> bool:
     """Whether the request of this thread is one that Celery has made, and that needs the lock."""
     request = task.request
-    return not request.called_directly and (not request.is_eager or task._coord_link.eager)
+    if request.called_directly:
+        return False
+    if request.is_eager:
+        return task._coord_link.eager
+    return True
 
 
 def _takes_lock_directly(task: Guarded) -> bool:
@@ -352,29 +381,44 @@ def _takes_lock_directly(task: Guarded) -> bool:
     if task._coord_link.eager:
         return True
     caller = task.app.current_worker_task
-    if caller is None or caller.request.is_eager or caller.name == task.name:
+    if caller is None:
+        return False
+    if caller.request.is_eager or caller.name == task.name:
         return False
     if caller.name in direct_calls.MAP_TASKS:
         return True
+
     if task.name not in _warned_direct_calls:
         _warned_direct_calls.add(task.name)
-        how = with_real_names("publish it, or set coord_eager", task.app.conf)
-        logger.warning("Task %s calls %s directly, so that runs without its lock: %s", caller.name, task.name, how)
+        advice = with_real_names("publish it, or set coord_eager", task.app.conf)
+        logger.warning("Task %s calls %s directly, so that runs without its lock: %s", caller.name, task.name, advice)
     return False
+
+
+def _check_pool(task: Guarded, task_id: str | None) -> None:
+    """Raise `ImproperlyConfigured` if the worker's pool runs the task in a thread or process where it cannot be protected."""
+    if task_id in _traced and _runs.late_ends is None:  # `trace` is in another thread, which would not find the run to end it
+        raise _unsupported_worker(task, "this worker's pool has a tracer that runs tasks in another thread than Celery's would")
+    if task.request.get(DELIVERY) is not None and task._coord_link.role is Role.PRODUCER:  # no worker would notice its death
+        raise _unsupported_worker(task, "this worker's pool runs tasks in processes that Celery has not started")
 
 
 def _is_called_by_own_strategy(task: Guarded) -> bool:
     """Whether a worker calls the task, but neither by `before_start` nor from another task.  A Strategy may wrap Celery's."""
-    if task.Strategy == Task.Strategy or task._coord_link.role is Role.PRODUCER or task.request.is_eager:
+    if task.Strategy == Task.Strategy:
+        return False
+    if task._coord_link.role is Role.PRODUCER or task.request.is_eager:
+        return False
+    if current(task) is not None:
         return False
     caller = task.app.current_worker_task
-    return current(task) is None and (caller is None or caller.name == task.name)
+    return caller is None or caller.name == task.name
 
 
-def _unknown_way(task: Guarded, how: str) -> Exception:
+def _unsupported_worker(task: Guarded, reason: str) -> Exception:
     """Return the error for a worker that runs the task in a way that the plugin does not know."""
     advice = "use Celery's own Strategy, and the pool prefork, threads, solo, gevent or eventlet"
-    error: Exception = ImproperlyConfigured(f"coord cannot protect {task.name}, because {how}; {advice}")
+    error: Exception = ImproperlyConfigured(f"coord cannot protect {task.name}, because {reason}; {advice}")
     return error
 
 
@@ -382,8 +426,8 @@ def _warn_unguarded(task: Guarded) -> None:
     """Log a task that has ended without requesting its lock, once for each task."""
     if task.name not in _warned_unguarded:
         _warned_unguarded.add(task.name)
-        how = "its __call__ must call super().__call__(...) or self.run(...), in the same thread"
-        logger.error("Task %s[%s] has ended, but never took its lock: %s", task.name, task.request.id, how)
+        advice = "its __call__ must call super().__call__(...) or self.run(...), in the same thread"
+        logger.error("Task %s[%s] has ended, but never took its lock: %s", task.name, task.request.id, advice)
 
 
 def _install_lost_handler() -> None:
@@ -399,5 +443,6 @@ def _raise_lost(signum: int, frame: Any) -> None:
     for run in reversed(_runs.stack):
         if run.fence is LeaseFence.RAISE:
             run.remove_fence()
-            is_broken = any(grant.broken() is not None for grant in run.grants)
-            raise LockLost(run.key, None, "an operator has broken it" if is_broken else "the lease is about to end")
+            if any(grant.broken() is not None for grant in run.grants):
+                raise LockLost(run.key, reason="an operator has broken it")
+            raise LockLost(run.key, reason="the lease is about to end")

@@ -20,12 +20,16 @@ from coord_celery.running.decide import Action, Outcome, fail, requeue, skip
 from coord_celery.running.results import is_queued, is_readable, result_of, stored_state
 from coord_celery.running.run_state import Run
 from coord_celery.waiting.parking import WAITING
+from coord_core.protocol.locks import LockState
 
 
 def silent_holder(run: Run) -> SilentHolder | None:
     """Return the run that this message stands in for.  A retry has the header only if an earlier release has published it."""
-    is_possible = run.options._locks and not (run.is_call or run.request.retries)
-    return SilentHolder.parse(run.headers.get(STAND_IN_HEADER)) if is_possible else None
+    if not run.options._locks:
+        return None
+    if run.is_call or run.request.retries:
+        return None
+    return SilentHolder.parse(run.headers.get(STAND_IN_HEADER))
 
 
 def check(run: Run) -> Outcome | None:
@@ -35,34 +39,63 @@ def check(run: Run) -> Outcome | None:
         return None
     if (dropped := run.check_copies()) is not None:
         return dropped
+
     reads = Reads(run.task._coord_link.client())
-    state = reads.lock(run.lock_path)
-    if state.holder is not None:
-        holder = state.holder.owner.label
-        return None if holder == run.task_id else Outcome(Action.JOIN, path=run.lock_path, other=holder)
-    if silent.is_lost(state, run.task_id):
+    lock = reads.lock(run.lock_path)
+    if lock.holder is not None:
+        holder_id = lock.holder.owner.label
+        if holder_id == run.task_id:
+            return None
+        return Outcome(Action.JOIN, path=run.lock_path, other=holder_id)
+    if silent.is_lost(lock, run.task_id):
         return None
-    last = silent.last_hold(state)
-    other = silent.task_id if last is None else last.owner.label
-    has_retry = is_queued(run, other)
-    stored = stored_state(run.task, other)
-    # A retry that has started between the reads is no longer queued.
-    again = reads.lock(run.lock_path)
-    if has_retry or again.holder is not None or (again.last and again.last.token) != (state.last and state.last.token):
-        return requeue(run.options, SingletonConflict(run.key, other, "that task will be retried"))
-    # A task that a cold shutdown has stopped releases its lock, too.  It has the state RETRY, but no retry.
-    is_duplicate = stored in states.READY_STATES or (last is not None and stored not in (states.RETRY, WAITING))
-    return _end_as_duplicate(run, other) if is_duplicate else None
+    return _check_last_holder(run, silent, lock, reads)
+
+
+def _check_last_holder(run: Run, silent: SilentHolder, lock: LockState, reads: Reads) -> Outcome | None:
+    """Return the outcome of a stand-in whose lock is free, and is not known to have been lost."""
+    last_hold = silent.last_hold(lock)
+    holder_id = silent.task_id if last_hold is None else last_hold.owner.label
+    has_retry = is_queued(run, holder_id)
+    holder_state = stored_state(run.task, holder_id)
+
+    # Read the lock again: a retry that has started since the first read is no longer queued.
+    lock_now = reads.lock(run.lock_path)
+    was_taken = lock_now.holder is not None or _last_token(lock_now) != _last_token(lock)
+    if has_retry or was_taken:
+        return requeue(run.options, SingletonConflict(run.key, holder_id, "that task will be retried"))
+
+    if holder_state in (states.RETRY, WAITING):
+        return None  # a task that a cold shutdown has stopped releases its lock, too.  It has the state RETRY, but no retry
+    if holder_state in states.READY_STATES or last_hold is not None:
+        return _end_as_duplicate(run, holder_id)
+    return None
+
+
+def _last_token(lock: LockState) -> int | None:
+    if lock.last is None:
+        return None
+    return lock.last.token
 
 
 def _end_as_duplicate(run: Run, other_task_id: str) -> Outcome:
-    task = run.task
-    request = run.request
-    request.callbacks = request.errbacks = None
-    why = f"it is a duplicate of task {other_task_id}, whose worker seemed to be dead"
+    run.request.callbacks = None
+    run.request.errbacks = None
+
+    reason = f"it is a duplicate of task {other_task_id}, whose worker seemed to be dead"
     on_duplicate = getattr(run.options, "on_duplicate", "return")
-    if on_duplicate == "ignore" or task.ignore_result or request.ignore_result or isinstance(task.backend, DisabledBackend):
-        return skip(why, other=other_task_id)
-    outcome = result_of(run, other_task_id) if on_duplicate == "return" and is_readable(task.backend) else None
-    outcome = outcome or fail(DuplicateTask(run.key, other_task_id, "that task has ended meanwhile"), other=other_task_id)
-    return replace(outcome, reason=outcome.reason or why)
+    if on_duplicate == "ignore" or not _stores_result(run):
+        return skip(reason, other=other_task_id)
+
+    outcome = None
+    if on_duplicate == "return" and is_readable(run.task.backend):
+        outcome = result_of(run, other_task_id)
+    if outcome is None:
+        outcome = fail(DuplicateTask(run.key, other_task_id, "that task has ended meanwhile"), other=other_task_id)
+    return replace(outcome, reason=outcome.reason or reason)
+
+
+def _stores_result(run: Run) -> bool:
+    if run.task.ignore_result or run.request.ignore_result:
+        return False
+    return not isinstance(run.task.backend, DisabledBackend)

@@ -22,20 +22,26 @@ from coord_celery.running.results import stored_state
 from coord_celery.waiting.parking import end_waits, parking_path, piece_id
 
 
-def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, error: BaseException | None = None) -> None:
-    """Release a message's reservation and turn.  `facts`: its headers, or its request's fields.  `state`, `error`: its result."""
-    seen = facts.get("headers")
-    headers = (seen if isinstance(seen, dict) else {}) | own_headers(facts)
-    names = ("id", "retries", "replaced_task_nesting", "reply_to")
-    request = Context({name: facts[name] for name in names if name in facts}, headers=headers)
+def abandon(app: Celery, fields: dict[str, Any], state: str = states.FAILURE, error: BaseException | None = None) -> None:
+    """Release a message's reservation and turn.
+
+    `fields`: the message's headers, or the fields of its request.  `state`, `error`: its result.
+    """
+    request = _request_of(fields)
+    headers = request.headers
     reservation = Reservation.from_headers(headers)
     turns = turn_keys(headers)
     window = WindowHeader.from_headers(headers)
-    task = app.tasks.get(facts.get("task"))
-    is_forwarded = error is not None and task is not None and replies.are_forwarded(task)
-    arrival_order.finish(facts)
+    task = app.tasks.get(fields.get("task"))
+    is_forwarded = False
+    if error is not None and task is not None:
+        is_forwarded = replies.are_forwarded(task)
 
-    def act() -> None:
+    arrival_order.finish(fields)
+    if request.id is None:
+        return
+
+    def release() -> None:
         if reservation is not None:
             abandon_reservation(app.coord_link.client(), reservation, number_of(request))
         if window is not None:
@@ -45,8 +51,19 @@ def abandon(app: Celery, facts: dict[str, Any], state: str = states.FAILURE, err
         if is_forwarded:
             replies.forward(task, str(request.id), state, error, request.reply_to)
 
-    if request.id is not None and (reservation or window or turns or is_forwarded):
-        cleanup.put(f"the reservation and the turn of task {request.id}", act)
+    has_claims = bool(reservation or window or turns)
+    if has_claims or is_forwarded:
+        cleanup.put(f"the reservation and the turn of task {request.id}", release)
+
+
+def _request_of(fields: dict[str, Any]) -> Context:
+    """Return the part of a message's request that `abandon` needs."""
+    headers = fields.get("headers")
+    if not isinstance(headers, dict):
+        headers = {}
+    names = ("id", "retries", "replaced_task_nesting", "reply_to")
+    known = {name: fields[name] for name in names if name in fields}
+    return Context(known, headers=headers | own_headers(fields))
 
 
 def on_revoke_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
@@ -62,5 +79,6 @@ def on_revoke_received(app: Celery, task_id: Any, *, terminate: bool) -> None:
 
 def keeps_result(request: Any) -> bool:
     """Return whether a message that has expired, or is revoked, is a copy whose task has its result."""
-    is_own_call = may_share_id(request.request_dict) and not request.delivery_info.get("redelivered")
-    return not is_own_call and stored_state(request.task, request.id) in states.READY_STATES
+    if may_share_id(request.request_dict) and not request.delivery_info.get("redelivered"):
+        return False  # a separate call with the same task id
+    return stored_state(request.task, request.id) in states.READY_STATES
